@@ -59,36 +59,36 @@ check: lint ## lint, unit and simulation tests: no root needed
 
 .PHONY: packages
 packages: ## install the Debian packages that the tests need (root)
-	@./tests/support/packages.sh
+	@./tests/support/install/packages.sh
 
 # One part runs after the other, also after a failure. Lab machines have the timers of real ones, so on an overloaded
 # computer they would lose their leader, or take each other for lost.
 .PHONY: test
 test: ## lint, unit, simulation and kernel tests, and the main job on a lab; says what cannot run here (root)
-	@./tests/support/packages.sh base
+	@./tests/support/install/packages.sh base
 	@$(MAKE) --jobs lint test-programs conda-programs
 	@$(MAKE) --jobs=1 --keep-going other-tests main-tests
 
 .PHONY: test-rest
 test-rest: ## the other tests that CI runs: containers, clusters, Docker's clients and an upgrade (root)
-	@./tests/support/packages.sh base
+	@./tests/support/install/packages.sh base
 	@$(MAKE) --jobs test-programs conda-programs
 	@$(MAKE) --jobs=1 --keep-going lab-tests upgrade-in-order
 
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
 test-programs: packages
-	@./tests/support/buildx.sh
+	@./tests/support/install/buildx.sh
 	@./console/build.sh
 
 .PHONY: conda-programs
 conda-programs: setup
-	@./tests/support/traefik.sh
-	@./tests/support/gitea.sh
-	@./tests/support/minio.sh
-	@./tests/support/newest_sshd.sh
-	@./tests/support/newest_restic.sh
-	@./tests/support/newest_docker.sh
+	@./tests/support/install/traefik.sh
+	@./tests/support/install/gitea.sh
+	@./tests/support/install/minio.sh
+	@./tests/support/install/newest_sshd.sh
+	@./tests/support/install/newest_restic.sh
+	@./tests/support/install/newest_docker.sh
 
 .PHONY: other-tests
 other-tests:
@@ -111,7 +111,7 @@ upgrade-in-order:
 	$(PYTEST) $(UPGRADE_TESTS)
 
 RUNTIMES := runc crun
-ENGINE_TESTS := $(wildcard tests/integration/test_engine_*.py)
+ENGINE_TESTS := $(wildcard tests/integration/engine/test_*.py)
 
 .PHONY: runtime-test
 runtime-test: packages setup ## run the tests of containers with runc and with crun; or one: make runtime-test RUNTIMES=crun (root)
@@ -129,17 +129,18 @@ coverage: setup ## show which lines and branches the tests reach, also in daemon
 
 # Tests of the code that uses private names of aiohttp, grpclib, tarfile and others. They need none of the system
 # calls that conda's Python lacks.
-LIBRARY_TESTS := tests/unit/oracles tests/unit/node/buildkit tests/unit/common/csi tests/unit/cli/test_build_session.py \
-	$(addprefix tests/unit/node/,test_connection.py test_api_tls.py test_tls_accept.py api/test_hijacked_connections.py) \
-	tests/unit/worker/images/test_tar_reader.py tests/unit/worker/network/test_upstream.py \
-	tests/unit/common/test_regex_search.py tests/unit/common/test_aead.py
-OLDEST_TESTS := $(OTHER_TESTS) tests/integration/test_main_job.py tests/integration/test_builds.py
+LIBRARY_TESTS := tests/unit/oracles tests/unit/node/buildkit tests/unit/common/csi tests/unit/cli/commands/images/test_build_session.py \
+	$(addprefix tests/unit/node/listeners/,test_connection.py test_api_tls.py test_tls_accept.py) \
+	tests/unit/node/api/server/test_hijacked_connections.py \
+	tests/unit/worker/images/tar/test_tar_reader.py tests/unit/worker/network/dns/test_upstream.py \
+	tests/unit/common/test_regex_search.py tests/unit/common/crypto/test_aead.py
+OLDEST_TESTS := $(OTHER_TESTS) tests/integration/test_main_job.py tests/integration/images/test_builds.py
 
 .PHONY: versions-test
 versions-test: setup ## test the lowest versions that pyproject.toml allows, and the newest Python (root; needs micromamba)
-	./tests/support/versions.sh oldest $(PYTHON)
+	./tests/support/install/versions.sh oldest $(PYTHON)
 	$(VENV)/oldest/bin/pytest -q $(OLDEST_TESTS)
-	./tests/support/versions.sh newest $(PYTHON)
+	./tests/support/install/versions.sh newest $(PYTHON)
 	$(VENV)/newest/bin/pytest -q $(LIBRARY_TESTS)
 
 .PHONY: upgrade-test
@@ -148,12 +149,12 @@ upgrade-test: packages setup ## upgrade clusters of the released version in ever
 
 .PHONY: migrate-test
 migrate-test: packages setup ## move examples/shop from the dockerd on PATH to Shoal and back, also with a kill after each step (root)
-	$(BIN)/pytest -q -s -rs tests/integration/test_migrate.py tests/migrate
+	$(BIN)/pytest -q -s -rs tests/integration/stacks/test_migrate.py tests/migrate
 
 # Docker's routing mesh forwards only if its namespaces inherit ip_forward, which they do from the first one.
 .PHONY: migrate-vm
 migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in a virtual machine; counts lost requests (root)
-	@./tests/support/packages.sh vm
+	@./tests/support/install/packages.sh vm
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) sh -c 'modprobe -a ip_vs ip_vs_rr br_netfilter vxlan && \
 		sysctl -qw net.ipv4.ip_forward=1 && SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
 
@@ -171,7 +172,7 @@ VM_ENGINE_TESTS := $(filter-out %_backup_databases.py,$(ENGINE_TESTS))
 vm-test: $(VM_PARTS) ## run the tests that depend on the kernel in virtual machines: make vm-test DEBIAN=13 (root; slow without KVM)
 
 vm-disk: setup
-	@./tests/support/packages.sh vm
+	@./tests/support/install/packages.sh vm
 	@$(BIN)/python -c 'from lab.vm.vm_image import image; image("$(DEBIAN)")'
 
 # A machine without Docker has not loaded br_netfilter, so only the tests that need it get it.
@@ -180,22 +181,22 @@ vm-test-kernel: vm-disk
 		modprobe br_netfilter && $(VM_PYTEST) -m br_netfilter tests/kernel/network'
 
 vm-test-engine: vm-disk
-	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/test_oci_*.py)
+	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/oci/test_*.py)
 
 $(addprefix vm-test-,$(RUNTIMES)): vm-test-%: vm-disk
 	$(IN_VM) env SHOAL_TEST_RUNTIME=$* $(VM_PYTEST) $(VM_ENGINE_TESTS)
 
 vm-test-cluster: vm-disk
-	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/test_reachability.py
+	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/network/test_reachability.py
 
 .PHONY: vm-service
 vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
-	@./tests/support/packages.sh vm $(ARCH)
+	@./tests/support/install/packages.sh vm $(ARCH)
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
 
 .PHONY: vms
 vms: package setup ## test the Debian package on three virtual machines: HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
-	@./tests/support/packages.sh vm
+	@./tests/support/install/packages.sh vm
 	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
 
 .PHONY: console
@@ -234,8 +235,8 @@ reference: setup ## write docs/reference/commands.md, from the help of all comma
 fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
 	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
 
-EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py) \
-	tests/unit/worker/runtime/test_shim_states.py tests/unit/worker/runtime/test_seccomp_oracle.py
+EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py tests/unit/worker/*/*/test_exact_*.py) \
+	tests/unit/worker/runtime/test_shim_states.py tests/unit/worker/runtime/seccomp/test_seccomp_oracle.py
 
 .PHONY: exact
 exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count lines through logs and the shim's connection
@@ -248,29 +249,29 @@ sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, o
 
 .PHONY: volume-finder
 volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=10000, or SEEDS=500-599
-	@$(BIN)/python -m tests.support.volume_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
+	@$(BIN)/python -m tests.support.finders.volume_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
 
 .PHONY: role-finder
 role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make role-finder MINUTES=20, or one: SEED=7 (root)
-	@$(BIN)/python -m tests.support.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+	@$(BIN)/python -m tests.support.finders.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
 
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
-	@./tests/support/newest_docker.sh
-	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
+	@./tests/support/install/newest_docker.sh
+	@$(BIN)/python -m tests.support.lab.chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 .PHONY: compare
 compare: packages setup ## give generated builds, commands and services to Shoal and to dockerd 28 or newer, until Ctrl-C; or one: make compare SEED=7 (root)
-	@./tests/support/newest_docker.sh
-	@$(BIN)/python -m tests.support.compare $(if $(SEED),--seed $(SEED)) $(ARGS)
+	@./tests/support/install/newest_docker.sh
+	@$(BIN)/python -m tests.support.finders.compare $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 .PHONY: failing
 failing: packages setup ## let each system call of the engine's operations fail in turn, until Ctrl-C; or one: make failing CASE='...' (root)
-	@$(BIN)/python -m tests.support.failing $(if $(CASE),--case '$(CASE)') $(ARGS)
+	@$(BIN)/python -m tests.support.finders.failing $(if $(CASE),--case '$(CASE)') $(ARGS)
 
 .PHONY: demo
 demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
-	@./tests/support/packages.sh base
+	@./tests/support/install/packages.sh base
 	@$(MAKE) setup
 	@$(BIN)/python -m lab demo
 

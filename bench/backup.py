@@ -20,9 +20,9 @@ import uvloop
 from bench.consensus.cluster import Authority, Managers
 from bench.consensus.load import Load, forget_peak, memory_mb
 from bench.consensus.member import Fill, Order
-from common.backup.backup_file import BackupReader
-from common.backup.backup_key import new_backup_key, parse_backup_key
-from manager.backup.restore import read_backup
+from common.state_backups.backup_file import BackupReader
+from common.state_backups.backup_key import new_backup_key, parse_backup_key
+from manager.state_backups.restore import read_backup
 
 BACKUP_S = 3.0  # this value and the next three are the goals
 P99_MS = 100.0
@@ -60,7 +60,9 @@ async def measure(directory: Path, objects: int, writers: int) -> Row:
         "quiet_rate": quiet["rate"],
         "rate": busy["rate"],
         "grown_mb": peak - before,
-        "check_s": _timed(path, lambda file: BackupReader(file, "", parse_backup_key(key)).check()),
+        "check_s": _timed(
+            path, lambda file: BackupReader(file, "", parse_backup_key(key)).verify()
+        ),
         "read_s": _timed(path, lambda file: read_backup(file, "", key)),
     }
 

@@ -19,13 +19,13 @@ import pytest
 from aiohttp import web
 from playwright.async_api import Page, async_playwright
 
+from cli.client.client import Client
+from cli.console.daemon_client import DaemonClient
 from cli.console.server import ConsoleServer
-from cli.console.upstream import Upstream
-from cli.daemon.client import Client
 from common.model.task import TaskState
 from common.protocol.dispatcher import LogLine
 from node.api.app import make_app
-from node.metrics.collector import Collector
+from node.metrics.collector import MetricsCollector
 from tests.support import build
 
 # `api_daemon` is imported by name, so that mypy does not check its module: tests have no types.
@@ -86,7 +86,7 @@ async def scrape_cost(daemon: Any) -> float:
     took = []
     for _ in range(RUNS):
         began = time.process_time()
-        await Collector(daemon).text()
+        await MetricsCollector(daemon).prometheus_text()
         took.append(time.process_time() - began)
     return statistics.median(took)
 
@@ -122,7 +122,7 @@ async def measure_console(daemon: Any, directory: Path) -> None:
     await runner.setup()
     path = directory / "api.sock"
     await web.UnixSite(runner, str(path)).start()
-    async with Upstream(f"unix://{path}") as upstream, async_playwright() as playwright:
+    async with DaemonClient(f"unix://{path}") as upstream, async_playwright() as playwright:
         server = ConsoleServer(Client(f"unix://{path}"), upstream)
         console = web.AppRunner(server.app())
         await console.setup()

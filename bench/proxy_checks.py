@@ -12,18 +12,18 @@ from pathlib import Path
 
 import uvloop
 
-from common.protocol.routes import RouteEntry
+from common.protocol.route_table import RouteEntry
 from lab.api import wait_until
 from worker.network.netns_syscalls import unshare_net
-from worker.proxy import plan
-from worker.proxy.control import Control
-from worker.proxy.task_checks import TaskChecks
+from worker.proxy import haproxy_state
+from worker.proxy.haproxy_control import HAProxyControl
+from worker.proxy.reachability_checker import ReachabilityChecker
 
 ADDRESSES = [f"10.1.{number // 250}.{number % 250 + 1}" for number in range(1000)]
 MEASURE_S = 8.0
 
 
-class OwnProcess(Control):
+class OwnProcess(HAProxyControl):
     """Lets this process stand for HAProxy, which has no part in the checks."""
 
     async def pid(self) -> int:
@@ -53,8 +53,10 @@ async def measure(far: int, nodes: int) -> None:
     node_of = {address: str(number % nodes) for number, address in enumerate(ADDRESSES)}
     route = RouteEntry(host="a", path="", service="a", servers=tuple(f"{at}:80" for at in node_of))
     ip(far, *(f"route replace local {at} dev lo" for at in ADDRESSES))
-    checks = TaskChecks(node_of.__getitem__, lambda: None)
-    checks.follow(plan.first_state(plan.Wanted(routes=(route,))), ())
+    checks = ReachabilityChecker(node_of.__getitem__, lambda: None)
+    checks.track_servers(
+        haproxy_state.initial_state(haproxy_state.DesiredRoutes(routes=(route,))), ()
+    )
     async with asyncio.TaskGroup() as group:
         running = group.create_task(checks.run(OwnProcess(Path())))
         await asyncio.sleep(1)

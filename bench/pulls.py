@@ -73,7 +73,7 @@ def fill(directory: Path) -> Path:
     Return the path of the registry's configuration file.
     """
     packed = [layer(found) for _, found in zip(range(LAYERS + 1), files(LAYER_BYTES), strict=False)]
-    architecture = manifests.platform().architecture
+    architecture = manifests.parse_platform().architecture
     with registries.running(directory) as registry:
         for tag, top in (("1", LAYERS - 1), ("2", LAYERS)):
             layers = [*packed[: LAYERS - 1], packed[top]]

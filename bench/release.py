@@ -1,6 +1,7 @@
 """Times the deployment of one changed source line: `python -m bench.release [--large]`.
 
-Needs root, busybox-static, haproxy, sshd, dockerd 25 or later, and tests/support/newest_docker.sh.
+Needs root, busybox-static, haproxy, sshd, dockerd 25 or later, and
+tests/support/install/newest_docker.sh.
 
     Shoal    `shoal stack deploy` through ssh:// to one of three managers; two replicas and a route
     Compose  `docker compose up -d --build --wait` through ssh:// to one machine; one container
@@ -34,8 +35,8 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.routes import Client
-from tests.support.docker_cli import NEWEST, NEWEST_PLUGINS
-from tests.support.laptop_shell import LaptopShell
+from tests.support.lab.docker_cli import NEWEST, NEWEST_PLUGINS
+from tests.support.lab.laptop_shell import LaptopShell
 
 HOST = "app.test"
 REQUEST_S = 0.02
@@ -53,7 +54,7 @@ HEALTHCHECK = {
 # The program `shoal`, which notes when it sends each request, and when the answer begins
 TRACED = """
 import time
-from cli.daemon.connection import Connection
+from cli.client.connection import Connection
 from cli.start import main
 
 def request(self, method, url, *more, send=Connection.request):
@@ -240,7 +241,7 @@ def check_tools(buildx: Path | None) -> None:
         if not shutil.which(program):
             sys.exit(f"{program} is missing: install it; CONTRIBUTING.md says how")
     if not NEWEST.exists():
-        sys.exit("docker and Compose are missing: run tests/support/newest_docker.sh")
+        sys.exit("docker and Compose are missing: run tests/support/install/newest_docker.sh")
     version = subprocess.check_output(["dockerd", "--version"], text=True).strip()
     if int(re.findall(r"\d+", version)[0]) < 25:
         sys.exit(f"{version} is too old: put dockerd 25 or later on PATH, as for `make compare`")

@@ -188,7 +188,7 @@ def many(cluster: Cluster) -> bool:
 def idle(_: Cluster) -> bool:
     """Run the modules that a worker loads for routes a second time, and count what they keep."""
     script = """
-import importlib, sys, tracemalloc, node.daemon, node.make_agent
+import importlib, sys, tracemalloc, node.daemon, node.agent_factory
 own = [n for n in sys.modules if n.startswith("worker.proxy") or n in sys.argv]
 for name in own: del sys.modules[name]
 tracemalloc.start()
@@ -196,13 +196,13 @@ for name in own: importlib.import_module(name)
 print(tracemalloc.get_traced_memory()[0])
 """
     names = (
-        "haproxy",
+        "host.haproxy",
         "crypto.server_certificate",
         "model.routes",
         "model.certificates",
-        "protocol.routes",
+        "protocol.route_table",
     )
-    more = ["csv", "node.metrics.route_metrics", *(f"common.{name}" for name in names)]
+    more = ["csv", "node.metrics.proxy_metrics", *(f"common.{name}" for name in names)]
     size = int(subprocess.check_output([sys.executable, "-c", script, *more]))
     print(f"a worker without routes holds {size >> 10} KiB for them")
     return size < 1 << 20

@@ -28,7 +28,7 @@ from manager.raft.config import RaftConfig
 from manager.raft.membership import AddLearner
 from manager.raft.message import Member
 from manager.raft.node import RaftNode, bootstrap
-from manager.raft.storage import SEGMENT_BYTES, FileDisk
+from manager.raft.storage import SEGMENT_BYTES, FileStorage
 from manager.store.store import Store, Tx
 
 SERVICES = 100
@@ -84,8 +84,10 @@ class Soak:
                 rng=random.Random(member.id),
             )
 
-    def _disk(self, member_id: str) -> FileDisk:
-        return FileDisk(self._directory / member_id, member_id, segment_bytes=self._segment_bytes)
+    def _disk(self, member_id: str) -> FileStorage:
+        return FileStorage(
+            self._directory / member_id, member_id, segment_bytes=self._segment_bytes
+        )
 
     async def run(
         self, updates: int, step: int, writers: int = WRITERS
@@ -117,7 +119,7 @@ class Soak:
         for member in self._members[1:]:
             await leader.change_members(AddLearner(member))
         await leader.read_barrier()
-        store.lead(TermProposer(leader, leader.status.term))
+        store.become_leader(TermProposer(leader, leader.status.term))
         return store
 
     async def _update(self, store: Store, first: int, last: int, writers: int) -> None:
@@ -146,8 +148,8 @@ class Soak:
             snapshot_bytes=max((files[name] for name in files if "snapshot" in name), default=0),
             log_entries=log.last_index - log.base_index,
             log_bytes=log.bytes,
-            ring_commits=store.history[0],
-            ring_bytes=store.history[1],
+            ring_commits=store.watch_history_size[0],
+            ring_bytes=store.watch_history_size[1],
             objects=store.view().count(Service) + store.view().count(Task),
             tracked=len(gc.get_objects()),
         )

@@ -14,7 +14,7 @@ from pathlib import Path
 from bench.delay_relay import DelayRelay
 from lab import images
 from lab.cluster import Cluster
-from tests.support.laptop_shell import LaptopShell
+from tests.support.lab.laptop_shell import LaptopShell
 
 FILE_MB = 10
 

@@ -13,9 +13,9 @@ import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
-from common.compose import env_files, project, stack
-from common.compose.variables import substitute
-from common.docker.go_template import BadTemplate, Budget, Template
+from common.compose import env_files, project, stack_spec
+from common.compose.interpolation import substitute
+from common.docker.go_template import BadTemplate, RenderBudget, Template
 from common.errors import Invalid
 
 SIZES = (10, 100, 1000)  # numbers of services; a typical file has about ten
@@ -52,10 +52,10 @@ def read_stack(text: str) -> None:
             raise FileNotFoundError(2, "No such file or directory")
         return text.encode()
 
-    request = project.Request(directory=Path("/p"), files=(Path("compose.yaml"),))
-    found = project.load(request, {}, read_file)
-    stack.stack(found, "s")
-    stack.text(found)
+    request = project.LoadOptions(directory=Path("/p"), files=(Path("compose.yaml"),))
+    found = project.load_project(request, {}, read_file)
+    stack_spec.convert_stack(found, "s")
+    stack_spec.render_yaml(found)
 
 
 def read_env(text: str) -> None:
@@ -71,7 +71,9 @@ def env_file(variables: int) -> str:
 
 def render(text: str) -> None:
     """Parse a template, and replace its fields."""
-    Template(text, budget=Budget(10**7, 10**9)).render({"Name": "web", "Labels": {"tier": "front"}})
+    Template(text, budget=RenderBudget(10**7, 10**9)).render(
+        {"Name": "web", "Labels": {"tier": "front"}}
+    )
 
 
 def template(actions: int) -> str:

@@ -68,7 +68,7 @@ def put_tasks(tx: Tx, number: int) -> None:
 
 async def filled(size: int) -> Store:
     store = Store(SystemClock())
-    store.lead(Loopback(store))
+    store.become_leader(Loopback(store))
     for first in range(0, size, 100):
 
         def change(tx: Tx, first: int = first) -> None:

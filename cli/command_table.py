@@ -3,7 +3,8 @@
 A test compares the texts and the short forms with the commands themselves.
 """
 
-# Command -> its place, as for `cli.commands.lazy.load`, and the first sentence of its help
+# Command -> its place, as for `cli.commands.lazy_loading.load_command`, and the first sentence of
+# its help
 COMMANDS = {
     "swarm": ("cluster.swarm", "Create, join, change and leave a cluster."),
     "node": ("cluster.node", "Show and change the nodes of the cluster."),

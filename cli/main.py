@@ -7,19 +7,19 @@ from typing import Any
 
 import click
 
+from cli.client.errors import CliError, ExitCodeUnknown, HttpError
 from cli.command_table import COMMANDS, SHORT_FORMS
-from cli.commands.lazy import load
-from cli.daemon.errors import CliError, HttpError, ResultUnknown
-from cli.flags.docker_syntax import spelled_out
-from cli.flags.meant import (
-    deploy_meant,
-    for_service,
-    instead_of_command,
-    instead_of_option,
-    missing_containers,
-    service_command_meant,
+from cli.commands.lazy_loading import load_command
+from cli.flags.docker_syntax import normalize_arguments
+from cli.flags.suggestions import (
+    containers_in_error,
+    suggest_command,
+    suggest_deploy_command,
+    suggest_for_service,
+    suggest_option,
+    suggest_service_command,
 )
-from cli.output import safe_terminal, streams
+from cli.output import closed_streams, safe_terminal
 from cli.output.help_formatter import HelpFormatter
 from common.version import VERSION
 
@@ -38,7 +38,7 @@ class _Commands(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in COMMANDS:
-            return load(COMMANDS[cmd_name][0], cmd_name)
+            return load_command(COMMANDS[cmd_name][0], cmd_name)
         places = [_OTHER_NAMES[cmd_name]] if cmd_name in _OTHER_NAMES else []
         if cmd_name not in _NOT_SHORT:
             places += [(group, cmd_name) for group in _SHORT]
@@ -49,7 +49,7 @@ class _Commands(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Treat `help run` as `run --help`."""
-        args = spelled_out(self, args)
+        args = normalize_arguments(self, args)
         if args[:1] == ["help"]:
             args = [*self._command_path(ctx, args[1:]), "--help"]
         try:
@@ -92,17 +92,21 @@ class _Commands(click.Group):
             name, command, rest = super().resolve_command(ctx, args)
             ctx.meta["words"] = [name, *rest] if name not in _SHORT else rest
             is_other = isinstance(command, click.Group) and rest and rest[0] not in command.commands
-            if name == "service" and is_other and (meant := service_command_meant(rest)):
+            if name == "service" and is_other and (meant := suggest_service_command(rest)):
                 raise click.UsageError(f"No such command {rest[0]!r}. Use instead: {meant}", ctx)
             if (
                 rest[:1] == ["deploy"]
                 and name == "stack"
-                and (meant := deploy_meant(self._group(ctx, name), rest[1:]))
+                and (meant := suggest_deploy_command(self._group(ctx, name), rest[1:]))
             ):
                 raise click.UsageError(f"give the compose file with -f: {meant}", ctx)
-            return name, command, spelled_out(command, rest) if command is not None else rest
+            return (
+                name,
+                command,
+                normalize_arguments(command, rest) if command is not None else rest,
+            )
         except click.exceptions.NoSuchCommand as error:
-            if remedy := instead_of_command(args):
+            if remedy := suggest_command(args):
                 raise click.UsageError(
                     f"No such command {error.command_name!r}. {remedy}", ctx
                 ) from None
@@ -126,7 +130,7 @@ class _Commands(click.Group):
 
 def _with_remedy(error: click.exceptions.NoSuchOption, words: list[str]) -> click.UsageError:
     """Return `error`. If Shoal lacks an option of docker, the error says what to do instead."""
-    if remedy := instead_of_option(words, error.option_name):
+    if remedy := suggest_option(words, error.option_name):
         return click.UsageError(f"No such option {error.option_name!r}: {remedy}", error.ctx)
     return error
 
@@ -136,13 +140,13 @@ def _for_services(ctx: click.Context, message: str) -> str:
 
     The hint replaces "No such container", and contains the right command.
     """
-    for name in missing_containers(message):
+    for name in containers_in_error(message):
         try:
             found = ctx.obj.get(f"/services/{name}")
         except CliError:
             continue
         if found["Spec"]["Name"] == name:  # otherwise, `name` is the beginning of an id
-            instead = f"{name} is a service; run: {for_service(ctx.meta['words'], name)}"
+            instead = f"{name} is a service; run: {suggest_for_service(ctx.meta['words'], name)}"
             message = message.replace(f"No such container: {name}", instead)
     return message
 
@@ -201,7 +205,7 @@ def shoal(
     tlskey: str,
 ) -> None:
     """Run containers on a cluster of machines."""
-    from cli.daemon.client import Client, default_host, split_hosts  # the help needs none of them
+    from cli.client.client import Client, default_host, split_hosts  # the help needs none of them
 
     def note(line: str) -> None:
         click.echo(line, err=True)
@@ -209,15 +213,15 @@ def shoal(
     address, source = (host, "-H") if host else default_host()
     hosts, context = split_hosts(address), None
     if tlsverify and any(one.startswith("tcp://") for one in hosts):
-        from cli.daemon.tls import client_context
+        from cli.client.tls import client_context
 
         context = client_context(tlscacert, tlscert, tlskey)
     if len(hosts) == 1:
         ctx.obj = Client(address, note, context, source)
     else:
-        from cli.daemon.managers import Managers
+        from cli.client.failover import FailoverClient
 
-        ctx.obj = Managers(hosts, note, context, source)
+        ctx.obj = FailoverClient(hosts, note, context, source)
 
 
 class _Unwritable(Exception):
@@ -226,8 +230,8 @@ class _Unwritable(Exception):
 
 def main() -> None:
     """Run the command line. A failure prints an error to stderr, and sets the exit code."""
-    streams.prepare()
-    safe_terminal.protect()
+    closed_streams.tolerate_closed_streams()
+    safe_terminal.install_output_filter()
     try:
         code = shoal.main(standalone_mode=False)
     except click.ClickException as error:
@@ -241,8 +245,9 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except _Unwritable as error:
-        streams.to_nowhere(1)  # at exit, Python would try to write the rest of the output
-        if isinstance(error.__cause__, ResultUnknown):
+        # At exit, Python would try to write the rest of the output.
+        closed_streams.redirect_to_devnull(1)
+        if isinstance(error.__cause__, ExitCodeUnknown):
             sys.exit(141)  # as after SIGPIPE
         if isinstance(error.__cause__, BrokenPipeError):  # normal for readers such as `head`
             sys.exit(0)

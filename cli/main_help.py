@@ -29,7 +29,7 @@ Options:
 """
 
 
-def print_if_asked() -> bool:
+def print_if_requested() -> bool:
     """Print the help if the arguments ask for it. Return False if that is left to click."""
     if sys.argv[1:] not in (["--help"], ["-h"], ["help"]) or _is_narrow():
         return False

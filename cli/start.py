@@ -10,7 +10,7 @@ def main() -> None:
     # exit, would take a fifth of a short command's time.
     gc.set_threshold(50_000)
     try:
-        if not main_help.print_if_asked():
+        if not main_help.print_if_requested():
             from cli.main import main as run
 
             run()

@@ -19,7 +19,7 @@ class Backoff:
         """Begin with the shortest wait again. Call it after a success."""
         self._next_s = self._first_s
 
-    def next_s(self, most_s: float | None = None) -> float:
+    def next_delay_s(self, most_s: float | None = None) -> float:
         """Return the next wait. If `most_s` is given, it replaces the usual limit for this wait.
 
         A `most_s` below the usual limit also limits the wait after this one.

@@ -13,7 +13,7 @@ import msgspec
 from common import generic_resources
 from common.errors import Invalid
 from common.log import LEVELS
-from common.numbers import is_number
+from common.numbers import is_whole_number
 
 # Curly quotes, which word processors insert
 _CURLY = set("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b")
@@ -44,7 +44,7 @@ class RaftTiming(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise ValueError("raft.election_max_ms must exceed raft.election_min_ms")
 
 
-class ResourceAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class GenericResourceConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Devices, mounts and variables for containers that have a generic resource of this node."""
 
     # Devices, or directories with devices: /dev/a, /dev/a:/dev/b or /dev/a:/dev/b:rwm
@@ -53,7 +53,7 @@ class ResourceAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     env: tuple[str, ...] = ()  # environment variables: NAME=VALUE
 
 
-class Proxies(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ProxyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Proxies for requests to servers outside the cluster, such as registries.
 
     `http` is the proxy for http:// URLs, and `https` for https:// URLs. Both have the form
@@ -73,7 +73,7 @@ class Proxies(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
                 raise ValueError(f"proxies.{name} must be http://HOST:PORT")
 
 
-class ImageCleanup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ImageCleanupConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Rules by which a node removes unused images automatically.
 
     An image is unused if no existing container, running or stopped, was created from it.
@@ -126,7 +126,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     # Resources that services can reserve: ssd=3, gpu=GPU-1
     node_generic_resources: tuple[str, ...] = ()
     # Access to generic resources, for all of one kind ("gpu") or for a single one ("gpu=GPU-1")
-    resource_access: dict[str, ResourceAccess] = {}
+    resource_access: dict[str, GenericResourceConfig] = {}
     # Privileges that services may have on this node: "devices", "privileged"
     service_rights: tuple[str, ...] = ()
     # Mount point of cgroup2, or the directory with the hierarchies of cgroup version 1
@@ -160,8 +160,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     # TLS files for registries, as in Docker. HOST[:PORT]/*.crt are authorities.
     # HOST[:PORT]/*.cert and *.key are the client certificate and its key.
     registry_certs: Path = Path("/etc/docker/certs.d")
-    proxies: Proxies = Proxies()  # proxies for servers outside the cluster
-    image_cleanup: ImageCleanup = ImageCleanup()
+    proxies: ProxyConfig = ProxyConfig()  # proxies for servers outside the cluster
+    image_cleanup: ImageCleanupConfig = ImageCleanupConfig()
     # Directories with files that describe plugins (NAME.sock, NAME.spec, NAME.json), as in Docker
     plugin_dirs: tuple[Path, ...] = (
         Path("/run/docker/plugins"),
@@ -186,7 +186,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 raise ValueError(f"{name} is {getattr(self, name)}; use a port from 1 to 65535")
         for name, given in (("listen_addr", self.listen_addr), ("access_addr", self.access_addr)):
             port = given.partition(":")[2]
-            if ":" in given and not (is_number(port) and 0 < int(port) < 65536):
+            if ":" in given and not (is_whole_number(port) and 0 < int(port) < 65536):
                 raise ValueError(f"{name} is {given!r}; write it as in 0.0.0.0:2378")
         for name in ("node_pool", "overlay_pool"):
             try:
@@ -277,7 +277,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return self.hosts or (f"unix://{self.run_dir}/shoal.sock",)
 
 
-def load(path: Path | None, overrides: dict[str, object] | None = None) -> DaemonConfig:
+def load_config(path: Path | None, overrides: dict[str, object] | None = None) -> DaemonConfig:
     """Return the settings in the file `path`, if given. `overrides` have priority.
 
     Raises Invalid if the file cannot be read or has an error. Some values, such as `hosts`, are

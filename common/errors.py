@@ -25,8 +25,8 @@ import errno
 from collections.abc import Iterator
 from typing import ClassVar
 
-from common.printable import printable
 from common.reasons import Reason
+from common.redaction import redact_credentials
 
 # Numbers of OSErrors that mean that a disk is full, read-only or corrupt.
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
@@ -46,7 +46,7 @@ class ShoalError(Exception):
             self.reason = reason
 
     def __str__(self) -> str:
-        return printable(super().__str__())
+        return redact_credentials(super().__str__())
 
 
 class Invalid(ShoalError):
@@ -165,7 +165,7 @@ class ProposalUncertain(Unavailable):
 
 
 @contextlib.contextmanager
-def machine_errors() -> Iterator[None]:
+def wrap_system_errors() -> Iterator[None]:
     """Within this context, turn `MACHINE_ERRORS` into a ShoalError, so that the user sees them."""
     try:
         yield
@@ -176,7 +176,7 @@ def machine_errors() -> Iterator[None]:
         raise ShoalError(f"on the daemon's machine: {error.strerror}{place}") from error
 
 
-def reason_of(error: BaseException | None) -> Reason:
+def error_reason_code(error: BaseException | None) -> Reason:
     """Return the code of `error`, or else that of the error from which it was raised."""
     while error is not None:
         if isinstance(error, ShoalError) and error.reason:
@@ -185,12 +185,12 @@ def reason_of(error: BaseException | None) -> Reason:
     return Reason.OTHER
 
 
-def describe(error: BaseException) -> str:
-    """Return a `printable` text for `error`, even if the error has no text of its own."""
+def describe_error(error: BaseException) -> str:
+    """Return a redacted text for `error`, even if the error has no text of its own."""
     if isinstance(system := getattr(error, "os_error", None), OSError):
-        return printable(system.strerror or system)
+        return redact_credentials(system.strerror or system)
     unnamed = "no answer in time" if isinstance(error, TimeoutError) else type(error).__name__
-    return printable(error) or unnamed
+    return redact_credentials(error) or unnamed
 
 
 class Unverified(Conflict):

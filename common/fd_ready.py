@@ -7,12 +7,12 @@ from collections.abc import Callable
 _waits: dict[tuple[int, bool], Callable[[], None]] = {}
 
 
-async def ready(fd: int, write: bool = False) -> None:
+async def wait_fd_ready(fd: int, write: bool = False) -> None:
     """Wait until `fd` can be read. With `write`, wait until `fd` can be written."""
-    await any_ready((fd,), write)
+    await wait_any_fd_ready((fd,), write)
 
 
-async def any_ready(fds: tuple[int, ...], write: bool = False) -> None:
+async def wait_any_fd_ready(fds: tuple[int, ...], write: bool = False) -> None:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
 
@@ -27,7 +27,7 @@ async def any_ready(fds: tuple[int, ...], write: bool = False) -> None:
     def end() -> None:
         wake()
         for fd in fds:
-            if _waits.get((fd, write)) is end:  # after `release`, the number may be used again
+            if _waits.get((fd, write)) is end:  # after `release_fd`, the number may be used again
                 del _waits[fd, write]
                 remove(fd)
 
@@ -40,20 +40,20 @@ async def any_ready(fds: tuple[int, ...], write: bool = False) -> None:
         end()
 
 
-def watch(fd: int, on_readable: Callable[[int], None]) -> None:
-    """Call `on_readable(fd)` whenever `fd` can be read, until `release`."""
+def watch_fd(fd: int, on_readable: Callable[[int], None]) -> None:
+    """Call `on_readable(fd)` whenever `fd` can be read, until `release_fd`."""
     loop = asyncio.get_running_loop()
 
     def end() -> None:
         del _waits[fd, False]
         loop.remove_reader(fd)
 
-    release(fd)
+    release_fd(fd)
     loop.add_reader(fd, on_readable, fd)
     _waits[fd, False] = end
 
 
-def release(fd: int) -> None:
+def release_fd(fd: int) -> None:
     """End all waits for `fd`. Call it before closing a descriptor for which a task may wait.
 
     libuv aborts the process if it is to watch a closed descriptor.

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from common.errors import Invalid
-from common.numbers import is_number
+from common.numbers import is_whole_number
 
 # A resource as in Docker's API: {"NamedResourceSpec" or "DiscreteResourceSpec": {Kind, Value}}
 GenericResource = dict[str, object]
@@ -27,7 +27,7 @@ def parse(lines: Iterable[str]) -> tuple[GenericResource, ...]:
         kind, _, value = line.partition("=")
         if not _WORD.fullmatch(kind) or not _WORD.fullmatch(value):
             raise Invalid(f"generic resource {line[:80]!r} is not like ssd=3 or gpu=GPU-1")
-        if is_number(value) and int(value) > _HAS_MAX:
+        if is_whole_number(value) and int(value) > _HAS_MAX:
             raise Invalid(
                 f"generic resource {line[:80]!r}: the number is too large; if it is a name, put a "
                 "letter before it"
@@ -40,27 +40,29 @@ def parse(lines: Iterable[str]) -> tuple[GenericResource, ...]:
             )
         known.append(value)
     return tuple(
-        counted(kind, int(value)) if is_number(value) else named(kind, value)
+        discrete_resource(kind, int(value))
+        if is_whole_number(value)
+        else named_resource(kind, value)
         for kind, given in values.items()
         for value in given
     )
 
 
-def named(kind: str, name: str) -> GenericResource:
+def named_resource(kind: str, name: str) -> GenericResource:
     return {_NAMED: {"Kind": kind, "Value": name}}
 
 
-def counted(kind: str, count: int) -> GenericResource:
+def discrete_resource(kind: str, count: int) -> GenericResource:
     return {_COUNTED: {"Kind": kind, "Value": count}}
 
 
-def is_wanted(resource: GenericResource) -> bool:
+def is_nonzero(resource: GenericResource) -> bool:
     """Whether a reservation is for at least one resource."""
     spec = resource.get(_COUNTED)
     return not isinstance(spec, Mapping) or spec.get("Value", 0) != 0
 
 
-def check(wanted: Iterable[GenericResource]) -> None:
+def check_reservations(wanted: Iterable[GenericResource]) -> None:
     """Raise Invalid if a reservation has no valid kind or number, or if two have the same kind."""
     kinds = set[str]()
     for resource in wanted:
@@ -81,7 +83,7 @@ def check(wanted: Iterable[GenericResource]) -> None:
         kinds.add(kind)
 
 
-def counts(resources: Iterable[GenericResource]) -> dict[str, int]:
+def counts_by_kind(resources: Iterable[GenericResource]) -> dict[str, int]:
     """Return the number of resources of each kind. A named resource (one GPU) counts as one."""
     found: dict[str, int] = {}
     for resource in resources:
@@ -94,7 +96,7 @@ def counts(resources: Iterable[GenericResource]) -> dict[str, int]:
     return found
 
 
-def names(resources: Iterable[GenericResource]) -> dict[str, tuple[str, ...]]:
+def names_by_kind(resources: Iterable[GenericResource]) -> dict[str, tuple[str, ...]]:
     """Return the names of the resources, by kind. Resources without names are left out."""
     found: dict[str, tuple[str, ...]] = {}
     for resource in resources:
@@ -104,11 +106,11 @@ def names(resources: Iterable[GenericResource]) -> dict[str, tuple[str, ...]]:
     return found
 
 
-def environment(claimed: Iterable[GenericResource]) -> tuple[str, ...]:
+def to_env_vars(claimed: Iterable[GenericResource]) -> tuple[str, ...]:
     """Return environment variables for `claimed`, such as DOCKER_RESOURCE_GPU=GPU-1,GPU-2."""
     claimed = tuple(claimed)
-    named_ones = names(claimed)
+    named_ones = names_by_kind(claimed)
     return tuple(
         f"DOCKER_RESOURCE_{kind.upper()}={','.join(named_ones.get(kind, (str(count),)))}"
-        for kind, count in counts(claimed).items()
+        for kind, count in counts_by_kind(claimed).items()
     )

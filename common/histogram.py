@@ -16,7 +16,7 @@ class Histogram:
         self.counts = [0] * (len(BOUNDS) + 1)
         self.sum_s = 0.0
 
-    def add(self, seconds: float) -> None:
+    def observe(self, seconds: float) -> None:
         """Count one duration. A negative one counts as 0; it can occur if two clocks differ."""
         seconds = max(seconds, 0.0)
         self.counts[bisect_left(BOUNDS, seconds)] += 1

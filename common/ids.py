@@ -16,7 +16,7 @@ _DIGITS = bytes(ord(_ALPHABET[byte % 36]) for byte in range(256))
 _UNEVEN = bytes(range(256 // 36 * 36, 256))
 
 
-class Ids:
+class IdGenerator:
     """Creates ids.
 
     The same random source gives the same ids, so that simulations can be repeated.
@@ -32,11 +32,11 @@ class Ids:
             digits = self._rng.randbytes(32).translate(_DIGITS, _UNEVEN)
         return digits[:_LENGTH].decode()
 
-    def name(self, taken: Container[str]) -> str:
+    def new_name(self, taken: Container[str]) -> str:
         """Return a readable name that is valid in DNS and not in `taken`."""
-        return random_names.new(self._rng, taken, "-")
+        return random_names.generate(self._rng, taken, "-")
 
-    def hex(self, length: int = 64) -> str:
+    def new_hex(self, length: int = 64) -> str:
         """Return `length` random hexadecimal digits, such as the id of a container."""
         return f"{self._rng.getrandbits(length * 4):0{length}x}"
 

@@ -103,7 +103,7 @@ def task_reason(message: str, err: str) -> Reason:
     return (_first_match(_TASK_ERRORS, err) or Reason.OTHER) if err else Reason.NONE
 
 
-def task_subject(err: str) -> str:
+def task_blocking_resource(err: str) -> str:
     found = re.search(_SUBJECT, err)
     return "".join(found.groups("")) if found else ""
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import TextIO
 
 from common.errors import Invalid
-from common.printable import printable
+from common.redaction import redact_credentials
 
 # Load the codec now, because the log must also work when no file can be opened any more.
 _ESCAPES = codecs.lookup("unicode_escape").name
@@ -29,7 +29,7 @@ _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", 
 
 
 @contextlib.contextmanager
-def fields(**values: object) -> Iterator[None]:
+def log_context(**values: object) -> Iterator[None]:
     """Add `values` to each log line of this block, and of the asyncio tasks created in it."""
     token = _fields.set(_fields.get() + tuple(values.items()))
     try:
@@ -53,10 +53,12 @@ class KeyValueFormatter(logging.Formatter):
         pairs |= {key: value for key, value in vars(record).items() if key not in _STANDARD}
         if record.exc_info:
             pairs["trace"] = self.formatException(record.exc_info)
-        return " ".join(f"{key}={quoted(printable(value))}" for key, value in pairs.items())
+        return " ".join(
+            f"{key}={quote_log_value(redact_credentials(value))}" for key, value in pairs.items()
+        )
 
 
-def quoted(value: object) -> str:
+def quote_log_value(value: object) -> str:
     """Return `value` as text for a log line.
 
     The text gets quotes if it is empty, or has a space, a ", a = or an unprintable character.
@@ -114,11 +116,11 @@ def shorten_cancelled_handshake(record: logging.LogRecord) -> bool:
 def _shorten(record: logging.LogRecord, message: str, error: BaseException) -> None:
     record.levelno, record.levelname = logging.INFO, "INFO"
     record.msg, record.args = message, ()
-    record.reason = " ".join(printable(error).split())[:200]
+    record.reason = " ".join(redact_credentials(error).split())[:200]
     record.exc_info = record.exc_text = None
 
 
-class LineLimit(logging.Filter):
+class RateLimitFilter(logging.Filter):
     """Passes `lines` records of each level in `period_s` seconds, and drops further ones.
 
     The next record that passes has the number of dropped records in its field `dropped`.
@@ -140,12 +142,12 @@ class LineLimit(logging.Filter):
         return count < self._lines
 
 
-def limited_logger(name: str) -> logging.Logger:
+def rate_limited_logger(name: str) -> logging.Logger:
     """Return a logger for lines that anybody on the network can cause. Call it once for a name."""
     logger = logging.getLogger(name)
     logger.addFilter(shorten_http_error)
     logger.addFilter(shorten_disconnect)
-    logger.addFilter(LineLimit())
+    logger.addFilter(RateLimitFilter())
     return logger
 
 

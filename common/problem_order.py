@@ -7,7 +7,7 @@ P = TypeVar("P")
 _DEPTH_MAX = 50  # number of services through which a chain of dependencies is followed
 
 
-def causes_first(
+def sort_causes_first(
     problems: Sequence[P], facts: Callable[[P], tuple[str, str, Sequence[str]]]
 ) -> list[P]:
     """Return errors before warnings, and among them each cause before those that wait for it.

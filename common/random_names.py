@@ -17,7 +17,7 @@ _RIGHT = (
 )
 
 
-def new(rng: random.Random, taken: Container[str], joined_by: str = "_") -> str:
+def generate(rng: random.Random, taken: Container[str], joined_by: str = "_") -> str:
     """Return a name that is not in `taken`, such as swift_herring.
 
     If several random names in a row are taken, a number is added to the name.

@@ -39,10 +39,10 @@ _Part = Callable[[_Search, set[int]], set[int]]
 
 def search(pattern: str, text: str) -> bool:
     """Whether `pattern` matches any part of `text`. Raises re.error, and Invalid at a limit."""
-    return bool(matching(pattern, (text,), _STEPS))
+    return bool(filter_matches(pattern, (text,), _STEPS))
 
 
-def matching(pattern: str, texts: Iterable[str], steps: int) -> set[str]:
+def filter_matches(pattern: str, texts: Iterable[str], steps: int) -> set[str]:
     """Return the `texts` that `search` would accept, with one limit of `steps` for all of them."""
     if _SPECIAL.isdisjoint(pattern):
         return {text for text in texts if pattern in text}

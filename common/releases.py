@@ -11,7 +11,7 @@ _MARK = "+shoal."
 
 
 @functools.lru_cache(maxsize=100)
-def numbers(release: str) -> tuple[int, int, int]:
+def parse_release(release: str) -> tuple[int, int, int]:
     """Return the three numbers of `release`. Missing numbers are 0."""
     found = [int(number) for number in re.findall(r"\d{1,9}", release)[:3]]
     major, minor, patch = found + [0] * (3 - len(found))
@@ -20,7 +20,7 @@ def numbers(release: str) -> tuple[int, int, int]:
 
 def is_older(release: str, than: str) -> bool:
     """Whether `release` is older than `than`. For example, 0.9.1 is older than 0.10.0."""
-    return numbers(release) < numbers(than)
+    return parse_release(release) < parse_release(than)
 
 
 def engine_version(release: str) -> str:
@@ -32,7 +32,7 @@ def engine_version(release: str) -> str:
     return f"{_DOCKER}{_MARK}{release.replace('.', '-')}"
 
 
-def release_of(engine: str) -> str:
+def release_from_engine(engine: str) -> str:
     """Return the release of Shoal in a daemon's engine version.
 
     Daemons of release 0.1.0 report only the release, without a version of Docker.

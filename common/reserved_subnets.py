@@ -11,7 +11,7 @@ _PURPOSES = {
 }
 
 
-def conflict(subnet: IPv4Network | IPv6Network) -> str:
+def describe_overlap(subnet: IPv4Network | IPv6Network) -> str:
     """Return a text with the reserved range that overlaps with `subnet`, or "" if none does."""
     for taken, purpose in _PURPOSES.items():
         if subnet.overlaps(taken):

@@ -20,7 +20,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_own_thread
 from common.errors import Invalid, Unavailable
-from common.programs import memory_file
+from common.subprocesses import memory_file
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -4,7 +4,7 @@ import enum
 from typing import NamedTuple
 
 
-class State(enum.StrEnum):
+class VerdictState(enum.StrEnum):
     READY = "ready"
     WAITING = "waiting"
     FAILED = "failed"
@@ -12,9 +12,14 @@ class State(enum.StrEnum):
 
 
 class Verdict(NamedTuple):
-    state: State
+    state: VerdictState
     reason: str = ""
 
 
 # A command ends with WAITING when its time limit is reached.
-EXIT_CODES = {State.READY: 0, State.WAITING: 1, State.FAILED: 1, State.UNVERIFIED: 3}
+EXIT_CODES = {
+    VerdictState.READY: 0,
+    VerdictState.WAITING: 1,
+    VerdictState.FAILED: 1,
+    VerdictState.UNVERIFIED: 3,
+}

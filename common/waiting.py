@@ -13,7 +13,7 @@ async def at_most(timeout_s: float | None) -> AsyncIterator[None]:
             yield
 
 
-async def wait_set(event: asyncio.Event, timeout_s: float | None) -> bool:
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
     """Wait until `event` is set. Return False if `timeout_s` is over first."""
     try:
         async with asyncio.timeout(timeout_s):

@@ -10,28 +10,28 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 
 from common.clock import Clock
-from common.ids import Ids
+from common.ids import IdGenerator
 from manager.raft.node import RaftNode
 from manager.store.store import Store
 
 if TYPE_CHECKING:
     from manager.alerts.notifier import Notifier
     from manager.api.api import Api
-    from manager.backups.plans import Plans
-    from manager.backups.runner import Backups
+    from manager.backups.plans import BackupPlans
+    from manager.backups.restore.coordinator import RestoreCoordinator
+    from manager.backups.runner import BackupRunner
     from manager.control.loop import Loop
     from manager.deployments.route_checks import RouteChecks
     from manager.dispatcher.dispatcher import Dispatcher
-    from manager.local_volumes.returns import Returns
-    from manager.local_volumes.volume_moves import VolumeMoves
-    from manager.restores.front import Restores
+    from manager.volume_operations.reverts import VolumeReverts
+    from manager.volume_operations.volume_moves import VolumeMoves
 
 
 class Runnable(Protocol):
     async def run(self) -> None: ...
 
 
-class Term(msgspec.Struct, frozen=True):
+class LeaderComponents(msgspec.Struct, frozen=True):
     """The components of a manager that run only while it leads.
 
     Each time that the manager becomes the leader, it creates them again. `volume_moves` and
@@ -42,20 +42,20 @@ class Term(msgspec.Struct, frozen=True):
     loops: Sequence["Loop"]
     others: Sequence[Runnable]
     volume_moves: "VolumeMoves"
-    restores: "Restores"
-    returns: "Returns"
+    restores: "RestoreCoordinator"
+    returns: "VolumeReverts"
     notifier: "Notifier"  # its `run` needs the manager's history
     routes: "RouteChecks"  # its `count_requests` needs the manager's connections to nodes
-    backups: "Backups"
-    plans: "Plans"
+    backups: "BackupRunner"
+    plans: "BackupPlans"
 
 
-class Parts(Protocol):
+class Components(Protocol):
     """The components of a manager that always exist, even while it does not lead."""
 
     @property
     def api(self) -> "Api": ...
-    def term(self) -> Term: ...
+    def create_leader_components(self) -> LeaderComponents: ...
 
 
-MakeComponents = Callable[[Store, RaftNode, Clock, Ids, random.Random], Parts]
+MakeComponents = Callable[[Store, RaftNode, Clock, IdGenerator, random.Random], Components]

@@ -7,55 +7,55 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.csi import client as csi
 from common.docker.docker_plugins import DockerPlugins
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.to_process import run_in_process
 from manager import leader_loops
+from manager.acme.acme_client import AcmeClient
+from manager.acme.challenge_probe import probe_host
+from manager.acme.issuer import Issuer
 from manager.alerts import webhook
 from manager.alerts.notifier import Notifier
 from manager.api.api import Api
-from manager.api.manager_status import managers_of
-from manager.backups.plans import Plans
-from manager.backups.recovery_hold import HeldDuringRecovery
-from manager.backups.runner import Backups
+from manager.api.manager_status import list_managers
+from manager.backups.jobs.backup_jobs import BackupJobs
+from manager.backups.jobs.pre_backup_hooks import PreBackupHooks
+from manager.backups.plans import BackupPlans
+from manager.backups.recovery.loop_gate import RecoveryGate
+from manager.backups.restore.coordinator import RestoreCoordinator
+from manager.backups.runner import BackupRunner
 from manager.ca import certificates
 from manager.ca.join_tokens import new_token
 from manager.ca.root_rotation import RootRotation
-from manager.certificates.acme_client import AcmeClient
-from manager.certificates.issuer import Issuer
-from manager.certificates.probe import probe
-from manager.cluster_release import ClusterRelease
-from manager.component_types import Runnable, Term
+from manager.cluster_upgrade import ClusterUpgrader
+from manager.component_types import LeaderComponents, Runnable
 from manager.control.loop import Loop
+from manager.csi.csi_controller import CSIController
+from manager.csi.provisioner import Provisioner
 from manager.deployments.deployer import Deployer
 from manager.deployments.route_checks import RouteChecks
-from manager.dispatcher.assignments.secret_plugin_client import asking
+from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.liveness.node_listener import takes_connections
-from manager.local_volumes.abandoned_copies import AbandonedCopies
-from manager.local_volumes.owners import VolumeOwners
-from manager.local_volumes.returns import Returns
-from manager.local_volumes.sizes import StoredSizes
-from manager.local_volumes.volume_moves import VolumeMoves
+from manager.dispatcher.liveness.tcp_probe import accepts_connections
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.garbage_collector import GarbageCollector
-from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.volume_enforcer import VolumeEnforcer
+from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode
-from manager.restores.front import Restores
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
-from manager.volume_backups.backup_jobs import BackupJobs
-from manager.volume_backups.before_commands import BeforeCommands
-from manager.volumes.csi_controller import CSIController
-from manager.volumes.provisioner import Provisioner
+from manager.volume_operations.abandoned_copies import AbandonedCopies
+from manager.volume_operations.reverts import VolumeReverts
+from manager.volume_operations.sizes import VolumeSizeRecorder
+from manager.volume_operations.stack_ownership import VolumeOwnerReconciler
+from manager.volume_operations.volume_moves import VolumeMoves
 
 
-class ManagerParts:
+class ManagerComponents:
     """Creates the components of a manager."""
 
     def __init__(
@@ -64,7 +64,7 @@ class ManagerParts:
         store: Store,
         raft: RaftNode,
         clock: Clock,
-        ids: Ids,
+        ids: IdGenerator,
         rng: random.Random,
         config: DaemonConfig,
     ) -> None:
@@ -82,7 +82,7 @@ class ManagerParts:
             store=store,
             ids=ids,
             clock=clock,
-            managers=lambda: managers_of(raft.status),
+            managers=lambda: list_managers(raft.status),
             new_token=lambda root: new_token(root.encode(), rng),
             new_unlock_key=lambda: new_unlock_key(rng),
             new_root=self._new_root,
@@ -91,34 +91,34 @@ class ManagerParts:
     async def _new_root(self, cluster_id: str, certificate: str, key: str) -> tuple[str, str]:
         given = certificate.encode(), key.encode()
         root, own = await run_in_process(
-            certificates.root_of, cluster_id, self._clock.now(), *given
+            certificates.load_or_create_root, cluster_id, self._clock.now(), *given
         )
         return root.decode(), own.decode()
 
-    def term(self) -> Term:
+    def create_leader_components(self) -> LeaderComponents:
         dispatcher = Dispatcher(
             self._store,
             self._clock,
             self._rng,
-            silent_elsewhere=lambda node_id: self._raft.status.is_silent(node_id),
-            ask_driver=asking(self._plugins, self._store),
-            takes_connections=takes_connections,
+            silent_elsewhere=lambda node_id: self._raft.status.is_peer_unreachable(node_id),
+            ask_driver=plugin_secret_fetcher(self._plugins, self._store),
+            takes_connections=accepts_connections,
             first_leader=self._raft.is_first_leader,
         )
         scheduler = Scheduler()
-        own = (one.node_id for one in managers_of(self._raft.status) if one.leader)
+        own = (one.node_id for one in list_managers(self._raft.status) if one.leader)
         own_id = next(own, "")
         route_checks = RouteChecks(self._store, own_id)
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),
-            ClusterRelease(),
-            HeldDuringRecovery(Deployer(self.api.deployments, route_checks)),
-            HeldDuringRecovery(CronJobs(), in_drills=True),
+            ClusterUpgrader(),
+            RecoveryGate(Deployer(self.api.deployments, route_checks)),
+            RecoveryGate(CronJobs(), in_drills=True),
             BackupJobs(self._ids),
             ConstraintEnforcer(),
             VolumeEnforcer(),
-            HomeReconciler(),
-            VolumeOwners(),
+            VolumeHomeReconciler(),
+            VolumeOwnerReconciler(),
             Reaper(),
             GarbageCollector(),
             Autoscaler(dispatcher.usage),
@@ -128,27 +128,33 @@ class ManagerParts:
         moves = VolumeMoves(
             store=self._store,
             asks=dispatcher.local_volumes,
-            listener_of=dispatcher.listener_of,
+            listener_of=dispatcher.node_address,
             planner=self.api.planner,
             routes=route_checks,
             clock=self._clock,
             ids=self._ids,
         )
-        asks, before = dispatcher.local_volumes, BeforeCommands(self._store, dispatcher.execs)
-        backups = Backups(
-            store=self._store, asks=asks, clock=self._clock, own_id=own_id, before=before.run_in
+        asks, before = dispatcher.local_volumes, PreBackupHooks(self._store, dispatcher.execs)
+        backups = BackupRunner(
+            store=self._store,
+            asks=asks,
+            clock=self._clock,
+            own_id=own_id,
+            before=before.run_in_service,
         )
         others: list[Runnable] = [
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
             AbandonedCopies(self._store, dispatcher.local_volumes),
-            StoredSizes(self._store, dispatcher.local_volumes),
+            VolumeSizeRecorder(self._store, dispatcher.local_volumes),
             before,
             backups,
-            Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
+            Issuer(
+                store=self._store, clock=self._clock, authority=self._authority, probe=probe_host
+            ),
         ]
-        restores = Restores(
+        restores = RestoreCoordinator(
             store=self._store,
             moves=moves,
             repository=backups.repository,
@@ -156,15 +162,15 @@ class ManagerParts:
             ids=self._ids,
             logs=dispatcher.logs,
         )
-        returns = Returns(store=self._store, moves=moves, ids=self._ids)
+        returns = VolumeReverts(store=self._store, moves=moves, ids=self._ids)
         notifier = Notifier(
             store=self._store,
             clock=self._clock,
-            managers=lambda: managers_of(self._raft.status),
+            managers=lambda: list_managers(self._raft.status),
             call=partial(webhook.call, self._proxies),
             traffic=route_checks.traffic,
         )
-        return Term(
+        return LeaderComponents(
             dispatcher,
             loops,
             others,
@@ -174,5 +180,5 @@ class ManagerParts:
             notifier=notifier,
             routes=route_checks,
             backups=backups,
-            plans=Plans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
+            plans=BackupPlans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
         )

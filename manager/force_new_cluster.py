@@ -22,8 +22,8 @@ from common.waiting import at_most
 from manager.ca import revocation
 from manager.raft.keyring import Keyring
 from manager.raft.message import Entry, EntryKind, Member
-from manager.raft.recover_cluster import force, replay, survey
-from manager.raft.storage import FileDisk
+from manager.raft.recover_cluster import force_single_member, replay_log, summarize_log
+from manager.raft.storage import FileStorage
 from manager.store.change import Put, decode_entry, encode_entry, encode_put
 from manager.store.store import Store, View
 from manager.store.tables import KINDS
@@ -42,7 +42,7 @@ class LostManager(Model, frozen=True, kw_only=True):
     addr: str = ""
 
 
-class Prospect(Model, frozen=True, kw_only=True):
+class NewClusterPreview(Model, frozen=True, kw_only=True):
     """The effect of forcing a new cluster from this manager: what it would keep and remove."""
 
     node_id: str
@@ -61,16 +61,16 @@ class Prospect(Model, frozen=True, kw_only=True):
     leader_silent_seconds: float | None = None  # None: no leader since this manager's start
 
 
-def prospect(manager: "Manager") -> Prospect:
+def preview_new_cluster(manager: "Manager") -> NewClusterPreview:
     """Return the effect of forcing a new cluster from `manager`.
 
     Raises Conflict if a new cluster cannot be forced now.
     """
-    check_lost(manager)
+    check_quorum_lost(manager)
     raft, view = manager.raft.raft, manager.store.view()
-    found = survey(raft.log, raft.term)
+    found = summarize_log(raft.log, raft.term)
     hostnames = {node.id: node.description.hostname for node in view.find(Node)}
-    return Prospect(
+    return NewClusterPreview(
         node_id=manager.node_id,
         raft_id=manager.raft.member_id,
         term=found.term,
@@ -88,7 +88,7 @@ def prospect(manager: "Manager") -> Prospect:
         ),
         objects=_count(view),
         last_change=_last_change(view),
-        leader_silent_seconds=manager.raft.silence_s,
+        leader_silent_seconds=manager.raft.leader_silence_s,
     )
 
 
@@ -104,10 +104,10 @@ async def wait_until_leader_lost(manager: "Manager") -> None:
     except (ShoalError, TimeoutError):
         if leader:
             async with at_most(MISSED_S):
-                await manager.wait_other_leader(leader)
+                await manager.wait_for_new_leader(leader)
 
 
-def check_lost(manager: "Manager") -> None:
+def check_quorum_lost(manager: "Manager") -> None:
     """Raise Conflict if the cluster still has a leader and other members.
 
     Forcing a new cluster would then result in two clusters. Conflict is also raised if this manager
@@ -124,7 +124,7 @@ def check_lost(manager: "Manager") -> None:
         raise Conflict("this manager has no log yet; use another manager")
 
 
-async def make_survivor(disk: FileDisk, survivor: Member, clock: Clock) -> None:
+async def make_sole_member(disk: FileStorage, survivor: Member, clock: Clock) -> None:
     """Change the log on `disk`, so that `survivor` is the only member of the cluster.
 
     Closes `disk`. Raises ShoalError. After StorageFailed, the log has either the old or the new
@@ -132,12 +132,14 @@ async def make_survivor(disk: FileDisk, survivor: Member, clock: Clock) -> None:
     """
     store = Store(clock)
     try:
-        await force(disk, survivor, store, lambda: _alone(store.view(), survivor, clock.now()))
+        await force_single_member(
+            disk, survivor, store, lambda: _alone(store.view(), survivor, clock.now())
+        )
     finally:
         await disk.close()
 
 
-async def stored_state(disk: FileDisk, clock: Clock) -> View:
+async def load_stored_state(disk: FileStorage, clock: Clock) -> View:
     """Return the cluster's state from the log on `disk`, and close `disk`.
 
     No RaftNode may use `disk` at the same time.
@@ -146,13 +148,13 @@ async def stored_state(disk: FileDisk, clock: Clock) -> View:
     """
     store = Store(clock)
     try:
-        await replay(disk, await disk.load(), store)
+        await replay_log(disk, await disk.load(), store)
     finally:
         await disk.close()
     return store.view()
 
 
-def keep_unlock_key(view: View, keyring: Keyring) -> bytes:
+def lost_autolock_entry(view: View, keyring: Keyring) -> bytes:
     """Return a log entry that repeats a lost change of autolock, or b"" if none was lost.
 
     Otherwise, the keyring would return to an old unlock key, which the user has thrown away.
@@ -174,7 +176,9 @@ def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:
     """
     changes = []
     for node in view.find(Node):
-        changed = _as_manager(node, survivor) if node.id == survivor.node_id else as_worker(node)
+        changed = (
+            _as_manager(node, survivor) if node.id == survivor.node_id else demote_to_worker(node)
+        )
         if changed != node:
             changed = msgspec.structs.replace(changed, updated_at=now)
             changes.append(encode_put(changed))
@@ -182,7 +186,7 @@ def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:
         alone = cluster
         for node in view.find(Node):
             if node.role is Role.MANAGER and node.id != survivor.node_id:
-                alone = revocation.with_lost(alone, node.id, now)
+                alone = revocation.revoke_lost_manager(alone, node.id, now)
         if alone != cluster:
             changes.append(encode_put(msgspec.structs.replace(alone, updated_at=now)))
     return encode_entry(changes) if changes else b""
@@ -194,7 +198,7 @@ def _as_manager(node: Node, survivor: Member) -> Node:
     return msgspec.structs.replace(node, spec=spec, role=Role.MANAGER, manager_status=status)
 
 
-def as_worker(node: Node) -> Node:
+def demote_to_worker(node: Node) -> Node:
     spec = msgspec.structs.replace(node.spec, role=Role.WORKER)
     return msgspec.structs.replace(node, spec=spec, role=Role.WORKER, manager_status=None)
 

@@ -4,16 +4,16 @@ import asyncio
 from collections.abc import Iterable
 
 from common.clock import Clock
-from common.ids import Ids
+from common.ids import IdGenerator
 from manager.allocator.allocator import Allocator
-from manager.backups.recovery_hold import HeldDuringRecovery
-from manager.control.loop import Loop, LoopTurns, run
+from manager.backups.recovery.loop_gate import RecoveryGate
+from manager.control.loop import Loop, LoopTurnLock, run
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 
 
-def service_loops(ids: Ids, scheduler: Scheduler) -> list[Loop]:
+def service_loops(ids: IdGenerator, scheduler: Scheduler) -> list[Loop]:
     """Return the loops that create the tasks of services, and assign addresses and nodes.
 
     The other loops ask the scheduler for nodes. So the scheduler is the first loop, and usually
@@ -21,17 +21,17 @@ def service_loops(ids: Ids, scheduler: Scheduler) -> list[Loop]:
     """
     return [
         scheduler,
-        Allocator(scheduler.place_new),
-        HeldDuringRecovery(Orchestrator(ids, scheduler.place_new)),
+        Allocator(scheduler.place_new_tasks),
+        RecoveryGate(Orchestrator(ids, scheduler.place_new_tasks)),
     ]
 
 
-async def lead(store: Store, loops: Iterable[Loop], clock: Clock) -> None:
+async def run_leader_loops(store: Store, loops: Iterable[Loop], clock: Clock) -> None:
     """Run the leader's loops until cancelled.
 
     If one loop fails, all of them end, and its error is raised in an exception group.
     """
-    turns = LoopTurns()
+    turns = LoopTurnLock()
     async with asyncio.TaskGroup() as group:
         for loop in loops:
             running = run(loop, store, clock, turns)

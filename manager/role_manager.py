@@ -4,8 +4,8 @@ A worker that should be a manager gets this role at once. Then it gets a new cer
 to join Raft. A manager that should be a worker is first removed from Raft, and gets its new role
 after that. So no member with a vote ever has the certificate of a worker.
 
-`plan` finds the next steps by comparing the stored nodes with the Raft members. So a step that
-failed is planned again, and a new leader continues where the previous one stopped.
+`plan_role_changes` finds the next steps by comparing the stored nodes with the Raft members. So a
+step that failed is planned again, and a new leader continues where the previous one stopped.
 """
 
 import asyncio
@@ -20,9 +20,9 @@ from common.clock import Clock
 from common.errors import ShoalError
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, Role
-from common.waiting import wait_set
+from common.waiting import wait_for_event
 from manager.ca import revocation
-from manager.raft.membership import Change, Promote, Remove
+from manager.raft.membership import Change, PromoteLearner, RemoveMember
 from manager.raft.message import Member
 from manager.raft.status import RaftStatus
 from manager.store.store import Store, Tx
@@ -50,11 +50,11 @@ class SetManagerStatus(msgspec.Struct, frozen=True):
     status: ManagerStatus | None
 
 
-class HandOver(msgspec.Struct, frozen=True):
+class TransferLeadership(msgspec.Struct, frozen=True):
     """Transfer leadership, because this manager has to be removed. The next leader removes it."""
 
 
-Step = SetRole | SetManagerStatus | Promote | Remove | HandOver
+RoleStep = SetRole | SetManagerStatus | PromoteLearner | RemoveMember | TransferLeadership
 
 
 class Raft(Protocol):
@@ -65,16 +65,16 @@ class Raft(Protocol):
     @property
     def status(self) -> RaftStatus: ...
     async def change_members(self, change: Change) -> None: ...
-    async def transfer(self) -> None: ...
+    async def transfer_leadership(self) -> None: ...
     async def wait_change(self, seen: RaftStatus) -> RaftStatus: ...
 
 
-def plan(
+def plan_role_changes(
     nodes: Sequence[Node],
     members: Sequence[Member],
     own_id: str,
     refused: Collection[str] = (),
-) -> list[Step]:
+) -> list[RoleStep]:
     """Return the next steps to change the roles of nodes.
 
     At most one step changes the Raft members, because only one such change can run at a time.
@@ -83,13 +83,15 @@ def plan(
     come first, because their change may be what a removal needs to keep the quorum.
     """
     by_node = {member.node_id: member for member in members}
-    steps: list[Step] = [step for node in nodes for step in _role_steps(node, by_node.get(node.id))]
+    steps: list[RoleStep] = [
+        step for node in nodes for step in _role_steps(node, by_node.get(node.id))
+    ]
     change = _member_change(nodes, members, own_id, refused)
     return steps if change is None else [*steps, change]
 
 
-def _role_steps(node: Node, member: Member | None) -> list[Step]:
-    steps: list[Step] = []
+def _role_steps(node: Node, member: Member | None) -> list[RoleStep]:
+    steps: list[RoleStep] = []
     if node.spec.role is Role.MANAGER and node.role is Role.WORKER:
         steps.append(SetRole(node.id, Role.MANAGER))
     if node.spec.role is Role.WORKER and node.role is Role.MANAGER and member is None:
@@ -102,20 +104,22 @@ def _role_steps(node: Node, member: Member | None) -> list[Step]:
 
 def _member_change(
     nodes: Sequence[Node], members: Sequence[Member], own_id: str, refused: Collection[str]
-) -> Promote | Remove | HandOver | None:
+) -> PromoteLearner | RemoveMember | TransferLeadership | None:
     wanted = {node.id for node in nodes if node.spec.role is Role.MANAGER}
     surplus = [member for member in members if member.node_id not in wanted]
     others = [member for member in members if not member.learner and member.id != own_id]
-    changes: list[Promote | Remove] = [Remove(one.id) for one in surplus if one.id != own_id]
+    changes: list[PromoteLearner | RemoveMember] = [
+        RemoveMember(one.id) for one in surplus if one.id != own_id
+    ]
     if surplus and others and not changes:
-        return HandOver()
+        return TransferLeadership()
     # If this manager has to be removed, but no other one has a vote, a learner first needs a vote.
-    changes += [Promote(one.id) for one in members if one.learner and one not in surplus]
+    changes += [PromoteLearner(one.id) for one in members if one.learner and one not in surplus]
     return min(changes, key=lambda change: change.id in refused, default=None)
 
 
 class RoleManager:
-    """Runs the steps of `plan` on the leader."""
+    """Runs the steps of `plan_role_changes` on the leader."""
 
     def __init__(self, store: Store, raft: Raft, clock: Clock) -> None:
         self._store = store
@@ -135,7 +139,7 @@ class RoleManager:
             while True:
                 news.clear()
                 pause_s = await self._round()
-                await wait_set(news, pause_s)
+                await wait_for_event(news, pause_s)
 
     async def _watch_nodes(self, news: asyncio.Event) -> None:
         with self._store.watch(kinds=frozenset({Node})) as watcher:
@@ -156,31 +160,33 @@ class RoleManager:
         """
         await self._forget_removed()
         members = self._raft.status.members
-        steps = plan(self._store.view().find(Node), members, self._raft.member_id, self._refused)
+        steps = plan_role_changes(
+            self._store.view().find(Node), members, self._raft.member_id, self._refused
+        )
         if writes := [step for step in steps if isinstance(step, SetRole | SetManagerStatus)]:
-            await self._store.update(lambda tx: write_steps(tx, writes, self._clock.now()))
+            await self._store.update(lambda tx: store_role_changes(tx, writes, self._clock.now()))
         for step in steps:
             try:
                 await self._change(step)
             except ShoalError as error:
                 log.debug("cannot change the Raft members yet", extra={"reason": str(error)})
-                if isinstance(step, Promote | Remove):
+                if isinstance(step, PromoteLearner | RemoveMember):
                     if step.id in self._refused:
                         self._refused.clear()  # all were tried, so each gets another turn
                     self._refused.add(step.id)
-                return LEARNER_S if isinstance(step, Promote) else RETRY_S
+                return LEARNER_S if isinstance(step, PromoteLearner) else RETRY_S
         return RETRY_S
 
-    async def _change(self, step: Step) -> None:
+    async def _change(self, step: RoleStep) -> None:
         match step:
-            case Promote() | Remove():
+            case PromoteLearner() | RemoveMember():
                 await self._raft.change_members(step)
                 log.info("the Raft members have changed", extra={"change": step})
-            case HandOver():
+            case TransferLeadership():
                 log.info("this manager was demoted; transferring leadership")
-                await self._raft.transfer()
+                await self._raft.transfer_leadership()
             case SetRole() | SetManagerStatus():
-                pass  # `write_steps` has already stored the change
+                pass  # `store_role_changes` has already stored the change
 
     async def _forget_removed(self) -> None:
         now = self._clock.now()
@@ -188,7 +194,9 @@ class RoleManager:
             await self._store.update(lambda tx: _forget(tx, now))
 
 
-def write_steps(tx: Tx, writes: Sequence[SetRole | SetManagerStatus], now: dt.datetime) -> None:
+def store_role_changes(
+    tx: Tx, writes: Sequence[SetRole | SetManagerStatus], now: dt.datetime
+) -> None:
     """Store the changes of `writes`. A demotion also revokes the manager's certificates."""
     for step in writes:
         node = tx.get(Node, step.node_id)
@@ -200,9 +208,9 @@ def write_steps(tx: Tx, writes: Sequence[SetRole | SetManagerStatus], now: dt.da
                 tx.put(msgspec.structs.replace(node, role=step.role))
                 for cluster in tx.find(Cluster):
                     if step.role is Role.WORKER:
-                        tx.put(revocation.with_demoted(cluster, node.id, now))
+                        tx.put(revocation.revoke_demoted_manager(cluster, node.id, now))
                     elif revocation.was_manager(cluster, node.id):
-                        tx.put(revocation.with_promoted(cluster, node.id))
+                        tx.put(revocation.clear_demotion(cluster, node.id))
         else:
             tx.put(msgspec.structs.replace(node, manager_status=step.status))
 

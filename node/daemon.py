@@ -23,50 +23,50 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Forbidden, NotManager
-from common.host.malloc import freeze
-from common.ids import Ids
+from common.host.memory_tuning import freeze_gc
+from common.ids import IdGenerator
 from common.model.access import Caller
 from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
-from node.api.access.identify import IDENTIFY
+from node.api.access.authentication import IDENTIFY
 from node.daemon_directories import (
-    check_same_directories,
+    check_dirs_unchanged,
+    daemon_lock,
     make_directories,
-    only_daemon,
-    pair_directories,
+    pair_state_and_run_dirs,
 )
 from node.host.limits import HEAD_LIMIT
 from node.host.systemd import (
-    ask_for_time,
-    drop_socket,
-    machine_stops,
+    add_to_fd_store,
+    extend_timeout,
+    is_host_shutting_down,
+    notify_ready,
+    remove_from_fd_store,
     runs_under_systemd,
-    store_socket,
-    tell_ready,
 )
-from node.listeners.access_port import AccessPort
 from node.listeners.api_sockets import open_sockets
-from node.listeners.client_limits import of_task
-from node.listeners.http_connection import serve
-from node.listeners.lasting_sockets import (
-    LastingSocket,
+from node.listeners.authenticated_connection import serve_authenticated
+from node.listeners.client_limits import client_for_task
+from node.listeners.http_connection import serve_http
+from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward_to_leader
+from node.listeners.persistent_sockets import (
+    PersistentSocket,
     SocketFile,
-    name_own_socket,
-    own_socket_files,
-    receive_sockets,
+    as_persistent_socket,
+    daemon_socket_files,
+    inherit_sockets,
 )
-from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward
-from node.listeners.named_connection import serve_named
-from node.listeners.tls_transport import server_context
+from node.listeners.remote_access import RemoteAccessListener
+from node.listeners.tls_transport import server_ssl_context
 from node.membership.local_state import LocalNodeState
-from node.settings_check import check
+from node.settings_check import check_new_settings
 from node.worker import Worker
-from worker.builder.build_service import Builds
+from worker.builder.build_service import BuildService
 from worker.engine.engine import Engine
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
-from worker.task_needs import TaskNeeds
+from worker.prune_protection import ResourcesUsedByTasks
 
 if TYPE_CHECKING:
     from manager.component_types import MakeComponents
@@ -98,7 +98,7 @@ class Daemon:
         self.config = config
         self.version = version
         self.clock = clock
-        self.ids = Ids(rng)
+        self.ids = IdGenerator(rng)
         self._worker = Worker(config, clock, rng)
         self._rng = rng
         self._make_app = make_app
@@ -106,23 +106,23 @@ class Daemon:
         self._swarm: Swarm | None = None
         self._runner: web.AppRunner | None = None
         self._has_runner = asyncio.Event()
-        self.access = AccessPort(config, clock, self._serve_access, self._worker.machine)
+        self.access = RemoteAccessListener(config, clock, self._serve_access, self._worker.machine)
         self._halting = False  # whether to stop the containers when this daemon stops
         self._removing = False  # whether to remove the cluster's networks when this daemon stops
-        self._unix: list[LastingSocket] = []  # the API's Unix sockets
+        self._unix: list[PersistentSocket] = []  # the API's Unix sockets
         # Copies of the API's Unix sockets, for the next daemon that starts in this process.
-        self.kept_sockets: list[LastingSocket] = []
+        self.kept_sockets: list[PersistentSocket] = []
 
     @property
     def engine(self) -> Engine:
         return self._worker.engine
 
     @property
-    def images(self) -> Images:
+    def images(self) -> ImageService:
         return self._worker.images
 
     @property
-    def builds(self) -> Builds:
+    def builds(self) -> BuildService:
         return self._worker.builds
 
     @property
@@ -133,7 +133,7 @@ class Daemon:
     def disk_warnings(self) -> tuple[str, ...]:
         return self._worker.disk.warnings
 
-    def task_needs(self) -> TaskNeeds:
+    def task_references(self) -> ResourcesUsedByTasks:
         return self._worker.task_needs()
 
     async def _route_traffic(self) -> list[RouteTraffic]:
@@ -161,18 +161,18 @@ class Daemon:
         It is loaded on first use, because it takes 4 MB of memory.
         """
         if self._swarm is None:
-            from node.api.cluster.events import relay
-            from node.make_agent import make_agent
+            from node.agent_factory import make_agent
+            from node.api.cluster.events import relay_cluster_events
 
             # The commands are loaded now, because an upgrade may replace their files later.
             from node.membership import create_cluster, join_cluster, leave_cluster, recover_cluster  # noqa: F401
+            from node.membership.cluster_membership import MembershipDeps
             from node.membership.credentials.identity import IdentityFiles
-            from node.membership.member import MembershipDeps
-            from node.membership.serving.image_holder import ImageHolder
+            from node.membership.peer_api.image_replication import ImageReplicator
             from node.membership.swarm import Swarm
             from worker.agent.usage_history import UsageHistory
 
-            freeze()
+            freeze_gc()
             deps = MembershipDeps(
                 config=self.config,
                 files=IdentityFiles(self.config.state_dir),
@@ -186,8 +186,8 @@ class Daemon:
                 serve_api=self._serve_task,
                 make_parts=self._make_parts,
                 machine=self._worker.machine,
-                read_layer=self._worker.images.offer,
-                make_image_holder=lambda client, node_id: ImageHolder(
+                read_layer=self._worker.images.serve_layer,
+                make_image_holder=lambda client, node_id: ImageReplicator(
                     images=self.images,
                     users=self.engine.references.image_users,
                     client=client,
@@ -195,17 +195,17 @@ class Daemon:
                     clock=self.clock,
                     rng=self._rng,
                 ),
-                read_volume=self._worker.volume_offers.read,
+                read_volume=self._worker.volume_offers.stream_volume,
                 usage=UsageHistory(
-                    self.engine.statistics.usages,
+                    self.engine.statistics.container_usages,
                     self.clock,
                     self.config.state_dir / "usage-history",
                 ),
                 traffic=self._route_traffic,
-                relay=lambda manager: relay(manager, self.engine.events),
+                relay=lambda manager: relay_cluster_events(manager, self.engine.events),
                 serve_access=self.access.run,
             )
-            self._swarm = Swarm(deps, self._worker.forget_cluster)
+            self._swarm = Swarm(deps, self._worker.remove_cluster_state)
         return self._swarm
 
     @property
@@ -221,10 +221,10 @@ class Daemon:
         node is not a manager any more.
         """
         member = self.swarm.member
-        sender = self.manager or self.swarm.paused
+        sender = self.manager or self.swarm.paused_manager
         if member is None or sender is None:
             raise NotManager("this node stopped being a manager; ask another manager")
-        return await forward(member.trust.client, sender, request, wait_s)
+        return await forward_to_leader(member.trust.client, sender, request, wait_s)
 
     async def stream_to_leader(self, path: str) -> Stream:
         """Open a stream to `path` of the leading manager's API.
@@ -235,7 +235,9 @@ class Daemon:
         if member is None or member.manager is None:
             raise NotManager("this node stopped being a manager; ask another manager")
         address = member.manager.leader_address or member.manager.address
-        return await member.trust.client.stream(address, f"/forward{path}", headers=caller_header())
+        return await member.trust.client.open_stream(
+            address, f"/forward{path}", headers=caller_header()
+        )
 
     async def _serve_task(self, connection: socket.socket, identify: Callable[[], Caller]) -> None:
         """Serve the API on a task's connection, with the rights that `identify` returns."""
@@ -247,13 +249,13 @@ class Daemon:
         assert self._runner is not None
         assert self._runner.server is not None
         try:
-            client = of_task(identify())
+            client = client_for_task(identify())
         except Forbidden:  # its rights have just changed
             connection.close()
             return
-        await serve_named(connection, self._runner.server, {IDENTIFY: identify}, client)
+        await serve_authenticated(connection, self._runner.server, {IDENTIFY: identify}, client)
 
-    def end_containers(self, *, uninstall: bool) -> None:
+    def stop_containers_on_exit(self, *, uninstall: bool) -> None:
         """Make this daemon stop all containers when it ends, as at a shutdown of the machine.
 
         With `uninstall`, it also removes the cluster's networks.
@@ -267,10 +269,10 @@ class Daemon:
         Addresses at which this daemon listens count as free.
         """
         if self.engine.list():
-            await read_in_thread(check_same_directories, new, self.config)
+            await read_in_thread(check_dirs_unchanged, new, self.config)
         member = self.swarm.member
         await run_in_process(
-            check,
+            check_new_settings,
             msgspec.to_builtins(new, enc_hook=str),
             msgspec.to_builtins(self.config, enc_hook=str),
             [f"unix://{each.socket.getsockname()}" for each in self._unix],
@@ -278,11 +280,11 @@ class Daemon:
             self.access.address,
         )
 
-    def keep_sockets(self) -> None:
+    def retain_sockets(self) -> None:
         """Copy the API's Unix sockets to `kept_sockets`, which stay open when this daemon ends."""
         self.kept_sockets = [each._replace(socket=each.socket.dup()) for each in self._unix]
 
-    def drop_kept_sockets(self) -> None:
+    def close_retained_sockets(self) -> None:
         """Close the copies in `kept_sockets`, because no other daemon starts in this process."""
         while self.kept_sockets:
             self.kept_sockets.pop().socket.close()
@@ -291,14 +293,14 @@ class Daemon:
         """Run the daemon until `stopping` is set. Raises ShoalError if it cannot start."""
         make_directories(self.config)
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(only_daemon(self.config.state_dir))
-            await run_in_thread_shielded(pair_directories, self.config)
-            tls = self.access.own_context = server_context(self.config)
+            stack.enter_context(daemon_lock(self.config.state_dir))
+            await run_in_thread_shielded(pair_state_and_run_dirs, self.config)
+            tls = self.access.own_context = server_ssl_context(self.config)
             sockets = self._open_sockets(secure=tls is not None)
-            stack.callback(self._remove_files, own_socket_files(self._unix))
+            stack.callback(self._remove_files, daemon_socket_files(self._unix))
             for listening in sockets:
                 stack.callback(listening.close)
-            await stack.enter_async_context(self._worker.opened())
+            await stack.enter_async_context(self._worker.open())
             stack.push_async_callback(self._close_swarm)
             if (self.config.state_dir / SWARM_DIRECTORY).exists():
                 await self.load_swarm().start()
@@ -317,22 +319,26 @@ class Daemon:
             self._has_runner.set()
             for listening in sockets:
                 context = None if listening.family is socket.AF_UNIX else tls
-                stack.callback((await serve(listening, context, runner, self.access.client)).close)
+                stack.callback(
+                    (
+                        await serve_http(listening, context, runner, self.access.identify_client)
+                    ).close
+                )
             if self.config.metrics_addr:
                 # Imported here to save memory in daemons that serve no metrics.
-                from node.metrics.collector import serving
+                from node.metrics.collector import serve_metrics
 
-                await stack.enter_async_context(serving(self, self.config.metrics_addr))
+                await stack.enter_async_context(serve_metrics(self, self.config.metrics_addr))
             log.info("started", extra={"hosts": ",".join(self.config.api_hosts)})
-            tell_ready()
+            notify_ready()
             await stopping.wait()
-            self._halting = self._halting or await read_in_thread(machine_stops)
+            self._halting = self._halting or await read_in_thread(is_host_shutting_down)
             log.info("stopping", extra={"containers": self._halting})
 
     async def _serve_access(self, listening: socket.socket, tls: ssl.SSLContext) -> asyncio.Server:
         await self._has_runner.wait()  # the manager starts before the API
         assert self._runner is not None
-        return await serve(listening, tls, self._runner, self.access.client)
+        return await serve_http(listening, tls, self._runner, self.access.identify_client)
 
     def _log_kept_listen_address(self) -> None:
         """Log where this node accepts other nodes, if that differs from the daemon's settings.
@@ -352,17 +358,17 @@ class Daemon:
 
         Raises Invalid, Conflict.
         """
-        given, config = receive_sockets(), self.config
+        given, config = inherit_sockets(), self.config
         sockets = open_sockets(config.api_hosts, config.socket_group, secure=secure, given=given)
         for each in given:
             if each.socket not in sockets:
-                drop_socket(each.name)
+                remove_from_fd_store(each.name)
         names = {each.socket: each for each in given}
         unix = [each for each in sockets if each.family is socket.AF_UNIX]
-        self._unix = [names.get(each) or name_own_socket(each) for each in unix]
+        self._unix = [names.get(each) or as_persistent_socket(each) for each in unix]
         for each in self._unix:
-            if each.is_ours:
-                store_socket(*each)
+            if each.is_daemon_owned:
+                add_to_fd_store(*each)
         return sockets
 
     def _remove_files(self, files: list[SocketFile]) -> None:
@@ -381,10 +387,12 @@ class Daemon:
         once. With `_removing`, remove the cluster's networks from this machine, too.
         """
         if self._halting:
-            ask_for_time(self.engine.longest_stop_s + LEAVE_S)
+            extend_timeout(self.engine.max_stop_timeout_s + LEAVE_S)
         if self._swarm is not None:
-            await (self._swarm.halt() if self._halting else self._swarm.pause())
+            await (
+                self._swarm.on_host_shutdown() if self._halting else self._swarm.on_daemon_stop()
+            )
         if self._halting:
-            await self.engine.halt()
+            await self.engine.stop_for_shutdown()
         if self._removing:
             await self.networks.leave()

@@ -14,7 +14,7 @@ from common.config import DaemonConfig
 from common.disk import files
 from common.errors import Conflict, Invalid
 from node.listeners.api_sockets import UNIX
-from worker.volumes.mount import directory_of_mounts
+from worker.volumes.mount import mounts_directory
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def make_directories(config: DaemonConfig) -> None:
         _close(state)
     for name in _PARTS:  # each can be a link to another disk
         _close(state / name, create=is_shared)
-    for directory in (state / "csi", directory_of_mounts(config.run_dir)):
+    for directory in (state / "csi", mounts_directory(config.run_dir)):
         _close(directory)
 
 
@@ -74,7 +74,7 @@ def _open_lock(path: Path) -> int:
 
 
 @contextlib.contextmanager
-def only_daemon(state_dir: Path) -> Iterator[None]:
+def daemon_lock(state_dir: Path) -> Iterator[None]:
     """Hold the lock file in `state_dir`. Raises Invalid, or Conflict if another daemon holds it."""
     try:
         descriptor = _open_lock(state_dir / "lock")
@@ -92,10 +92,11 @@ def only_daemon(state_dir: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def check_same_directories(new: DaemonConfig, old: DaemonConfig) -> None:
+def check_dirs_unchanged(new: DaemonConfig, old: DaemonConfig) -> None:
     """Raise Invalid if `new` has other directories. It blocks.
 
-    This lets a daemon with containers refuse a reload, after which `pair_directories` would fail.
+    This lets a daemon with containers refuse a reload, after which `pair_state_and_run_dirs` would
+    fail.
     """
     for name in ("state_dir", "run_dir"):
         wanted, used = getattr(new, name), getattr(old, name)
@@ -103,7 +104,7 @@ def check_same_directories(new: DaemonConfig, old: DaemonConfig) -> None:
             raise _changed(name, wanted, used)
 
 
-def pair_directories(config: DaemonConfig, patience_s: float = _SHIM_END_S) -> None:
+def pair_state_and_run_dirs(config: DaemonConfig, patience_s: float = _SHIM_END_S) -> None:
     """Record that `state_dir` and `run_dir` belong together. It blocks.
 
     Raises Invalid if one of them has changed while containers run. The daemon would lose their

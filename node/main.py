@@ -19,19 +19,19 @@ import msgspec
 from common import log
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock, SystemClock
-from common.config import DaemonConfig, load
+from common.config import DaemonConfig, load_config
 from common.errors import Forbidden, Invalid, ShoalError
-from common.host.malloc import configure_malloc, freeze
-from common.ids import Ids
+from common.host.memory_tuning import configure_malloc, freeze_gc
+from common.ids import IdGenerator
 from common.version import VERSION
-from common.wire.proxies import proxies_in_use
-from node.host.limits import raise_open_files, restore_open_files
+from common.wire.http_proxies import effective_proxies
+from node.host.limits import raise_nofile_limit, restore_nofile_limit
 from node.host.systemd import feed_watchdog
-from node.listeners.lasting_sockets import LastingSocket, pass_on
+from node.listeners.persistent_sockets import PersistentSocket, pass_sockets_on_exec
 from worker.background_tasks import BackgroundTasks
 
 if TYPE_CHECKING:
-    from manager.component_types import Parts
+    from manager.component_types import Components
     from manager.raft.node import RaftNode
     from manager.store.store import Store
 
@@ -45,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = vars(_options().parse_args(arguments))
     config = given.pop("config", None)
     try:
-        settings = load(config, given)
+        settings = load_config(config, given)
         log.setup(settings.log_level)
         if os.geteuid() != 0:
             raise Forbidden("shoald must run as root: it makes namespaces, mounts and networks")
@@ -55,17 +55,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 "Python does: install shoald with the distribution's, /usr/bin/python3"
             )
         configure_malloc()
-        before = raise_open_files()
+        before = raise_nofile_limit()
         files = settings.container_open_files or before
-        proxies = proxies_in_use(settings.proxies, os.environ)
+        proxies = effective_proxies(settings.proxies, os.environ)
         settings = msgspec.structs.replace(settings, container_open_files=files, proxies=proxies)
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            next_sockets = runner.run(_serve(settings, partial(load, config, given)))
+            next_sockets = runner.run(_serve(settings, partial(load_config, config, given)))
     except ShoalError as error:
         sys.exit(f"shoald: {error}")
     if next_sockets is not None:
-        pass_on(next_sockets)
-        restore_open_files(before)
+        pass_sockets_on_exec(next_sockets)
+        restore_nofile_limit(before)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         os.execv(sys.executable, sys.orig_argv)
 
@@ -143,7 +143,7 @@ def _options() -> argparse.ArgumentParser:
 
 async def _serve(
     settings: DaemonConfig, read_again: Callable[[], DaemonConfig]
-) -> list[LastingSocket] | None:
+) -> list[PersistentSocket] | None:
     """Run the daemon until it stops.
 
     If it stops to reload its settings (SIGHUP), return its sockets for the next start. Otherwise,
@@ -171,11 +171,11 @@ async def _serve(
         """Stop the daemon without a restart, even if it is just stopping to reload its settings."""
         nonlocal is_reload
         is_reload = False
-        daemon.drop_kept_sockets()
+        daemon.close_retained_sockets()
         stopping.set()
 
     def stop_with_containers(uninstall: bool) -> None:
-        daemon.end_containers(uninstall=uninstall)
+        daemon.stop_containers_on_exit(uninstall=uninstall)
         stop()
 
     async def reload() -> None:
@@ -191,7 +191,7 @@ async def _serve(
                 return
             if not stopping.is_set():
                 is_reload = True
-                daemon.keep_sockets()
+                daemon.retain_sockets()
                 stopping.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -204,9 +204,9 @@ async def _serve(
     loop.add_signal_handler(
         signal.SIGPWR, stop_with_containers, False
     )  # a shutdown without systemd
-    freeze()
+    freeze_gc()
     try:
-        with log.fields(host=settings.hostname or socket.gethostname()):
+        with log.log_context(host=settings.hostname or socket.gethostname()):
             await daemon.run(stopping)
     finally:
         await background.close()
@@ -218,17 +218,17 @@ def _make_parts(
     store: "Store",
     raft: "RaftNode",
     clock: Clock,
-    ids: Ids,
+    ids: IdGenerator,
     rng: random.Random,
-) -> "Parts":
+) -> "Components":
     """Create the parts of a manager.
 
     Their modules take 3 MB of memory. They are imported here, so that workers do not load them.
     """
-    from manager.components import ManagerParts
+    from manager.components import ManagerComponents
 
-    freeze()
-    return ManagerParts(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
+    freeze_gc()
+    return ManagerComponents(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
 
 
 def _log_tasks() -> None:

@@ -10,12 +10,18 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from common.clock import SystemClock
-from common.config import DaemonConfig, load
+from common.config import DaemonConfig, load_config
 from common.errors import Invalid, ShoalError
-from node.daemon_directories import make_directories, only_daemon
-from node.host.address import advertised, bind, listening, machine_interfaces, split_port
+from node.daemon_directories import daemon_lock, make_directories
+from node.host.address import (
+    bind_tcp,
+    machine_interfaces,
+    resolve_advertise_addr,
+    resolve_listen_addr,
+    split_host_port,
+)
 from node.listeners.api_sockets import TCP, UNIX, open_sockets, tcp_address
-from node.listeners.tls_transport import server_context
+from node.listeners.tls_transport import server_ssl_context
 from node.worker import Worker
 from worker.engine import userns_probe
 from worker.engine.config import userns_remap
@@ -34,7 +40,7 @@ class _Port(NamedTuple):
         return self.port == other.port and (len(hosts) == 1 or "0.0.0.0" in hosts)
 
 
-def check(
+def check_new_settings(
     new: dict[str, Any],
     old: dict[str, Any],
     unix_sockets: list[str],
@@ -49,7 +55,13 @@ def check(
     Call this in a separate process, because it changes the umask for a moment.
     """
     try:
-        _check(load(None, new), load(None, old), unix_sockets, cluster_listener, access_listener)
+        _check(
+            load_config(None, new),
+            load_config(None, old),
+            unix_sockets,
+            cluster_listener,
+            access_listener,
+        )
     except ShoalError as error:
         raise Invalid(str(error)) from error
 
@@ -63,13 +75,13 @@ def _check(
 ) -> None:
     make_directories(new)
     if new.state_dir.resolve() != old.state_dir.resolve():
-        with only_daemon(new.state_dir):
+        with daemon_lock(new.state_dir):
             pass
-    server_context(new)
+    server_ssl_context(new)
     Worker(new, SystemClock(), random.Random())  # checks settings, but does not start anything
-    uids, gids = userns_remap.load(new.userns_remap).ranges
+    uids, gids = userns_remap.load_mapping(new.userns_remap).ranges
     if uids:
-        userns_probe.check(str(new.state_dir), uids, gids)
+        userns_probe.check_idmapped_overlay(str(new.state_dir), uids, gids)
     opened_before = {_real_path(host) for host in (*old.api_hosts, *unix_sockets)}
     for host in new.api_hosts:
         if not host.startswith(TCP) and _real_path(host) not in opened_before:
@@ -80,18 +92,18 @@ def _check(
         _check_own_addresses(new, old)
     before = list(_ports(old, cluster_listener))
     if cluster_listener and new.listen_addr and new.listen_addr != old.listen_addr:
-        host, port = listening(new.listen_addr, new.listen_port, machine_interfaces())
+        host, port = resolve_listen_addr(new.listen_addr, new.listen_port, machine_interfaces())
         cluster_listener = f"{host}:{port}"
     wanted = list(_ports(new, cluster_listener))
     if access_listener:
-        access = _Port("access_addr", *split_port(access_listener, 1, "access_addr"))
+        access = _Port("access_addr", *split_host_port(access_listener, 1, "access_addr"))
         # With TLS, an address in `hosts` serves the certificates of `shoal access`, too.
         if new.tlsverify and any(one.setting == "hosts" and one.overlaps(access) for one in wanted):
             before.append(access)
     _check_ports(wanted, before)
     if new.access_addr != old.access_addr:
         try:
-            bind(listening(new.access_addr, 1, machine_interfaces())[0], 0).close()
+            bind_tcp(resolve_listen_addr(new.access_addr, 1, machine_interfaces())[0], 0).close()
         except Invalid as error:
             raise Invalid(f"access_addr: {error}") from error
 
@@ -102,7 +114,7 @@ def _check_own_addresses(new: DaemonConfig, old: DaemonConfig) -> None:
         if (given := getattr(new, name)) not in ("", getattr(old, name)):
             # An interface may have several addresses, of which the node keeps its present one.
             choices = [replace(one, addresses=one.addresses[:1]) for one in machine_interfaces()]
-            advertised(given, new.listen_port, choices, name)
+            resolve_advertise_addr(given, new.listen_port, choices, name)
 
 
 def _real_path(host: str) -> str:
@@ -118,9 +130,13 @@ def _ports(config: DaemonConfig, cluster_listener: str) -> Iterator[_Port]:
         if host.startswith(TCP):
             yield _Port("hosts", *tcp_address(host, secure=config.tlsverify))
     if config.metrics_addr:
-        yield _Port("metrics_addr", *split_port(config.metrics_addr, DEFAULT_PORT, "metrics_addr"))
+        yield _Port(
+            "metrics_addr", *split_host_port(config.metrics_addr, DEFAULT_PORT, "metrics_addr")
+        )
     if cluster_listener:
-        yield _Port("listen_addr", *split_port(cluster_listener, config.listen_port, "listen_addr"))
+        yield _Port(
+            "listen_addr", *split_host_port(cluster_listener, config.listen_port, "listen_addr")
+        )
 
 
 def _check_ports(wanted: list[_Port], before: list[_Port]) -> None:
@@ -141,6 +157,6 @@ def _check_ports(wanted: list[_Port], before: list[_Port]) -> None:
             # Port 0 stands for any free port: then only the address is checked.
             port = 0 if any(each.overlaps(other) for other in before) else each.port
             try:
-                stack.enter_context(bind(each.host, port))
+                stack.enter_context(bind_tcp(each.host, port))
             except Invalid as error:
                 raise Invalid(f"{each.setting}: {error}") from error

@@ -11,21 +11,21 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
-from node.host.disk_watch import DiskWatch
-from node.host.machine_watch import Fact, MachineWatch
+from node.host.disk_space_monitor import DiskSpaceMonitor
+from node.host.machine_watch import MachineFactKind, MachineWatch
 from node.host.node_description import boot_id
 from worker.background_tasks import BackgroundTasks
-from worker.builder.build_service import Builds
-from worker.engine.config.runtimes import Runtimes
+from worker.builder.build_service import BuildService
+from worker.engine.config.oci_runtimes import OciRuntimes
 from worker.engine.engine import Engine
-from worker.engine.logs.archive import LogArchive
+from worker.engine.logs.task_log_archive import LogArchive
 from worker.engine.model.container import Container
-from worker.images.cleaner import ImageCleaner
-from worker.images.image_service import Images
+from worker.images.image_gc import ImageCleaner
+from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
-from worker.task_needs import TaskNeeds
-from worker.volumes import cluster_mounts
-from worker.volumes.offers import VolumeOffers
+from worker.prune_protection import ResourcesUsedByTasks
+from worker.volumes import cluster_mount_dir
+from worker.volumes.move_sender import VolumeMoveSender
 
 if TYPE_CHECKING:
     from worker.proxy.statistics import RouteCounters
@@ -35,13 +35,13 @@ class Worker:
     """Holds all parts that run containers on this machine.
 
     Every daemon has one worker. In a cluster, an agent gives the worker the cluster's tasks
-    (`node/make_agent.py`).
+    (`node/agent_factory.py`).
     """
 
     def __init__(self, config: DaemonConfig, clock: Clock, rng: random.Random) -> None:
-        """Create all parts; `opened` starts them. Raises Invalid if a setting is wrong."""
+        """Create all parts; `open` starts them. Raises Invalid if a setting is wrong."""
         try:
-            Runtimes(
+            OciRuntimes(
                 configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
             )
         except Invalid as error:
@@ -56,14 +56,14 @@ class Worker:
             tell=lambda *event: self.engine.events.publish(*event),
             lost=lambda *who: self.engine.disconnect(*who),
         )
-        self.images = Images(config, lambda *event: self.engine.events.publish(*event))
+        self.images = ImageService(config, lambda *event: self.engine.events.publish(*event))
         self.engine = Engine(
             config=config, images=self.images, networks=self.networks, clock=clock, rng=rng
         )
-        self.volume_offers = VolumeOffers(
+        self.volume_offers = VolumeMoveSender(
             self.engine.volumes, self.engine.references.running_with_volume
         )
-        self.builds = Builds(self.engine, self.images, clock, config.state_dir / "builds")
+        self.builds = BuildService(self.engine, self.images, clock, config.state_dir / "builds")
         self.cleaner = ImageCleaner(
             self.images,
             lambda image_id: self.engine.references.image_users(image_id),
@@ -71,9 +71,10 @@ class Worker:
             config.image_cleanup,
             clock,
         )
-        self.disk = DiskWatch(config.state_dir, self._container_names, self._written_paths)
-        self.task_needs: Callable[[], TaskNeeds] = TaskNeeds  # replaced when an agent is created
-        # replaced when an agent is created
+        self.disk = DiskSpaceMonitor(config.state_dir, self._container_names, self._written_paths)
+        # Replaced when an agent is created.
+        self.task_needs: Callable[[], ResourcesUsedByTasks] = ResourcesUsedByTasks
+        # Replaced when an agent is created.
         self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
         self.boot_id = ""  # see `node.host.node_description.boot_id`
         self.agent_directory = config.state_dir / "agent"  # directory of the agent's database
@@ -85,7 +86,7 @@ class Worker:
         )  # directory with the state of cluster volumes
 
     @contextlib.asynccontextmanager
-    async def opened(self) -> AsyncIterator[None]:
+    async def open(self) -> AsyncIterator[None]:
         """Open all parts in the order of their dependencies, and close them in reverse order."""
         await run_in_thread_shielded(self._prepare)
         async with contextlib.AsyncExitStack() as stack:
@@ -97,13 +98,13 @@ class Worker:
             stack.push_async_callback(self.engine.close)
             state = self._config.state_dir
             in_cluster = await read_in_thread((state / SWARM_DIRECTORY).exists)
-            await self.engine.volumes.protect_older(state / "volumes-marked", in_cluster)
+            await self.engine.volumes.protect_legacy_volumes(state / "volumes-marked", in_cluster)
             await self.builds.open()
             stack.push_async_callback(self.builds.close)
             background = BackgroundTasks()
             stack.push_async_callback(background.close)
             background.start(self.cleaner.run(), "removing old images")
-            background.start(self.log_archive.run(), "removing old logs")
+            background.start(self.log_archive.run_cleanup(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
@@ -117,14 +118,14 @@ class Worker:
         return {
             mount.source
             for container in self.engine.list(all=True)
-            if container.live or container.exit_code
+            if container.has_process or container.exit_code
             for mount in container.record.mounts
             if mount.type in ("bind", "volume") and not mount.read_only
         }
 
     async def _follow_name_servers(self) -> None:
         changed = asyncio.Event()
-        with self.machine.subscribe(changed.set, Fact.NAME_SERVERS):
+        with self.machine.subscribe(changed.set, MachineFactKind.NAME_SERVERS):
             while await changed.wait():
                 changed.clear()
                 if self.machine.facts.resolv_conf:  # else a program is just rewriting the file
@@ -134,16 +135,16 @@ class Worker:
         """Find out whether the machine has rebooted, and link the directory for cluster volumes."""
         run_dir = self._config.run_dir
         self.boot_id, is_new = boot_id(run_dir, self._rng)
-        cluster_mounts.link(self.cluster_volumes, run_dir, after_boot=is_new)
+        cluster_mount_dir.symlink_mount_directory(self.cluster_volumes, run_dir, after_boot=is_new)
 
-    async def forget_cluster(self) -> None:
+    async def remove_cluster_state(self) -> None:
         """Remove the cluster's containers, networks and task database from this machine.
 
         The cluster's volumes are unmounted. Other containers stay, but are disconnected from the
         cluster's networks. Raises Unavailable at the end if a container could not be removed or
         disconnected.
         """
-        stops = [self.engine.stop(one.id) for one in self.engine.list(all=True) if one.task]
+        stops = [self.engine.stop(one.id) for one in self.engine.list(all=True) if one.task_id]
         await asyncio.gather(*stops, return_exceptions=True)  # the removal kills what still runs
         failed = []
         for container in self.engine.list(all=True):
@@ -156,7 +157,7 @@ class Worker:
         await self._forget_volumes()
         await self.networks.leave()
         self.images.managers = None
-        self.task_needs, self.route_counters = TaskNeeds, None
+        self.task_needs, self.route_counters = ResourcesUsedByTasks, None
         await self.images.shared.clear()
         await run_in_thread_shielded(shutil.rmtree, self.agent_directory, ignore_errors=True)
         if failed:
@@ -169,12 +170,12 @@ class Worker:
     async def _forget_volumes(self) -> None:
         # Imported here, because only nodes of a cluster need it.
         from common.csi.client import CSIPlugins
-        from worker.volumes.cluster_volumes import forget
+        from worker.volumes.cluster_volumes import unmount_all
 
-        await forget(self.cluster_volumes, CSIPlugins(self._config.csi_directory))
+        await unmount_all(self.cluster_volumes, CSIPlugins(self._config.csi_directory))
 
     async def _forget(self, container: Container) -> None:
-        if container.task:
+        if container.task_id:
             await self.engine.remove(container.id, force=True, volumes=True)
             return
         for item in container.sandbox.attachments if container.sandbox else ():

@@ -22,7 +22,7 @@ from email.parser import Parser
 from email.utils import formatdate
 from pathlib import Path
 
-from common.host.platforms import GLIBC, PYTHONS
+from common.host.supported_platforms import GLIBC, PYTHONS
 from common.version import VERSION
 from package import deb_archive
 

@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from common.host.malloc import YOUNG_MAX, freeze
+from common.host.memory_tuning import YOUNG_MAX, freeze_gc
 
 # Show the values of a failed assertion also in the helper modules beside the tests.
 pytest.register_assert_rewrite(
@@ -18,4 +18,4 @@ def pytest_configure() -> None:
 
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching modules and collected tests again and again."""
-    freeze()
+    freeze_gc()

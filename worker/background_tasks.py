@@ -30,7 +30,7 @@ class BackgroundTasks:
         task.add_done_callback(self._done)
         return task
 
-    async def finish(
+    async def run_shielded(
         self, work: Coroutine[Any, Any, T], name: str, enough: "asyncio.Future[T] | None" = None
     ) -> T:
         """Run `work` to its end, even if the caller is cancelled, and return its result.

@@ -3,7 +3,7 @@
 import signal
 
 from common.errors import Invalid
-from common.numbers import is_number
+from common.numbers import is_whole_number
 
 _FIRST, _LAST = signal.SIGRTMIN, signal.SIGRTMAX
 _NUMBERS = {
@@ -13,12 +13,12 @@ _NUMBERS = {
 }
 
 
-def number(text: str) -> int:
+def parse_signal(text: str) -> int:
     """Return a signal's number, from a text such as SIGTERM, TERM, 15 or SIGRTMIN+3.
 
     Raises Invalid.
     """
-    if is_number(text):
+    if is_whole_number(text):
         found = int(text)
     else:
         found = _NUMBERS.get(f"SIG{text.upper().removeprefix('SIG')}", 0)
@@ -27,7 +27,7 @@ def number(text: str) -> int:
     return found
 
 
-def name(value: int) -> str:
+def signal_name(value: int) -> str:
     """Return a signal's name, such as SIGTERM for 15, or its number if it has no name."""
     try:
         return signal.Signals(value).name

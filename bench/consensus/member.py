@@ -21,31 +21,31 @@ import uvloop
 from aiohttp import web
 
 from bench.consensus.load import Load, summary
-from common.backup.backup_key import new_backup_key
 from common.clock import SystemClock
 from common.crypto.tls import (
     MANAGER,
     Credentials,
     client_context,
     peer_identity,
-    require,
+    require_role,
     server_context,
 )
 from common.errors import Conflict, ShoalError
 from common.model.cluster import Cluster, ClusterSpec, RootCA
 from common.model.service import Service, ServiceSpec
+from common.state_backups.backup_key import new_backup_key
 from common.version import VERSION
 from common.wire import rpc
 from common.wire.frames import accept_frames
-from manager.backup.live import live_backup
 from manager.manager import TermProposer
 from manager.raft.config import RaftConfig
-from manager.raft.membership import AddLearner, Promote
+from manager.raft.membership import AddLearner, PromoteLearner
 from manager.raft.message import Member
 from manager.raft.node import RaftNode, bootstrap
 from manager.raft.peers import Peers
-from manager.raft.raft_transport import PATH, dialler
-from manager.raft.storage import FileDisk
+from manager.raft.raft_transport import PATH, make_dialer
+from manager.raft.storage import FileStorage
+from manager.state_backups.online_backup import live_backup
 from manager.store.store import Store, Tx
 
 PROMOTE_RETRY_S = 0.02
@@ -114,11 +114,11 @@ class Process:
         self._store = Store(SystemClock())
         client = rpc.Client(client_context(credentials.root, credentials))
         self._client = client
-        self._peers = Peers(dialler(client))
+        self._peers = Peers(make_dialer(client))
         self._raft = RaftNode(
             member_id=settings.member.id,
             config=RaftConfig(),
-            disk=FileDisk(Path(settings.directory), settings.member.id),
+            disk=FileStorage(Path(settings.directory), settings.member.id),
             network=self._peers,
             machine=self._store,
             rng=random.Random(),
@@ -127,7 +127,7 @@ class Process:
     async def run(self) -> None:
         settings = self._settings
         if settings.first:
-            disk = FileDisk(Path(settings.directory), settings.member.id)
+            disk = FileStorage(Path(settings.directory), settings.member.id)
             await bootstrap(disk, settings.member)
             await disk.close()
         gc.freeze()  # exclude existing objects from garbage collection, as the daemon does
@@ -190,7 +190,7 @@ class Process:
         await self._raft.change_members(AddLearner(member))
         while True:
             try:
-                await self._raft.change_members(Promote(member.id))
+                await self._raft.change_members(PromoteLearner(member.id))
                 return
             except Conflict:  # the new manager does not have the whole log yet
                 await asyncio.sleep(PROMOTE_RETRY_S)
@@ -302,7 +302,7 @@ class Process:
 
     async def _lead_in(self, term: int) -> None:
         await self._raft.read_barrier()
-        self._store.lead(TermProposer(self._raft, term))
+        self._store.become_leader(TermProposer(self._raft, term))
         await self._write("first", f"of term {term}")
         self._say("leading")
         status = self._raft.status
@@ -313,7 +313,7 @@ class Process:
         async def take_in(request: web.Request) -> web.StreamResponse:
             transport = request.transport
             ssl_object = transport.get_extra_info("ssl_object") if transport else None
-            require(peer_identity(ssl_object), self._settings.cluster_id, MANAGER)
+            require_role(peer_identity(ssl_object), self._settings.cluster_id, MANAGER)
             return await accept_frames(request, self._raft.receive)
 
         app = web.Application()

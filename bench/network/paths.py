@@ -34,7 +34,7 @@ async def vip(rig: Rig, size: Size, report: Report, proxy: bool) -> None:
     near, far = await rig.box(first, "10.0.1.1"), await rig.box(second, "10.0.1.2", "web")
     await rig.put(service_of("web", VIP))
     ways = {"direct": Way(near.netns, far.address), "VIP": Way(near.netns, VIP)}
-    how = "at connect()" if first.networks.balances_sockets else "by nftables"
+    how = "at connect()" if first.networks.uses_ebpf_balancer else "by nftables"
     report.title(f"Virtual IP {how}; direct: by the task's address")
     async with AsyncExitStack() as stack:
         pids = [await stack.enter_async_context(server(far.netns))]

@@ -114,10 +114,10 @@ async def _programmed(rig: Rig) -> float:
     networks = rig.nodes[0].networks
     helper, machine = networks._helper, networks._machine
     overlay = machine._networks.overlays[NETWORK.id]
-    remotes = networks._table.remotes(NETWORK.id, "n1")
-    await helper.run(overlay.program, {})
+    remotes = networks._table.remote_endpoints(NETWORK.id, "n1")
+    await helper.run(overlay.set_remote_endpoints, {})
     began = time.perf_counter()
-    await helper.run(overlay.program, remotes)
+    await helper.run(overlay.set_remote_endpoints, remotes)
     return (time.perf_counter() - began) * 1000
 
 

@@ -24,7 +24,7 @@ from common.protocol.endpoint_table import (
     PublishedPort,
     ServiceEntry,
     Subnet,
-    key,
+    entry_key,
 )
 from lab.cluster import Cluster
 from lab.machine import Machine
@@ -110,12 +110,12 @@ class Rig:
 
     async def put(self, *items: NetworkItem) -> None:
         """Add items to the endpoint tables of all nodes."""
-        self.table |= {key(item): item for item in items}
+        self.table |= {entry_key(item): item for item in items}
         change = NetworkChange(puts=items)
         await asyncio.gather(*(node.networks.apply(change) for node in self.nodes))
 
     async def remove(self, *items: NetworkItem) -> None:
-        gone = tuple(key(item) for item in items)
+        gone = tuple(entry_key(item) for item in items)
         for place in gone:
             self.table.pop(place)
         change = NetworkChange(removes=gone)

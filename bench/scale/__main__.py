@@ -39,7 +39,7 @@ from bench.scale import scheduling as placing
 from bench.scale import volumes
 from bench.scale.cluster import template
 from bench.scale.scheduling import Load, Row
-from common.host.malloc import freeze
+from common.host.memory_tuning import freeze_gc
 
 Measure = Callable[[], Awaitable[Row | Sequence[Row]]]
 
@@ -98,7 +98,7 @@ def show(row: Row) -> None:
 
 def measure(one: Measure) -> None:
     async def run() -> None:
-        freeze()  # exclude existing objects from garbage collection, as the daemon does
+        freeze_gc()  # exclude existing objects from garbage collection, as the daemon does
         rows = await one()
         for row in [rows] if isinstance(rows, Row) else rows:
             show(row)

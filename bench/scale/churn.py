@@ -62,7 +62,7 @@ class QuickAgents:
         todo: dict[str, None] = {}
         with self._sim.store.watch() as watcher:
             while True:
-                events = await watcher.next() if not todo else watcher.take()
+                events = await watcher.next() if not todo else watcher.take_events()
                 for event in events:
                     task = event.object
                     if isinstance(task, Task) and event.action != "remove" and self._next(task):
@@ -200,7 +200,7 @@ async def lists(case: str, count: int) -> list[Row]:
     meter, after, seen, slowest = Meter(), "", 0, 0.0
     while True:
         begin = time.perf_counter()
-        page = api.page({}, 1000, after)
+        page = api.list_page({}, 1000, after)
         to_json(page)
         slowest = max(slowest, time.perf_counter() - begin)
         seen += len(page)
@@ -395,7 +395,7 @@ async def _term(
         dispatcher = Dispatcher(sim.store, sim.clock, sim.rng)
         tasks = [
             group.create_task(dispatcher.run()),
-            group.create_task(leader_loops.lead(sim.store, sim.loops(), sim.clock)),
+            group.create_task(leader_loops.run_leader_loops(sim.store, sim.loops(), sim.clock)),
             group.create_task(sim.watch_lag()),
         ]
         tasks += [group.create_task(dispatcher.serve(line.node_id, line)) for line in agents.lines]

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.clock import SystemClock
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Annotations, Version
 from common.model.node import Node, NodeDescription, NodeSpec, NodeState, NodeStatus
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec, UpdateConfig
@@ -104,10 +104,10 @@ class Sim:
     def __init__(self) -> None:
         self.clock = SystemClock()
         self.rng = random.Random(1)
-        self.ids = Ids(self.rng)
+        self.ids = IdGenerator(self.rng)
         self.store = Store(self.clock)
         self.log = Loopback(self.store)
-        self.store.lead(self.log)
+        self.store.become_leader(self.log)
         self.services = Services(self.store, self.ids, self.clock)
         self.lags: list[float] = []
 
@@ -152,13 +152,15 @@ class Sim:
         for loop in loops:
             _tell_when_learnt(loop, learnt)
         async with asyncio.TaskGroup() as group:
-            running = group.create_task(leader_loops.lead(self.store, loops, self.clock))
+            running = group.create_task(
+                leader_loops.run_leader_loops(self.store, loops, self.clock)
+            )
             lag = group.create_task(self.watch_lag())
             for _ in loops:
                 await learnt.get()
             # Wait until the control loops have handled the objects that existed at their start.
             with self.store.watch() as settling:
-                while begin is not None and any(loop.dirty for loop in loops):
+                while begin is not None and any(loop.is_dirty for loop in loops):
                     await settling.wait(0.05)
             self.lags.clear()
             meter = Meter()
@@ -184,13 +186,13 @@ class Sim:
 
 def _tell_when_learnt(loop: Loop, learnt: asyncio.Queue[Loop]) -> None:
     """Make `loop` add itself to the queue `learnt` when it has loaded the store's objects."""
-    restore = loop.restore
+    restore = loop.load_state
 
     def told(view: View) -> Iterable[None]:
         yield from restore(view)
         learnt.put_nowait(loop)
 
-    setattr(loop, "restore", told)  # noqa: B010 - mypy lets nobody assign to a method
+    setattr(loop, "load_state", told)  # noqa: B010 - mypy lets nobody assign to a method
 
 
 class Counter:
@@ -204,7 +206,7 @@ class Counter:
 
     def count(self) -> int:
         try:
-            events = self._watcher.take()
+            events = self._watcher.take_events()
         except WatchLagged:
             tasks = self._store.view().all(Task)
             self.ids = {task.id for task in tasks if self._reached(task)}

@@ -34,7 +34,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.placement import place
+from manager.scheduler.placement import place_tasks
 from manager.scheduler.scheduler import Scheduler
 from manager.store import view
 
@@ -73,7 +73,7 @@ async def decide(case: str, load: Load) -> Row:
     meter = Meter()
     for group in groups:
         for first in range(0, len(group), CHUNK):
-            _, refused = place(books, group[first : first + CHUNK], now, choices)
+            _, refused = place_tasks(books, group[first : first + CHUNK], now, choices)
             assert not refused, refused
     return Row(case, "decide", meter.read(), load.tasks)
 
@@ -160,14 +160,14 @@ def _one_more(node_count: int, each: int, rounds: int, same: bool) -> tuple[Sequ
     full = Load(1, node_count * each - rounds, node_count, lambda: template(cpus=64 / each))
     group, choices = _group(full, 0), NodeOrderCache()
     for first in range(0, len(group), CHUNK):
-        place(books, group[first : first + CHUNK], now, choices)
+        place_tasks(books, group[first : first + CHUNK], now, choices)
     times = []
     meter = Meter()
     for number in range(rounds):
         task = _group(Load(1, 1, node_count, full.template), 0 if same else number + 1)[0]
         task = msgspec.structs.replace(task, id=f"more-{number}")
         begin = time.perf_counter()
-        placed, refused = place(books, [task], now, choices)
+        placed, refused = place_tasks(books, [task], now, choices)
         times.append(time.perf_counter() - begin)
         assert placed, refused
     return times, meter.read()

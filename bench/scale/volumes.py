@@ -23,11 +23,11 @@ from common.protocol.local_volumes import (
     VolumesChanged,
 )
 from manager import leader_loops
-from manager.dispatcher.requests.table import Requests
+from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.orchestrator.home_reconciler import HomeReconciler
-from worker.volumes.report_feed import ReportFeed
+from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
+from worker.volumes.change_reports import VolumeReportFeed
 
 FEW = 100  # number of volumes with which the costs are compared
 ROUNDS = 100
@@ -40,9 +40,11 @@ class _Cluster:
 
     def __init__(self, count: int) -> None:
         self.sim = Sim()
-        self.feed = ReportFeed()
-        self.feed.put({name: ReportedVolume(name=name) for name in map(_name, range(count))})
-        self._table = Requests(self._mark)
+        self.feed = VolumeReportFeed()
+        self.feed.record_change(
+            {name: ReportedVolume(name=name) for name in map(_name, range(count))}
+        )
+        self._table = PendingRequests(self._mark)
         self._asks = VolumeRequests(self.sim.ids, self._table)
         self.reports = VolumeReports(self.sim.store, self._asks)
         self._placed = Counter(self.sim.store, assigned)
@@ -51,21 +53,23 @@ class _Cluster:
     def _mark(self, node_id: str, request: object) -> bool:
         assert isinstance(request, VolumeRequest)
         for name, mark in request.marks.items():
-            self.feed.put({name: ReportedVolume(name=name, mark=mark)})
+            self.feed.record_change({name: ReportedVolume(name=name, mark=mark)})
         self._marked.set()
-        self._table.take(node_id, VolumeReply(request_id=request.request_id, is_done=True))
+        self._table.on_reply(node_id, VolumeReply(request_id=request.request_id, is_done=True))
         return True
 
     async def relay(self) -> None:
         while True:
-            message = decode_from_agent(encode(VolumesChanged(report=await self.feed.next())))
+            message = decode_from_agent(
+                encode(VolumesChanged(report=await self.feed.next_report()))
+            )
             assert isinstance(message, VolumesChanged)
-            self.reports.take(_NODE, message.report)
+            self.reports.on_report(_NODE, message.report)
 
     async def report(self, number: int) -> None:
         """Create a volume on the node, and wait until the leader has stored it."""
         name = f"new-{number}"
-        self.feed.put({name: ReportedVolume(name=name)})
+        self.feed.record_change({name: ReportedVolume(name=name)})
         await self._until(lambda: self.sim.store.view().get(VolumeRecord, name) is not None)
 
     async def place(self, number: int) -> None:
@@ -108,17 +112,17 @@ async def _costs(count: int) -> dict[str, Cost]:
         "place, with a template": cluster.place_by_slot,
     }
     costs = {}
-    with cluster.feed.session() as hello:
+    with cluster.feed.subscribe() as hello:
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
-            loops = [*sim.loops(), HomeReconciler()]
+            loops = [*sim.loops(), VolumeHomeReconciler()]
             running = [
-                group.create_task(leader_loops.lead(sim.store, loops, sim.clock)),
+                group.create_task(leader_loops.run_leader_loops(sim.store, loops, sim.clock)),
                 group.create_task(cluster.reports.run()),
                 group.create_task(cluster.relay()),
             ]
             for what in ("first hello", "later hello"):
                 meter = Meter()
-                await cluster.reports.connect(_NODE, hello)
+                await cluster.reports.on_node_connected(_NODE, hello)
                 await asyncio.sleep(2)  # the leader checks the marks meanwhile
                 costs[what] = meter.read()
             for what, step in steps.items():

@@ -2,15 +2,19 @@
 
 import random
 
-from cli.backups.kit_file import has_same_keys
-from cli.daemon.errors import CliError
-from common.backup.backup_key import new_backup_key
-from common.model.backups import Kit, Repository
+from cli.backups.recovery_kit import has_same_keys
+from cli.client.errors import CliError
+from common.model.backups import RecoveryKit, Repository
+from common.state_backups.backup_key import new_backup_key
 
 
 def choose_kit(
-    address: str, file: str, in_file: Kit | None, in_cluster: Kit | None, rng: random.Random
-) -> Kit:
+    address: str,
+    file: str,
+    in_file: RecoveryKit | None,
+    in_cluster: RecoveryKit | None,
+    rng: random.Random,
+) -> RecoveryKit:
     """Return the kit for `address`, with new keys only if nobody has any. Raises CliError.
 
     The cluster's credentials come before those of the file, because they have worked.
@@ -27,7 +31,7 @@ def choose_kit(
                 "Give --kit another file, which then gets the right keys"
             )
         return in_cluster
-    return in_file or Kit(
+    return in_file or RecoveryKit(
         repository=Repository(address=address, password=rng.randbytes(32).hex()),
         state_key=new_backup_key(rng),
     )

@@ -1,5 +1,5 @@
 """The commands, in one package for each subject.
 
 Start with `services/service.py`. A command turns its flags into a request (`cli.flags`), sends it
-(`cli.daemon`), and prints the answer (`cli.output`).
+(`cli.client`), and prints the answer (`cli.output`).
 """

@@ -10,12 +10,12 @@ import webbrowser
 import click
 from aiohttp import web
 
-from cli.console.bridge import bridged
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.console.daemon_client import DaemonClient
 from cli.console.server import PAGE, ConsoleServer
-from cli.console.upstream import Upstream
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.output.command import pass_client
+from cli.console.socket_proxy import proxy_daemon_socket
+from cli.output.command_helpers import pass_client
 from common.asyncio_tasks import read_in_thread
 
 
@@ -45,7 +45,7 @@ def console(client: Client, port: int, open_it: bool) -> None:
     shoal -H ssh://USER@MANAGER console
     """
     _check_role(client)
-    client.check_shoal()
+    client.require_shoal_daemon()
     if not (PAGE / "index.html").is_file():
         raise CliError(
             "the console's page is not part of this installation: install npm, and then Shoal "
@@ -73,8 +73,8 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     is_local = client.host.startswith("unix://")
-    daemon = contextlib.nullcontext(client.host) if is_local else bridged(client)
-    async with daemon as host, Upstream(host) as upstream:
+    daemon = contextlib.nullcontext(client.host) if is_local else proxy_daemon_socket(client)
+    async with daemon as host, DaemonClient(host) as upstream:
         server = ConsoleServer(client, upstream, PAGE)
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.5)
         await runner.setup()

@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
-from cli.output.command import CONTAINER, pass_client, show_each, template_option
+from cli.client.client import Client
+from cli.client.errors import ApiError
+from cli.output.command_helpers import CONTAINER, inspect_each, pass_client, template_option
 
 # Kinds of objects, in the order in which they are searched, as in Docker: those of this node first.
 _PATHS = {
@@ -36,7 +36,7 @@ def inspect(
     client: Client, output: str, kind: str | None, size: bool, refs: tuple[str, ...]
 ) -> None:
     """Show all details of objects of any kind."""
-    show_each(refs, lambda ref: _find(client, kind, ref, size), output)
+    inspect_each(refs, lambda ref: _find(client, kind, ref, size), output)
 
 
 def _find(client: Client, kind: str | None, ref: str, size: bool) -> Any:

@@ -10,19 +10,21 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from common.compose import stack
-from common.compose.containers import Spec
+from common.compose import stack_spec
+from common.compose.container_spec import Spec
 from common.compose.merging import Tree
-from common.compose.problems import Problems
+from common.compose.problems import ComposeProblems
 from common.compose.project import Project
 from common.compose.section import Section
-from common.compose.spec_diff import variables_in
+from common.compose.spec_diff import changed_variables
 from common.errors import Invalid
 
-_KEPT = Path("deployed")  # no compose file can name it, because their paths are made absolute
+_DEPLOYED_PATH = Path(
+    "deployed"
+)  # no compose file can name it, because their paths are made absolute
 
 
-def stack_keeping(
+def stack_with_deployed_files(
     found: Project,
     name: str,
     before: Tree,
@@ -35,8 +37,9 @@ def stack_keeping(
 
     `before` is the deployed compose file, and `variables` the environment of each service that
     runs it. `built` names the deployed services whose images were built. `undone` says how each
-    service that was rolled back differs from that file, in the texts of `spec_diff.described`.
-    `changed` names the variables that have other values than in the last deployment.
+    service that was rolled back differs from that file, in the texts of
+    `spec_diff.describe_changes`. `changed` names the variables that have other values than in the
+    last deployment.
     """
     tree, notes = dict(found.tree), []
     for kind in ("secrets", "configs"):
@@ -44,7 +47,7 @@ def stack_keeping(
             is_outside = entry.get("file") or entry.get("environment") not in (None, "", *changed)
             if is_outside and entry == _entries(before, kind).get(key):
                 rest = {field: value for field, value in entry.items() if field != "environment"}
-                tree[kind] = tree[kind] | {key: rest | {"file": str(_KEPT)}}
+                tree[kind] = tree[kind] | {key: rest | {"file": str(_DEPLOYED_PATH)}}
                 notes.append(f"{kind}.{key} keeps its deployed data")
     kept: dict[str, list[str]] = {}
     stored = found.env_store.inputs
@@ -67,15 +70,15 @@ def stack_keeping(
             raise Invalid(
                 f"services.{key}.env_file: the console has no other files; use: shoal stack deploy"
             )
-        lost = [f"{each}=" for each in variables_in(undone.get(f"{name}_{key}", ()))]
-        if _kept_variables(lost, old, entry, has_files):
+        lost = [f"{each}=" for each in changed_variables(undone.get(f"{name}_{key}", ()))]
+        if _retained_variables(lost, old, entry, has_files):
             raise _behind(key, "variables")
-        kept[f"{name}_{key}"] = lines = _kept_variables(lines, old, entry, has_files)
+        kept[f"{name}_{key}"] = lines = _retained_variables(lines, old, entry, has_files)
         if lines:
             notes.append(f"services.{key} keeps its deployed {', '.join(map(_name, lines))}")
 
     def read(path: Path) -> bytes:
-        return b"" if path == _KEPT else found.read_file(path)
+        return b"" if path == _DEPLOYED_PATH else found.read_file(path)
 
     # A user who writes another image wants that one.
     same = [
@@ -83,7 +86,7 @@ def stack_keeping(
         for key, entry in _entries(tree, "services").items()
         if entry.get("image") == _entries(before, "services").get(key, {}).get("image")
     ]
-    spec, builds = stack.with_builds(
+    spec, builds = stack_spec.convert_with_builds(
         replace(found, tree=tree, read_file=read), name, found.profiles, built={*same} & {*built}
     )
     for key, entry in _entries(tree, "services").items():
@@ -103,7 +106,7 @@ def stack_keeping(
         names = [
             entry.get("name") or f"{name}_{key}"
             for key, entry in _entries(tree, kind).items()
-            if entry.get("file") == str(_KEPT) and not entry.get("external")
+            if entry.get("file") == str(_DEPLOYED_PATH) and not entry.get("external")
         ]
         sent = {each["Name"] for each in spec[kind.capitalize()]}
         if names := [each for each in names if each in sent]:  # older managers refuse an empty list
@@ -116,7 +119,7 @@ def stack_keeping(
     return spec, notes
 
 
-def _kept_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> list[str]:
+def _retained_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> list[str]:
     """Return those of the deployed variables `lines` that came from env files or the shell."""
     was, now = _environment(old), _environment(new)
 
@@ -129,7 +132,7 @@ def _kept_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> 
 
 
 def _environment(entry: Tree) -> Mapping[str, str | None]:
-    return Section(entry, (), Problems()).assignments("environment")
+    return Section(entry, (), ComposeProblems()).get_nullable_mapping("environment")
 
 
 def _behind(key: str, what: str) -> Invalid:

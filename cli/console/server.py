@@ -3,7 +3,7 @@
     GET  /                the page and its scripts and styles, which contain nothing secret
     POST /session         a token for the key in the console's link; each key works once
     *    /api/…           the daemon's API, as for the command line
-    GET  /socket          streams of the API (channels.py)
+    GET  /socket          streams of the API (websocket_channels.py)
     POST /stack/NAME      plan or deploy a compose file
 
 Only the first two kinds of requests work without the token. The page gets the token for the key in
@@ -22,12 +22,12 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
-from cli.console.channels import Channels, message_of
-from cli.console.stack_files import deploy, plan
-from cli.console.upstream import Upstream
-from cli.daemon.client import Client
-from cli.daemon.credentials import credentials
-from cli.daemon.errors import ApiError, CliError
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.client.registry_auth import registry_auth_header
+from cli.console.compose_deploy import deploy, plan
+from cli.console.daemon_client import DaemonClient
+from cli.console.websocket_channels import WebSocketChannels, read_error_message
 from common.asyncio_tasks import read_in_thread
 
 PAGE = Path(__file__).with_name("page")  # `make console` creates this directory
@@ -46,7 +46,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 class ConsoleServer:
     """The application for one run of `shoal console`."""
 
-    def __init__(self, client: Client, upstream: Upstream, page: Path = PAGE) -> None:
+    def __init__(self, client: Client, upstream: DaemonClient, page: Path = PAGE) -> None:
         self._client = client  # for functions that the console shares with the commands of `shoal`
         self._upstream = upstream
         self._page = page
@@ -111,7 +111,7 @@ class ConsoleServer:
 
     async def _socket(self, request: web.Request) -> web.StreamResponse:
         protocol = request.headers["Sec-WebSocket-Protocol"]
-        return await Channels(self._upstream).serve(request, protocol)
+        return await WebSocketChannels(self._upstream).serve(request, protocol)
 
     async def _api(self, request: web.Request) -> web.StreamResponse:
         """Forward a request to the daemon, and send its response back."""
@@ -120,7 +120,7 @@ class ConsoleServer:
         headers = {"Content-Type": "application/json"} if request.body_exists else {}
         if lookup := re.fullmatch("/distribution/(.+)/json", path):
             image = lookup[1]
-            headers |= await read_in_thread(lambda: credentials(image))
+            headers |= await read_in_thread(lambda: registry_auth_header(image))
         async with self._upstream.session.request(
             request.method,
             path + query,
@@ -128,7 +128,7 @@ class ConsoleServer:
             headers=headers,
         ) as answer:
             if answer.status >= 400:
-                return _error(answer.status, await message_of(answer))
+                return _error(answer.status, await read_error_message(answer))
             kind = answer.headers.get("Content-Type", "application/json")
             response = web.StreamResponse(
                 status=answer.status, headers={"Content-Type": kind, **_HEADERS}

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cli.daemon.errors import CliError
-from cli.flags import small_files
+from cli.client.errors import CliError
+from cli.flags import bounded_read
 from common.errors import Invalid
 
 if TYPE_CHECKING:
@@ -24,9 +24,9 @@ key_option = click.option(
 )
 
 
-def read_key(file: str | None) -> tuple[str, "DataKey"]:
+def read_backup_key(file: str | None) -> tuple[str, "DataKey"]:
     """Return the backup key as text, and as the object that decrypts a backup. Raises CliError."""
-    from common.backup.backup_key import parse_backup_key
+    from common.state_backups.backup_key import parse_backup_key
 
     text = _text(file).strip()
     try:
@@ -38,7 +38,7 @@ def read_key(file: str | None) -> tuple[str, "DataKey"]:
 def _text(file: str | None) -> str:
     if file is not None:
         try:
-            return small_files.read_text(file, errors="replace")
+            return bounded_read.read_text(file, errors="replace")
         except OSError as error:
             raise CliError(f"cannot read --key-file {file}: {error.strerror}") from error
     if text := os.environ.get(VARIABLE, ""):

@@ -5,12 +5,12 @@ from typing import Any
 import click
 
 from cli.flags import types
-from cli.flags.option_groups import combined
+from cli.flags.option_groups import combine_options
 
 AVAILABILITIES = ("active", "pause", "drain")
 HEADINGS = ("NAME", "GROUP", "DRIVER", "AVAILABILITY", "STATUS")
-# The options that only cluster volumes have. `spec` reads their values.
-cluster_options = combined(
+# The options that only cluster volumes have. `build_spec` reads their values.
+cluster_options = combine_options(
     click.option(
         "--type",
         "type_",
@@ -78,14 +78,14 @@ cluster_options = combined(
 )
 
 
-def spec(given: dict[str, Any]) -> dict[str, Any] | None:
+def build_spec(given: dict[str, Any]) -> dict[str, Any] | None:
     """Return the ClusterVolumeSpec for the options of `cluster_options`.
 
     Returns None if none of these options was given.
     """
     if not any(given.values()):
         return None
-    secrets = types.pairs(given["secret"], "--secret")
+    secrets = types.parse_key_values(given["secret"], "--secret")
     kind = "BlockVolume" if given["type_"] == "block" else "MountVolume"
     return {
         "Group": given["group"] or "",
@@ -108,10 +108,10 @@ def spec(given: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _places(values: tuple[str, ...], flag: str) -> list[dict[str, Any]]:
-    return [{"Segments": types.pairs(tuple(text.split(",")), flag)} for text in values]
+    return [{"Segments": types.parse_key_values(tuple(text.split(",")), flag)} for text in values]
 
 
-def row(volume: dict[str, Any]) -> tuple[str, ...]:
+def table_row(volume: dict[str, Any]) -> tuple[str, ...]:
     """Return a volume as a row of the table with HEADINGS."""
     found = volume["ClusterVolume"]
     spec = found["Spec"]

@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from cli.flags import types
-from cli.flags.limits import limits
-from cli.flags.network import endpoints, network, published
+from cli.flags.network import build_endpoint_configs, parse_network, parse_port_bindings
+from cli.flags.resource_limits import parse_limits
 from cli.flags.types import SIZE
 
 
-def request(
+def build_create_request(
     flags: dict[str, Any], present: dict[str, str], streams: Collection[str]
 ) -> dict[str, Any]:
     """Return the body of the API's request that creates a container. Raises click.UsageError.
@@ -28,10 +28,10 @@ def request(
         "AttachStdin": "stdin" in streams,
         "AttachStdout": "stdout" in streams,
         "AttachStderr": "stderr" in streams,
-        "Env": types.environment(flags.get("env", ()), flags.get("env_file", ()), present),
-        "Labels": types.pairs(
+        "Env": types.parse_environment(flags.get("env", ()), flags.get("env_file", ()), present),
+        "Labels": types.parse_key_values(
             (
-                *types.lines_of(flags.get("label_file", ()), "--label-file"),
+                *types.read_key_value_files(flags.get("label_file", ()), "--label-file"),
                 *flags.get("label", ()),
             ),
             "--label",
@@ -49,14 +49,14 @@ def request(
             asked[field] = flags[flag]
     if check := _health(flags):
         asked["Healthcheck"] = check
-    networks = dict(network(text) for text in flags.get("network", ()))
+    networks = dict(parse_network(text) for text in flags.get("network", ()))
     if networks:
         asked["HostConfig"]["NetworkMode"] = next(iter(networks))
-    if points := endpoints(flags, networks or {"bridge": {}}):
+    if points := build_endpoint_configs(flags, networks or {"bridge": {}}):
         asked["NetworkingConfig"] = {"EndpointsConfig": points}
     exposed = [text if "/" in text else f"{text}/tcp" for text in flags.get("expose", ())]
     if ports := flags.get("publish"):
-        bindings = published(ports)
+        bindings = parse_port_bindings(ports)
         exposed += bindings
         asked["HostConfig"]["PortBindings"] = bindings
     if unnamed := [text for text in flags.get("volume", ()) if ":" not in text]:
@@ -67,7 +67,7 @@ def request(
 
 
 def _health(flags: dict[str, Any]) -> dict[str, Any]:
-    if types.no_healthcheck(flags):
+    if types.is_healthcheck_disabled(flags):
         return {"Test": ["NONE"]}
     check = {field: flags[flag] for flag, field in _HEALTH.items() if flag in flags}
     return check | ({"Test": ["CMD-SHELL", flags["health_cmd"]]} if flags.get("health_cmd") else {})
@@ -131,42 +131,50 @@ def _option(flag: str) -> str:
 
 
 def _host(flags: dict[str, Any]) -> dict[str, Any]:
-    host = {field: flags[flag] for flag, field in _HOST.items() if flag in flags} | limits(flags)
+    host = {field: flags[flag] for flag, field in _HOST.items() if flag in flags} | parse_limits(
+        flags
+    )
     host |= {field: list(flags[flag]) for flag, field in _LISTS.items() if flag in flags}
     for flag, field in _PAIRS.items():
         if flag in flags:
-            host[field] = types.pairs(flags[flag], _option(flag))
+            host[field] = types.parse_key_values(flags[flag], _option(flag))
     for flag, (field, value, kind) in _DISKS.items():
         if flag in flags:
-            host[field] = [types.of_device(t, _option(flag), value, kind) for t in flags[flag]]
+            host[field] = [
+                types.parse_device_limit(t, _option(flag), value, kind) for t in flags[flag]
+            ]
     if "ulimit" in flags:
-        host["Ulimits"] = [types.ulimit(text) for text in flags["ulimit"]]
+        host["Ulimits"] = [types.parse_ulimit(text) for text in flags["ulimit"]]
     if "volume" in flags:
-        host["Binds"] = [types.from_here(text) for text in flags["volume"] if ":" in text]
+        host["Binds"] = [
+            types.make_source_absolute(text) for text in flags["volume"] if ":" in text
+        ]
     if "add_host" in flags:
         host["ExtraHosts"] = [re.sub("^([^:=]*)=", r"\1:", text) for text in flags["add_host"]]
     if "mount" in flags:
-        host["Mounts"] = [types.mount(text) for text in flags["mount"]]
+        host["Mounts"] = [types.parse_mount(text) for text in flags["mount"]]
     if "tmpfs" in flags:
         host["Tmpfs"] = dict(text.partition(":")[::2] for text in flags["tmpfs"])
     if "log_driver" in flags or "log_opt" in flags:
         host["LogConfig"] = {
             "Type": flags.get("log_driver", ""),
-            "Config": types.pairs(flags.get("log_opt", ()), "--log-opt"),
+            "Config": types.parse_key_values(flags.get("log_opt", ()), "--log-opt"),
         }
     if "device" in flags:
-        host["Devices"] = [device(text) for text in flags["device"]]
+        host["Devices"] = [parse_device(text) for text in flags["device"]]
     if "gpus" in flags:
-        host["DeviceRequests"] = [types.gpus(flags["gpus"])]
+        host["DeviceRequests"] = [types.parse_gpus(flags["gpus"])]
     if "security_opt" in flags:
         given, open_paths = flags["security_opt"], "systempaths=unconfined"
-        host["SecurityOpt"] = [types.security(text) for text in given if text != open_paths]
+        host["SecurityOpt"] = [
+            types.parse_security_opt(text) for text in given if text != open_paths
+        ]
         if open_paths in given:  # the API has two lists for this
             host |= {"MaskedPaths": [], "ReadonlyPaths": []}
     return host
 
 
-def device(text: str) -> dict[str, str]:
+def parse_device(text: str) -> dict[str, str]:
     """Return PATH, PATH:INSIDE, PATH:INSIDE:rwm or PATH:rwm as a device in the API's form."""
     outside, *rest = text.split(":")
     rights = rest.pop() if rest and set(rest[-1]) <= set("rwm") else "rwm"

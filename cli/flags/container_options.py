@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
-from cli.flags.limits import limit_options
-from cli.flags.option_groups import combined, option_group
+from cli.flags.option_groups import combine_options, option_group
+from cli.flags.resource_limits import limit_options
 from cli.flags.types import DURATION, SIZE
 
 STREAMS = ("stdin", "stdout", "stderr")
@@ -435,7 +435,7 @@ _IMAGE = option_group(
 
 
 # The options and arguments that `run` and `create` have in common.
-create_options = combined(
+create_options = combine_options(
     *_GENERAL,
     _ENVIRONMENT_AND_LABELS,
     _VOLUMES,

@@ -7,18 +7,18 @@ from collections.abc import Sequence
 
 import click
 
-from common.docker import docker_values
+from common.docker import value_syntax
 
 # Docker's other names for the commands of a group. The real names of commands have priority.
 _OTHER_NAMES = {"list": "ls", "ps": "ls", "remove": "rm", "up": "deploy", "down": "rm"}
 
 
-def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
+def normalize_arguments(command: click.Command, words: Sequence[str]) -> list[str]:
     """Return `words`, the arguments of `command`, in click's form."""
     if isinstance(command, click.Group) and words:
         name = words[0] if words[0] in command.commands else _OTHER_NAMES.get(words[0], "")
         if name in command.commands:
-            return [name, *spelled_out(command.commands[name], words[1:])]
+            return [name, *normalize_arguments(command.commands[name], words[1:])]
     options = {
         name: param
         for param in command.params
@@ -34,21 +34,21 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
             return [*result, word, *left]
         name, equals, value = word.partition("=")
         option = options.get(name)
-        wanted = docker_values.boolean(value)
+        wanted = value_syntax.parse_bool(value)
         if option is not None and option.is_flag and wanted is not None:
             opposite = option.opts if name in option.secondary_opts else option.secondary_opts
             result += [name] if wanted else opposite[:1]
             continue
-        if value and name[:1] == "-" and name[:2] != "--" and takes_next(name, options):
+        if value and name[:1] == "-" and name[:2] != "--" and option_takes_value(name, options):
             result += [name, value]  # click would take "=80" as the value of -p=80
             continue
         result.append(word)
-        if left and not equals and takes_next(word, options):
+        if left and not equals and option_takes_value(word, options):
             result.append(left.pop(0))
     return result
 
 
-def takes_next(word: str, options: dict[str, click.Option]) -> bool:
+def option_takes_value(word: str, options: dict[str, click.Option]) -> bool:
     """Whether the option `word` takes the next word as its value, as in --name web and -e A=b."""
     if not word.startswith("-"):
         return False

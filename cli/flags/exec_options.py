@@ -2,9 +2,9 @@
 
 import click
 
-from cli.flags.option_groups import combined
+from cli.flags.option_groups import combine_options
 
-process_options = combined(
+process_options = combine_options(
     click.option(
         "-d", "--detach", is_flag=True, help="Return at once, without waiting for the command."
     ),
@@ -30,7 +30,7 @@ process_options = combined(
         help="Directory in which the command starts (default: that of the container).",
     ),
 )
-exec_options = combined(
+exec_options = combine_options(
     click.option(
         "-i", "--interactive", is_flag=True, help="Send your standard input to the command."
     ),

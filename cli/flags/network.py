@@ -9,7 +9,9 @@ import click
 from cli.flags import types
 
 
-def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def build_endpoint_configs(
+    flags: dict[str, Any], networks: dict[str, dict[str, Any]]
+) -> dict[str, Any]:
     """Return a container's settings on its `networks`, or {} for one network without settings."""
     aliases = flags.get("network_alias", ())
     named = {"ip", "ip6", "mac_address"} & flags.keys()
@@ -21,10 +23,10 @@ def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dic
             "network-scoped aliases and addresses are only supported for user-defined networks, "
             f"not for --network {fixed[0]}"
         )
-    first = endpoint((flags.get("ip"), flags.get("ip6")), aliases, ())
+    first = build_endpoint_config((flags.get("ip"), flags.get("ip6")), aliases, ())
     if "mac_address" in flags:
         first["MacAddress"] = flags["mac_address"]
-    found = {name: endpoint((None, None), aliases, ()) for name in networks}
+    found = {name: build_endpoint_config((None, None), aliases, ()) for name in networks}
     found[next(iter(networks))] = first
     return {
         name: point | networks[name] | {"Aliases": [*aliases, *networks[name].get("Aliases", ())]}
@@ -32,7 +34,7 @@ def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dic
     }
 
 
-def network(text: str) -> tuple[str, dict[str, Any]]:
+def parse_network(text: str) -> tuple[str, dict[str, Any]]:
     """Return the network's name and the settings in a value of --network.
 
     The value is NAME, or name=NAME with any of alias=…, ip=…, ip6=…, mac-address=…, driver-opt=…
@@ -52,15 +54,15 @@ def network(text: str) -> tuple[str, dict[str, Any]]:
             f"{text!r}: write name=NAME, and after commas any of {keys}", param_hint="--network"
         )
     addresses = (given.get("ip", [None])[-1], given.get("ip6", [None])[-1])
-    point = endpoint(addresses, tuple(given.get("alias", ())), (), int(priority))
+    point = build_endpoint_config(addresses, tuple(given.get("alias", ())), (), int(priority))
     if "mac-address" in given:
         point["MacAddress"] = given["mac-address"][-1]
     if "driver-opt" in given:
-        point["DriverOpts"] = types.pairs(tuple(given["driver-opt"]), "--network")
+        point["DriverOpts"] = types.parse_key_values(tuple(given["driver-opt"]), "--network")
     return given["name"][-1], {name: value for name, value in point.items() if value}
 
 
-def published(texts: tuple[str, ...]) -> dict[str, list[dict[str, str]]]:
+def parse_port_bindings(texts: tuple[str, ...]) -> dict[str, list[dict[str, str]]]:
     """Return [[ADDR:]PORT:]PORT[/PROTOCOL] as port bindings. Raises click.BadParameter.
 
     Each PORT can be a range. Two ranges must have the same length, because their ports are bound
@@ -106,7 +108,7 @@ def _range(text: str) -> range:
     return range(int(first), int(last or first) + 1) if first else range(0)
 
 
-def endpoint(
+def build_endpoint_config(
     addresses: tuple[str | None, str | None],
     aliases: tuple[str, ...],
     links: tuple[str, ...],
@@ -115,6 +117,6 @@ def endpoint(
     """Return an EndpointConfig. `addresses` are the IPv4 and the IPv6 address, or None."""
     found: dict[str, Any] = {"Aliases": list(aliases), "Links": list(links), "GwPriority": priority}
     named = zip(("IPv4Address", "IPv6Address"), addresses, strict=True)
-    if wished := {field: address for field, address in named if address}:
-        found["IPAMConfig"] = wished
+    if requested := {field: address for field, address in named if address}:
+        found["IPAMConfig"] = requested
     return found

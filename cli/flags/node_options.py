@@ -2,9 +2,9 @@
 
 import click
 
-from cli.flags.option_groups import combined
+from cli.flags.option_groups import combine_options
 
-address_options = combined(
+address_options = combine_options(
     click.option(
         "--advertise-addr",
         default="",
@@ -33,7 +33,7 @@ address_options = combined(
         ),
     ),
 )
-node_options = combined(
+node_options = combine_options(
     address_options,
     click.option(
         "--availability",

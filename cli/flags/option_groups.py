@@ -10,7 +10,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _HEADINGS: dict[click.Parameter, str] = {}
 
 
-def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return a decorator that adds `options` to a command, in this order."""
 
     def decorate(command: F) -> F:
@@ -26,7 +26,7 @@ def option_group(heading: str, *options: Callable[[F], F]) -> Callable[[F], F]:
 
     def decorate(command: F) -> F:
         before = len(_parameters(command))
-        command = combined(*options)(command)
+        command = combine_options(*options)(command)
         for parameter in _parameters(command)[before:]:
             _HEADINGS[parameter] = heading
         return command

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
 from common.errors import Invalid
 from common.model import extension_labels
 
@@ -38,13 +38,13 @@ resolve_option = click.option(
 )
 
 
-def pin(client: Client, template: Spec, *, required: bool = False) -> None:
+def pin_image_digest(client: Client, template: Spec, *, required: bool = False) -> None:
     """Look up the image of a task template, and store its digest and platforms in the template.
 
     If that fails, warn; with `required`, raise CliError.
     """
     image = template["ContainerSpec"]["Image"]
-    told = _ask(client, image)
+    told = _resolve_digest(client, image)
     if isinstance(told, CliError) and required:
         raise _refusal(image, told)
     if isinstance(told, CliError):
@@ -53,7 +53,7 @@ def pin(client: Client, template: Spec, *, required: bool = False) -> None:
         _put(template, *told)
 
 
-def pin_all(
+def pin_stack_images(
     client: Client,
     services: Sequence[Spec],
     stack: str,
@@ -69,7 +69,8 @@ def pin_all(
     """
     if when == "never" or not services:
         return
-    from cli.daemon.parallel import ask_each  # imported here, as lists need no threads
+    # Imported here, as lists need no threads.
+    from cli.client.parallel_requests import fetch_in_parallel
 
     there = client.get("/services", filters={"label": [f"{extension_labels.STACK}={stack}"]})
     present = {each["Spec"]["Name"]: each["Spec"]["TaskTemplate"] for each in there}
@@ -78,10 +79,10 @@ def pin_all(
     for spec in services:
         image = spec["TaskTemplate"]["ContainerSpec"]["Image"]
         last = (present.get(spec["Name"], {}).get("ContainerSpec") or {}).get("Image", "")
-        is_same = "@" in last and (last == image or short_image(last) == _familiar(image))
+        is_same = "@" in last and (last == image or short_image_name(last) == _familiar(image))
         plans.append((spec, image, last, is_same))
     wanted = (image for _, image, _, is_same in plans if not (is_same and when == "changed"))
-    answers = ask_each(wanted, lambda image: _ask(client, image))
+    answers = fetch_in_parallel(wanted, lambda image: _resolve_digest(client, image))
     for spec, image, last, is_same in plans:
         template, before = spec["TaskTemplate"], present.get(spec["Name"], {})
         told = None if is_same and when == "changed" else answers[image]
@@ -101,10 +102,10 @@ def pin_all(
         (warn or _warn)(_warning(image, error))
 
 
-def _ask(client: Client, image: str) -> Pinned | CliError:
+def _resolve_digest(client: Client, image: str) -> Pinned | CliError:
     """Return the image with its digest and platforms, or the error if they are not available."""
     # Imported here and below, because lists of services and tasks would start 20 ms later.
-    from cli.daemon.credentials import credentials
+    from cli.client.registry_auth import registry_auth_header
     from common.docker.image_reference import parse
 
     try:
@@ -112,26 +113,28 @@ def _ask(client: Client, image: str) -> Pinned | CliError:
     except Invalid:
         return image, None  # the daemon reports the invalid name
     try:
-        found = client.call("GET", f"/distribution/{image}/json", headers=credentials(image))
+        found = client.call(
+            "GET", f"/distribution/{image}/json", headers=registry_auth_header(image)
+        )
     except CliError as error:
         return error
     digest = found["Descriptor"]["digest"]
     platforms = [_platform(each) for each in found.get("Platforms") or ()]
-    return image if name.digest else f"{name.familiar}@{digest}", platforms
+    return image if name.digest else f"{name.familiar_name}@{digest}", platforms
 
 
-def share(client: Client, images: list[str], name: str | None) -> Spec:
+def share_with_cluster(client: Client, images: list[str], name: str | None) -> Spec:
     """Bring images of the daemon's node to the managers, and return the daemon's answer."""
     query: dict[str, object] = {"image": images, "name": name}
     return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))
 
 
-def put_shared(template: Spec, shared: Spec) -> None:
+def set_shared_image(template: Spec, shared: Spec) -> None:
     """Store the image and the platforms of an answer of /shoal/images/share in a task template."""
     _put(template, shared["Image"], [_platform(each) for each in shared["Platforms"]])
 
 
-def keep_image(spec: Spec, before: Spec) -> None:
+def reuse_deployed_image(spec: Spec, before: Spec) -> None:
     """Give the service `spec` the image that was built for its deployed spec `before`."""
     template = before["TaskTemplate"]
     platforms = (template.get("Placement") or {}).get("Platforms")
@@ -159,7 +162,7 @@ def _warning(image: str, error: CliError) -> str:
 
     asked = parse(image)
     host = "Docker Hub" if asked.host == DEFAULT_HOST else asked.host
-    name = asked.familiar.removeprefix(f"{asked.host}/")
+    name = asked.familiar_name.removeprefix(f"{asked.host}/")
     missing = isinstance(error, ApiError) and error.status == 404
     if missing:
         return f"{host} shows no {name}: {error}. Unless the nodes have it, correct the name"
@@ -167,21 +170,22 @@ def _warning(image: str, error: CliError) -> str:
     return f"{image} was not looked up: {error}. {effect}"
 
 
-def short_image(image: str) -> str:
+def short_image_name(image: str) -> str:
     """Return an image's name for tables. If it has a tag, the digest is left out."""
     name, at, digest = image.partition("@")
     if not at or ":" in name.rpartition("/")[2]:
         return name
-    from common.docker.image_reference import is_shared  # imported here, because few lists need it
+    # Imported here, because few lists need it.
+    from common.docker.image_reference import is_shared_image
 
-    return f"{name}{at}{digest[:19]}" if is_shared(image) else image
+    return f"{name}{at}{digest[:19]}" if is_shared_image(image) else image
 
 
 def _familiar(image: str) -> str:
     from common.docker.image_reference import parse
 
     try:
-        return parse(image).familiar
+        return parse(image).familiar_name
     except Invalid:
         return image
 

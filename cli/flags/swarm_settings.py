@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from cli.flags.option_groups import combined
+from cli.flags.option_groups import combine_options
 from cli.flags.types import Duration, DurationText, read_pem
 from common.model import extension_labels
 
@@ -24,7 +24,7 @@ _PLACES = {
 }
 
 # A command receives their values as additional keyword arguments.
-settings = combined(
+settings = combine_options(
     click.option(
         "--cert-expiry",
         type=Duration(),
@@ -102,7 +102,7 @@ settings = combined(
 )
 
 
-def put(spec: dict[str, Any], given: Mapping[str, Any]) -> bool:
+def apply_settings(spec: dict[str, Any], given: Mapping[str, Any]) -> bool:
     """Write the `given` settings into a cluster's spec. Returns False if none was given."""
     changed = False
     for parameter, (part, name) in _PLACES.items():
@@ -110,7 +110,7 @@ def put(spec: dict[str, Any], given: Mapping[str, Any]) -> bool:
         if value is None or value == ():
             continue
         if parameter == "external_ca":
-            value = [external(text) for text in value]
+            value = [parse_external_ca(text) for text in value]
         if part == "Labels":
             value = str(value)
         spec.setdefault(part, {})[name] = value
@@ -118,7 +118,7 @@ def put(spec: dict[str, Any], given: Mapping[str, Any]) -> bool:
     return changed
 
 
-def external(text: str) -> dict[str, str]:
+def parse_external_ca(text: str) -> dict[str, str]:
     """Return protocol=cfssl,url=…,cacert=FILE in the API's form. Raises click.BadParameter."""
     given = dict(part.partition("=")[::2] for part in text.split(","))
     if not given.get("url") or given.keys() - {"protocol", "url", "cacert"}:

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import click
 
-from cli.flags import small_files
+from cli.flags import bounded_read
 from common import generic_resources
-from common.docker import docker_values
+from common.docker import value_syntax
 from common.errors import Invalid
-from common.numbers import is_number
+from common.numbers import is_whole_number
 
 T = TypeVar("T")
 _LIMIT = re.compile(r"-1|[0-9]{1,20}")
@@ -57,7 +57,11 @@ class Duration(click.ParamType[int]):
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return value if isinstance(value, int) else _read(docker_values.duration, value, param, ctx)
+        return (
+            value
+            if isinstance(value, int)
+            else _read(value_syntax.parse_duration, value, param, ctx)
+        )
 
 
 class DurationText(click.ParamType[str]):
@@ -76,10 +80,12 @@ class Size(click.ParamType[int]):
     name = "bytes"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return value if isinstance(value, int) else _read(docker_values.size, value, param, ctx)
+        return (
+            value if isinstance(value, int) else _read(value_syntax.parse_size, value, param, ctx)
+        )
 
 
-class Swap(Size):
+class SwapSize(Size):
     """A size, or -1 for no limit."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
@@ -92,19 +98,19 @@ class Cpus(click.ParamType[int]):
     name = "cpus"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return _read(docker_values.cpus, value, param, ctx)
+        return _read(value_syntax.parse_nano_cpus, value, param, ctx)
 
 
-DURATION, SIZE, SWAP, CPUS = Duration(), Size(), Swap(), Cpus()
+DURATION, SIZE, SWAP, CPUS = Duration(), Size(), SwapSize(), Cpus()
 ON_OFF = OptionalChoice(["on", "off"])
 
 
-def words(flag: str, text: str) -> list[str]:
+def split_command(flag: str, text: str) -> list[str]:
     """Split a command line into words. Quotes work as in a shell."""
-    return _read(docker_values.words, text, hint=flag)
+    return _read(value_syntax.split_command, text, hint=flag)
 
 
-def pairs(values: tuple[str, ...], flag: str) -> dict[str, str]:
+def parse_key_values(values: tuple[str, ...], flag: str) -> dict[str, str]:
     """Return NAME=VALUE flags as a dict. NAME alone gets an empty value."""
     result = {}
     for value in values:
@@ -115,7 +121,7 @@ def pairs(values: tuple[str, ...], flag: str) -> dict[str, str]:
     return result
 
 
-def environment(
+def parse_environment(
     values: tuple[str, ...], files: tuple[str, ...], present: dict[str, str]
 ) -> list[str]:
     """Return the variables of --env and --env-file.
@@ -123,7 +129,7 @@ def environment(
     NAME alone gets its value from `present`, the environment of this command. If NAME is not set
     there, --env removes the variable of the image, and --env-file ignores the line.
     """
-    lines = lines_of(files, "--env-file")
+    lines = read_key_value_files(files, "--env-file")
     lines = [line for line in lines if "=" in line or line in present]
     return [
         f"{line}={present[line]}" if "=" not in line and line in present else line
@@ -131,7 +137,7 @@ def environment(
     ]
 
 
-def lines_of(files: tuple[str, ...], flag: str) -> list[str]:
+def read_key_value_files(files: tuple[str, ...], flag: str) -> list[str]:
     """Return the NAME=VALUE lines of `files`, without comments and empty lines."""
     lines: list[str] = []
     for file in files:
@@ -159,7 +165,7 @@ def lines_of(files: tuple[str, ...], flag: str) -> list[str]:
     return lines
 
 
-def published(value: str) -> list[dict[str, Any]]:
+def parse_publish(value: str) -> list[dict[str, Any]]:
     """Parse the value of -p: [PUBLISHED:]TARGET[/PROTOCOL], or published=…,target=….
 
     In the first form, both ports can be ranges. The second form also accepts protocol=…, mode=host
@@ -167,11 +173,11 @@ def published(value: str) -> list[dict[str, Any]]:
     """
     if "=" in value:
         return [_long_port(value)]
-    return _read(docker_values.published, value, hint="--publish")
+    return _read(value_syntax.parse_published_ports, value, hint="--publish")
 
 
 def _long_port(value: str) -> dict[str, Any]:
-    result = docker_values.port(0, 0, "tcp")
+    result = value_syntax.ingress_port_config(0, 0, "tcp")
     for part in value.split(","):
         name, _, text = part.partition("=")
         match name:
@@ -194,14 +200,16 @@ def _long_port(value: str) -> dict[str, Any]:
 
 
 def _number(text: str, whole: str) -> int:
-    return _read(lambda part: docker_values.port_number(part, whole), text, hint="--publish")
+    return _read(lambda part: value_syntax.parse_port_number(part, whole), text, hint="--publish")
 
 
 def _bad_port(value: str, why: str) -> click.BadParameter:
-    return click.BadParameter(str(docker_values.bad_port(value, why)), param_hint="--publish")
+    return click.BadParameter(
+        str(value_syntax.invalid_port_error(value, why)), param_hint="--publish"
+    )
 
 
-def from_here(text: str) -> str:
+def make_source_absolute(text: str) -> str:
     """Return `text`, which is SOURCE[:REST].
 
     If SOURCE begins with a dot, it becomes an absolute path.
@@ -210,7 +218,7 @@ def from_here(text: str) -> str:
     return f"{os.path.abspath(source)}{colon}{rest}" if source.startswith(".") else text
 
 
-def mount(value: str) -> dict[str, Any]:
+def parse_mount(value: str) -> dict[str, Any]:
     """Parse --mount type=volume|bind|tmpfs|image|cluster,source=…,target=…[,readonly].
 
     Some types of mounts also accept options such as volume-…, bind-…, tmpfs-… or image-subpath=….
@@ -249,7 +257,7 @@ def _mount_option(result: dict[str, Any], name: str, text: str, given: bool, who
                 raise _bad_mount(whole, why)
             result["Type"] = text
         case "source" | "src":
-            result["Source"] = from_here(text)
+            result["Source"] = make_source_absolute(text)
         case "target" | "dst" | "destination":
             result["Target"] = text
         case "readonly" | "ro":
@@ -304,7 +312,7 @@ def _bad_mount(value: str, why: str) -> click.BadParameter:
     )
 
 
-def network(value: str) -> dict[str, Any]:
+def parse_network(value: str) -> dict[str, Any]:
     """Parse --network NAME, or name=NAME,alias=ALIAS."""
     if "=" not in value:
         return {"Target": value}
@@ -328,7 +336,7 @@ def network(value: str) -> dict[str, Any]:
     return result
 
 
-def platform(text: str | None) -> str | None:
+def parse_platform(text: str | None) -> str | None:
     """Return OS/ARCH[/VARIANT] as JSON for the API, or None if no platform is given."""
     if not text:
         return None
@@ -342,7 +350,7 @@ def platform(text: str | None) -> str | None:
     return json.dumps({name: value for name, value in found.items() if value})
 
 
-def filters(values: tuple[str, ...]) -> dict[str, list[str]] | None:
+def parse_filters(values: tuple[str, ...]) -> dict[str, list[str]] | None:
     """Return the values of --filter NAME=VALUE by name, or None without filters."""
     result: dict[str, list[str]] = {}
     for value in values:
@@ -353,15 +361,15 @@ def filters(values: tuple[str, ...]) -> dict[str, list[str]] | None:
     return result or None
 
 
-def generic_resource(text: str) -> dict[str, Any]:
+def parse_generic_resource(text: str) -> dict[str, Any]:
     """Return KIND=NUMBER, such as gpu=2, in the API's form. Raises click.BadParameter."""
     kind, _, count = text.partition("=")
     if not kind or not count.isdecimal():
         raise click.BadParameter(f"{text!r}: write KIND=NUMBER", param_hint="--generic-resource")
-    return generic_resources.counted(kind, int(count))
+    return generic_resources.discrete_resource(kind, int(count))
 
 
-def gpus(text: str) -> dict[str, Any]:
+def parse_gpus(text: str) -> dict[str, Any]:
     """Return the device request for the value of --gpus: all, a number, or device=NAME[,NAME].
 
     Raises click.BadParameter for any other text.
@@ -370,12 +378,12 @@ def gpus(text: str) -> dict[str, Any]:
     text = text.strip('"')  # docker needs these quotes around a list of devices
     if text.startswith("device="):
         return found | {"DeviceIDs": text.removeprefix("device=").split(",")}
-    if text != "all" and not is_number(text):
+    if text != "all" and not is_whole_number(text):
         raise click.BadParameter(f"{text!r}: write all, 2 or device=NAME", param_hint="--gpus")
     return found | {"Count": -1 if text == "all" else int(text)}
 
 
-def ulimit(text: str) -> dict[str, Any]:
+def parse_ulimit(text: str) -> dict[str, Any]:
     """Return the ulimit NAME=SOFT[:HARD] in the API's form. Raises click.BadParameter."""
     name, _, limits = text.partition("=")
     soft, colon, hard = limits.partition(":")
@@ -388,7 +396,9 @@ def ulimit(text: str) -> dict[str, Any]:
     return {"Name": name, "Soft": int(soft), "Hard": int(hard)}
 
 
-def of_device(text: str, flag: str, field: str, kind: click.ParamType[int]) -> dict[str, Any]:
+def parse_device_limit(
+    text: str, flag: str, field: str, kind: click.ParamType[int]
+) -> dict[str, Any]:
     """Return PATH:VALUE, a limit for one disk, in the API's form. Raises click.BadParameter."""
     path, _, value = text.rpartition(":")
     if not path:
@@ -399,7 +409,7 @@ def of_device(text: str, flag: str, field: str, kind: click.ParamType[int]) -> d
         raise click.BadParameter(error.message, param_hint=flag) from error
 
 
-def security(text: str) -> str:
+def parse_security_opt(text: str) -> str:
     """Return a --security-opt for the API.
 
     The path of a seccomp profile is replaced by the text of the profile.
@@ -408,13 +418,13 @@ def security(text: str) -> str:
     if name != "seccomp" or file in ("", "unconfined", "builtin"):
         return text
     try:
-        return f"seccomp={small_files.read_text(file)}"
+        return f"seccomp={bounded_read.read_text(file)}"
     except (OSError, UnicodeDecodeError) as error:
         why = getattr(error, "strerror", None) or "is not text"
         raise click.BadParameter(f"{file}: {why}", param_hint="--security-opt") from error
 
 
-def no_healthcheck(flags: Mapping[str, Any]) -> bool:
+def is_healthcheck_disabled(flags: Mapping[str, Any]) -> bool:
     """Whether --no-healthcheck is given.
 
     Raises UsageError if it is given together with flags that define a health check.
@@ -425,15 +435,15 @@ def no_healthcheck(flags: Mapping[str, Any]) -> bool:
     return wanted
 
 
-def restart_policy(text: str) -> dict[str, Any]:
+def parse_restart_policy(text: str) -> dict[str, Any]:
     """Parse no, always, unless-stopped or on-failure[:MAX]. Raises click.BadParameter."""
-    return _read(docker_values.restart_policy, text, hint="--restart")
+    return _read(value_syntax.parse_restart_policy, text, hint="--restart")
 
 
 def read_pem(file: str, flag: str) -> str:
     """Return the text of a PEM file. Raises click.BadParameter."""
     try:
-        return small_files.read_text(file, "ascii")
+        return bounded_read.read_text(file, "ascii")
     except (OSError, UnicodeDecodeError) as error:
         why = getattr(error, "strerror", None) or "is not a PEM file"
         raise click.BadParameter(f"{file}: {why}", param_hint=flag) from error

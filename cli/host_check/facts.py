@@ -1,4 +1,4 @@
-"""Facts about a machine for `shoal check`, as plain data. `read_facts` collects them."""
+"""Facts about a machine for `shoal check`, as plain data. `read_host_facts` collects them."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -17,7 +17,7 @@ MODULES = {
 }
 
 
-class Settings(NamedTuple):
+class DaemonSettings(NamedTuple):
     """The settings in the daemon's configuration that the checks use."""
 
     listen_port: int = 2377
@@ -26,7 +26,7 @@ class Settings(NamedTuple):
     file: str = ""  # the configuration file; "" if there is none
 
 
-class Kernel(NamedTuple):
+class KernelFacts(NamedTuple):
     """Facts about the kernel.
 
     The values of `modules` are "ready", "loadable", "missing" and "unknown".
@@ -42,14 +42,14 @@ class Kernel(NamedTuple):
     lacks_netdev: bool = False  # whether it is known to be built without CONFIG_NF_TABLES_NETDEV
 
 
-class Cgroups(NamedTuple):
+class CgroupFacts(NamedTuple):
     """Facts about cgroups. `version` is 0 if no cgroups are mounted."""
 
     version: int
     controllers: frozenset[str]
 
 
-class DropChain(NamedTuple):
+class ForwardDropChain(NamedTuple):
     """A chain of nftables that drops forwarded packets unless a rule accepts them."""
 
     family: str
@@ -58,7 +58,7 @@ class DropChain(NamedTuple):
     rules: str = ""  # the chain as `nft` lists it
 
 
-class Firewall(NamedTuple):
+class FirewallFacts(NamedTuple):
     """Facts about firewalls.
 
     `firewalld` and `ufw` are the rules of these programs as text. A value is None if the program
@@ -67,14 +67,14 @@ class Firewall(NamedTuple):
 
     firewalld: str | None = None
     ufw: str | None = None
-    drops: tuple[DropChain, ...] = ()
+    drops: tuple[ForwardDropChain, ...] = ()
     # A configuration file that deletes the firewall rules of all programs when it is loaded.
     flushed_by: str = ""
     complete: bool = True  # whether `drops` could be read
-    listing: str = ""  # the output of `input_chains.SCRIPT`
+    listing: str = ""  # the output of `firewall_chains.SCRIPT`
 
 
-class Port(NamedTuple):
+class UsedPort(NamedTuple):
     """A port that is in use.
 
     `program` is "" if the kernel itself uses the port, and None if only root can see the program.
@@ -85,7 +85,7 @@ class Port(NamedTuple):
     program: str | None
 
 
-class Disk(NamedTuple):
+class DiskFacts(NamedTuple):
     """The file system of the daemon's data.
 
     `place` is the state directory, or its nearest existing parent directory.
@@ -101,17 +101,17 @@ class Disk(NamedTuple):
     sizes: Mapping[str, int] = {}
 
 
-class Facts(NamedTuple):
+class HostFacts(NamedTuple):
     """All facts that the rules use."""
 
     system: frozenset[str]  # names of the distribution: ID and ID_LIKE in /etc/os-release
-    settings: Settings
-    kernel: Kernel
-    cgroups: Cgroups
-    firewall: Firewall
-    ports: tuple[Port, ...]
+    settings: DaemonSettings
+    kernel: KernelFacts
+    cgroups: CgroupFacts
+    firewall: FirewallFacts
+    ports: tuple[UsedPort, ...]
     synchronized: bool | None  # whether the clock is synchronized; None if the kernel does not know
-    disk: Disk
+    disk: DiskFacts
     shoal_runs: bool
     haproxy: str  # version of the program for routes; "" if there is none
     has_restic: bool

@@ -12,21 +12,21 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from cli.host_check import input_chains
+from cli.host_check import firewall_chains
 from cli.host_check.facts import (
     MODULES,
-    Cgroups,
-    Disk,
-    DropChain,
-    Facts,
-    Firewall,
-    Kernel,
-    Port,
-    Settings,
+    CgroupFacts,
+    DaemonSettings,
+    DiskFacts,
+    FirewallFacts,
+    ForwardDropChain,
+    HostFacts,
+    KernelFacts,
+    UsedPort,
 )
-from common.disk import consumers, disk_room
-from common.disk.mount_table import mount_of, read_mounts
-from common.host import architecture, haproxy, port_holder, restic
+from common.disk import disk_space, usage_breakdown
+from common.disk.mount_table import find_containing_mount, read_mounts
+from common.host import architecture, haproxy, port_owners, restic
 from common.model import routes
 
 _SYSCTLS = (
@@ -44,10 +44,10 @@ _HAPROXY_S = 10
 _SBIN = "/usr/sbin:/sbin"
 
 
-def read_facts(settings: Settings) -> Facts:
+def read_host_facts(settings: DaemonSettings) -> HostFacts:
     """Return the facts about this machine."""
-    programs, kernel = dict(port_holder.programs()), _kernel()
-    return Facts(
+    programs, kernel = dict(port_owners.list_processes()), _kernel()
+    return HostFacts(
         system=_system(),
         settings=settings,
         kernel=kernel,
@@ -58,14 +58,16 @@ def read_facts(settings: Settings) -> Facts:
         disk=_disk(Path(settings.state_dir)),
         shoal_runs="shoald" in programs.values(),
         haproxy=_haproxy(),
-        has_restic=bool(restic.find()),
+        has_restic=bool(restic.find_binary()),
         has_iptables=bool(shutil.which("iptables") or shutil.which("iptables", path=_SBIN)),
     )
 
 
 def _haproxy() -> str:
     try:
-        done = subprocess.run([haproxy.find(), "-v"], capture_output=True, timeout=_HAPROXY_S)
+        done = subprocess.run(
+            [haproxy.find_binary(), "-v"], capture_output=True, timeout=_HAPROXY_S
+        )
     except (OSError, subprocess.TimeoutExpired):
         return ""
     found = re.search(rb"version (\d+\.\d+)", done.stdout)
@@ -88,7 +90,7 @@ def _system() -> frozenset[str]:
     return frozenset([release.get("ID", ""), *release.get("ID_LIKE", "").split()])
 
 
-def _kernel() -> Kernel:
+def _kernel() -> KernelFacts:
     release = os.uname().release
     directory = Path("/lib/modules", release)
     config = _text(f"/boot/config-{release}") or _own_config()
@@ -96,22 +98,22 @@ def _kernel() -> Kernel:
     modules = {
         name: "ready"
         if Path("/sys/module", name).exists()
-        else module_state(name, option, *lists, config)
+        else kernel_module_state(name, option, *lists, config)
         for name, option in MODULES.items()
     }
     values = {name: _text("/proc/sys/" + name.replace(".", "/")).strip() for name in _SYSCTLS}
-    return Kernel(
+    return KernelFacts(
         release=release,
-        problem=architecture.problem(),
+        problem=architecture.unsupported_reason(),
         namespaces=frozenset(os.listdir("/proc/self/ns")),
         modules=modules,
         sysctls={name: value for name, value in values.items() if value},
         arguments=next((path for path in _ARGUMENTS if os.path.exists(path)), ""),
-        lacks_netdev=lacks_option("CONFIG_NF_TABLES_NETDEV", config),
+        lacks_netdev=lacks_kernel_option("CONFIG_NF_TABLES_NETDEV", config),
     )
 
 
-def lacks_option(option: str, config: str) -> bool:
+def lacks_kernel_option(option: str, config: str) -> bool:
     """Whether the kernel's build options `config` are known, and `option` is off. Does no I/O."""
     return bool(config) and f"{option}=y" not in config.splitlines()
 
@@ -123,8 +125,8 @@ def _own_config() -> str:
         return ""
 
 
-def module_state(name: str, option: str, builtin: str, loadable: str, config: str) -> str:
-    """Return the state of a module that is not loaded, as in `Kernel.modules`. Does no I/O.
+def kernel_module_state(name: str, option: str, builtin: str, loadable: str, config: str) -> str:
+    """Return the state of a module that is not loaded, as in `KernelFacts.modules`. Does no I/O.
 
     `builtin` and `loadable` are the kernel's lists of modules. `config` has the kernel's build
     options.
@@ -136,15 +138,15 @@ def module_state(name: str, option: str, builtin: str, loadable: str, config: st
     return "missing" if builtin or loadable or config else "unknown"
 
 
-def _cgroups() -> Cgroups:
+def _cgroups() -> CgroupFacts:
     root = Path("/sys/fs/cgroup")
     if (root / "cgroup.controllers").exists():
-        return Cgroups(2, frozenset(_text(root / "cgroup.controllers").split()))
+        return CgroupFacts(2, frozenset(_text(root / "cgroup.controllers").split()))
     found = frozenset(name for name in _CONTROLLERS if (root / name).is_dir())
-    return Cgroups(1 if found else 0, found)
+    return CgroupFacts(1 if found else 0, found)
 
 
-def _firewall(programs: set[str], nftables: bool) -> Firewall:
+def _firewall(programs: set[str], nftables: bool) -> FirewallFacts:
     """Return the state of the firewalls.
 
     `nftables` says whether the module nf_tables is loaded or built in. If it is not, the chains are
@@ -155,14 +157,16 @@ def _firewall(programs: set[str], nftables: bool) -> Firewall:
     enabled = Path("/etc/systemd/system/sysinit.target.wants/nftables.service").exists()
     flushes = enabled and re.search(r"^\s*flush ruleset", rules, re.MULTILINE)
     listed = _nft("--json", "list", "ruleset") if nftables else ""
-    drops = (one._replace(rules=_nft("list", "chain", *one[:3])) for one in drop_chains(listed))
-    return Firewall(
+    drops = (
+        one._replace(rules=_nft("list", "chain", *one[:3])) for one in find_drop_chains(listed)
+    )
+    return FirewallFacts(
         firewalld=_zones() if "firewalld" in programs else None,
         ufw=_ufw() if ufw else None,
         drops=tuple(drops),
         flushed_by="/etc/nftables.conf" if flushes else "",
         complete=bool(listed) or not nftables,
-        listing=_output("sh", "-c", input_chains.SCRIPT, "sh", "yes" if nftables else ""),
+        listing=_output("sh", "-c", firewall_chains.SCRIPT, "sh", "yes" if nftables else ""),
     )
 
 
@@ -199,7 +203,7 @@ def _output(*command: str) -> str:
     return done.stdout.decode(errors="replace")
 
 
-def drop_chains(listed: str) -> tuple[DropChain, ...]:
+def find_drop_chains(listed: str) -> tuple[ForwardDropChain, ...]:
     """Return the chains that drop forwarded packets by their policy or last rule. Does no I/O.
 
     `listed` is the JSON of `nft list ruleset`.
@@ -215,7 +219,7 @@ def drop_chains(listed: str) -> tuple[DropChain, ...]:
         return chain.get("policy") == "drop" or kinds in ({"drop"}, {"reject"})
 
     return tuple(
-        DropChain(chain["family"], chain["table"], chain["name"])
+        ForwardDropChain(chain["family"], chain["table"], chain["name"])
         for chain in chains
         if chain.get("hook") == "forward"
         and chain["table"] != "firewalld"
@@ -224,11 +228,11 @@ def drop_chains(listed: str) -> tuple[DropChain, ...]:
     )
 
 
-def _ports(settings: Settings) -> Iterator[Port]:
+def _ports(settings: DaemonSettings) -> Iterator[UsedPort]:
     wanted = {("tcp", settings.listen_port), ("udp", settings.data_path_port)}
     wanted |= {("tcp", number) for number in routes.PORTS}
-    for (protocol, number), program in port_holder.holders(wanted).items():
-        yield Port(number, protocol, program)
+    for (protocol, number), program in port_owners.find_owners(wanted).items():
+        yield UsedPort(number, protocol, program)
 
 
 def _synchronized() -> bool | None:
@@ -241,24 +245,24 @@ def _synchronized() -> bool | None:
     return None if state < 0 else state != _TIME_ERROR
 
 
-def _disk(directory: Path) -> Disk:
+def _disk(directory: Path) -> DiskFacts:
     place = next(path for path in (directory, *directory.parents) if path.is_dir())
-    room = disk_room.read_room(place)
-    mount = mount_of(str(place.resolve()), read_mounts())
-    return Disk(
+    room = disk_space.read_disk_space(place)
+    mount = find_containing_mount(str(place.resolve()), read_mounts())
+    return DiskFacts(
         place=str(place),
         filesystem=mount.kind if mount is not None else "",
         free=room.free,
         free_files=room.free_files if room.files else -1,
-        types=_tells_types(place),
+        types=_supports_d_type(place),
         nearly_full=room.is_low,
-        sizes=consumers.totals(consumers.measure(directory, place))
+        sizes=usage_breakdown.totals_by_kind(usage_breakdown.measure(directory, place))
         if room.is_low and os.access(place, os.R_OK)
         else {},
     )
 
 
-def _tells_types(directory: Path) -> bool:
+def _supports_d_type(directory: Path) -> bool:
     """Whether readdir(3) returns the types of a directory's entries, which overlayfs needs."""
     libc = ctypes.CDLL(None)
     libc.opendir.restype = libc.readdir.restype = ctypes.c_void_p

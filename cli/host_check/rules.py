@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import Literal, NamedTuple
 
-from cli.host_check import input_chains
-from cli.host_check.facts import Disk, Facts, Firewall, Port
-from common.disk import consumers
+from cli.host_check import firewall_chains
+from cli.host_check.facts import DiskFacts, FirewallFacts, HostFacts, UsedPort
+from common.disk import usage_breakdown
 from common.host import forwarding_rules, haproxy
 from common.model import routes
 
@@ -30,7 +30,7 @@ KEEPS_OUT = "other nodes cannot reach this one"
 AT_BOOT = "also add them to the file that loads the firewall at boot"
 
 
-class Finding(NamedTuple):
+class HostCheckResult(NamedTuple):
     """A result of `shoal check`. `remedy` has the commands that root has to run, in this order."""
 
     level: Level
@@ -42,9 +42,9 @@ class Finding(NamedTuple):
 Problem = tuple[Level, str, tuple[str, ...]]
 
 
-def findings(facts: Facts) -> list[Finding]:
+def run_host_checks(facts: HostFacts) -> list[HostCheckResult]:
     """Return the results of all checks, the worst first. Each subject has at least one result."""
-    found: list[Finding] = []
+    found: list[HostCheckResult] = []
     for subject, fine, check in (
         ("kernel", f"Linux {facts.kernel.release} has what Shoal needs", _kernel),
         ("cgroups", f"version {facts.cgroups.version}", _cgroups),
@@ -59,14 +59,14 @@ def findings(facts: Facts) -> list[Finding]:
         ("sysctl", "nothing in the way", _sysctls),
         ("routes", f"HAProxy {facts.haproxy} can serve them", _routes),
     ):
-        problems = [Finding(level, subject, text, fix) for level, text, fix in check(facts)]
-        found += problems or [Finding("ok", subject, fine)]
+        problems = [HostCheckResult(level, subject, text, fix) for level, text, fix in check(facts)]
+        found += problems or [HostCheckResult("ok", subject, fine)]
     if not facts.has_restic:  # no warning, because many nodes never make a backup
-        found.append(Finding("ok", "backups", "to make them, install the package restic"))
+        found.append(HostCheckResult("ok", "backups", "to make them, install the package restic"))
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 
-def _nothing_closed(facts: Facts) -> str:
+def _nothing_closed(facts: HostFacts) -> str:
     firewall = facts.firewall
     text = "nothing in the way" + ("" if firewall.complete else "; only root can see all rules")
     if firewall.ufw is None and firewall.firewalld is None:
@@ -74,7 +74,7 @@ def _nothing_closed(facts: Facts) -> str:
     return text
 
 
-def _kernel(facts: Facts) -> Iterator[Problem]:
+def _kernel(facts: HostFacts) -> Iterator[Problem]:
     kernel = facts.kernel
     if kernel.problem:
         yield "error", kernel.problem, ()
@@ -108,7 +108,7 @@ def _version(release: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", release)[:2])
 
 
-def _newest_kernel(facts: Facts) -> tuple[str, ...]:
+def _newest_kernel(facts: HostFacts) -> tuple[str, ...]:
     if "ubuntu" in facts.system:
         return ("apt install linux-generic-hwe-$(lsb_release -rs)", "reboot")
     if "debian" in facts.system:
@@ -116,17 +116,17 @@ def _newest_kernel(facts: Facts) -> tuple[str, ...]:
     return ("dnf upgrade kernel", "reboot") if _is_redhat(facts) else ()
 
 
-def _more_modules(facts: Facts) -> tuple[str, ...]:
+def _more_modules(facts: HostFacts) -> tuple[str, ...]:
     if "ubuntu" in facts.system:
         return ("apt install linux-modules-extra-$(uname -r)",)
     return ("dnf install kernel-modules-$(uname -r)",) if _is_redhat(facts) else ()
 
 
-def _is_redhat(facts: Facts) -> bool:
+def _is_redhat(facts: HostFacts) -> bool:
     return bool(facts.system & {"rhel", "fedora", "centos"})
 
 
-def _cgroups(facts: Facts) -> Iterator[Problem]:
+def _cgroups(facts: HostFacts) -> Iterator[Problem]:
     version, controllers = facts.cgroups
     if not version:
         text = "no cgroups are mounted at /sys/fs/cgroup: the daemon does not start"
@@ -143,21 +143,21 @@ def _cgroups(facts: Facts) -> Iterator[Problem]:
         yield "warning", text, ()
 
 
-def _kernel_argument(facts: Facts, argument: str) -> tuple[str, ...]:
+def _kernel_argument(facts: HostFacts, argument: str) -> tuple[str, ...]:
     if file := facts.kernel.arguments:
         return (f"sed -i '1s/$/ {argument}/' {file}",)
     add = f"sed -i 's/^GRUB_CMDLINE_LINUX=\"/&{argument} /' /etc/default/grub"
     return add, "grub2-mkconfig -o /boot/grub2/grub.cfg" if _is_redhat(facts) else "update-grub"
 
 
-def _firewall(facts: Facts) -> Iterator[Problem]:
+def _firewall(facts: HostFacts) -> Iterator[Problem]:
     firewall, ports = facts.firewall, _wanted_ports(facts)
     if firewall.firewalld is not None:
         yield from _closed(
             firewall.firewalld,
             "firewalld",
             [
-                (port, firewalld_allow(port))
+                (port, firewalld_allow_command(port))
                 for port in ports
                 if f'port="{port.number}" protocol="{port.protocol}"' not in firewall.firewalld
             ],
@@ -168,7 +168,7 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
             "firewalld",
             exposed,
             (
-                *map(firewalld_allow, exposed),
+                *map(firewalld_allow_command, exposed),
                 *(f"firewall-cmd --permanent --remove-port={_name(port)}" for port in exposed),
                 _RELOAD,
             ),
@@ -177,7 +177,7 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
         yield from _closed(
             firewall.ufw,
             "ufw",
-            [(port, ufw_allow(port)) for port in ports if _ufw_closes(firewall.ufw, port)],
+            [(port, ufw_allow_command(port)) for port in ports if _ufw_closes(firewall.ufw, port)],
             "",
         )
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
@@ -186,7 +186,7 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
         yield from _exposed(
             "ufw",
             list(found),
-            (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in single)),
+            (*map(ufw_allow_command, found), *(f"ufw delete allow {rule}" for rule in single)),
         )
         if exposed := [port for port in ports if _ufw_default_admits(firewall.ufw, port, "in.*")]:
             # Not among the commands: whoever pastes them could lock themselves out.
@@ -195,12 +195,12 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
                 f"{_EACH_NODE}; allow SSH and your other programs, too, and then run `ufw default "
                 "deny incoming`"
             )
-            yield "warning", text, tuple(map(ufw_allow, exposed))
-    for chain in input_chains.parse(firewall.listing):
-        if closed := [port for port in ports if chain.closes(port)]:
+            yield "warning", text, tuple(map(ufw_allow_command, exposed))
+    for chain in firewall_chains.parse(firewall.listing):
+        if closed := [port for port in ports if chain.blocks_port(port)]:
             names = " and ".join(map(_name, closed))
             text = f"{chain} keeps {names} closed: {KEEPS_OUT}; {_EACH_NODE}"
-            commands = tuple(line for port in closed for line in chain.allow(port, "NODE"))
+            commands = tuple(line for port in closed for line in chain.allow_commands(port, "NODE"))
             yield "error", text if chain.file else f"{text}; {AT_BOOT}", commands
     yield from _dropping(firewall)
     if not facts.has_iptables:
@@ -215,20 +215,20 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def _name(port: Port) -> str:
+def _name(port: UsedPort) -> str:
     return f"{port.number}/{port.protocol}"
 
 
-def ufw_allow(port: Port) -> str:
+def ufw_allow_command(port: UsedPort) -> str:
     return f"ufw allow from NODE to any port {port.number} proto {port.protocol}"
 
 
-def firewalld_allow(port: Port) -> str:
+def firewalld_allow_command(port: UsedPort) -> str:
     rule = f"rule family=ipv4 source address=NODE port port={port.number} protocol={port.protocol}"
     return f"firewall-cmd --permanent --add-rich-rule='{rule} accept'"
 
 
-def ufw_admits(rules: str, port: Port, source: str, interface: str) -> bool:
+def ufw_allows_port(rules: str, port: UsedPort, source: str, interface: str) -> bool:
     """Whether ufw opens `port` for the address `source` at `interface`; "" is any interface."""
     for _, _, rest in _ufw_rules(rules, port):
         _, _, sources, *_, direction = rest.split()
@@ -238,11 +238,11 @@ def ufw_admits(rules: str, port: Port, source: str, interface: str) -> bool:
     return _ufw_default_admits(rules, port, f"in|in_{re.escape(interface)}", source)
 
 
-def _ufw_closes(rules: str, port: Port) -> bool:
+def _ufw_closes(rules: str, port: UsedPort) -> bool:
     return not _ufw_rules(rules, port) and not _ufw_default_admits(rules, port, "in")
 
 
-def _ufw_default_admits(rules: str, port: Port, directions: str, source: str = "") -> bool:
+def _ufw_default_admits(rules: str, port: UsedPort, directions: str, source: str = "") -> bool:
     """Whether ufw allows by default, and no rule refuses `port` to all addresses or to `source`.
 
     Only rules count whose direction, such as "in" or "in_eth0", matches the pattern `directions`.
@@ -258,7 +258,7 @@ def _ufw_default_admits(rules: str, port: Port, directions: str, source: str = "
     return True
 
 
-def _ufw_rule_for_all(rules: str, port: Port) -> str:
+def _ufw_rule_for_all(rules: str, port: UsedPort) -> str:
     """Return the rule that opens `port` for all sources on all interfaces, such as "2377/tcp"."""
     for protocol, numbers, rest in _ufw_rules(rules, port):
         if numbers != "any" and rest == "0.0.0.0/0 any 0.0.0.0/0 in":
@@ -266,7 +266,7 @@ def _ufw_rule_for_all(rules: str, port: Port) -> str:
     return ""
 
 
-def _ufw_rules(rules: str, port: Port, action: str = "allow") -> list[tuple[str, str, str]]:
+def _ufw_rules(rules: str, port: UsedPort, action: str = "allow") -> list[tuple[str, str, str]]:
     """Return protocol, ports and the rest of the rules with `action` for packets to `port`."""
 
     def has_port(numbers: str) -> bool:
@@ -277,14 +277,14 @@ def _ufw_rules(rules: str, port: Port, action: str = "allow") -> list[tuple[str,
     return [rule for rule in re.findall(pattern, rules) if has_port(rule[1])]
 
 
-def _firewalld_exposes(zones: str, port: Port) -> bool:
+def _firewalld_exposes(zones: str, port: UsedPort) -> bool:
     """Whether a zone without sources opens `port`, other than by a rich rule."""
     plain = re.sub(r"<rule\b.*?</rule>", "", zones, flags=re.DOTALL)
     opened = f'port="{port.number}" protocol="{port.protocol}"'
     return any(opened in zone and "<source" not in zone for zone in plain.split("</zone>"))
 
 
-def _exposed(program: str, ports: list[Port], commands: tuple[str, ...]) -> Iterator[Problem]:
+def _exposed(program: str, ports: list[UsedPort], commands: tuple[str, ...]) -> Iterator[Problem]:
     if ports:
         names = " and ".join(map(_name, ports))
         text = f"{program} opens {names} for all addresses, but only nodes need that; {_EACH_NODE}"
@@ -292,7 +292,7 @@ def _exposed(program: str, ports: list[Port], commands: tuple[str, ...]) -> Iter
 
 
 def _closed(
-    rules: str, program: str, closed: list[tuple[Port, str]], last: str
+    rules: str, program: str, closed: list[tuple[UsedPort, str]], last: str
 ) -> Iterator[Problem]:
     """Yield a problem if `rules` leave ports closed, or if only root can see the rules.
 
@@ -314,7 +314,7 @@ def _closed(
         yield "warning", f"{text}; {_EACH_NODE}", commands
 
 
-def _dropping(firewall: Firewall) -> Iterator[Problem]:
+def _dropping(firewall: FirewallFacts) -> Iterator[Problem]:
     """Yield a problem for each chain that drops packets that Shoal forwards.
 
     The chains of iptables are left out, because the daemon adds the missing rules to them itself.
@@ -323,7 +323,7 @@ def _dropping(firewall: Firewall) -> Iterator[Problem]:
         if family != "inet" and (table, name) == ("filter", "FORWARD"):
             continue
         place = f"{family} {table} {name}"
-        if commands := forwarding_rules.commands(place, rules):
+        if commands := forwarding_rules.nft_commands(place, rules):
             yield (
                 "error",
                 f"the chain {place} drops what is forwarded: containers reach nothing outside, and "
@@ -332,16 +332,16 @@ def _dropping(firewall: Firewall) -> Iterator[Problem]:
             )
 
 
-def _wanted_ports(facts: Facts) -> tuple[Port, Port]:
+def _wanted_ports(facts: HostFacts) -> tuple[UsedPort, UsedPort]:
     settings = facts.settings
-    return Port(settings.listen_port, "tcp", ""), Port(settings.data_path_port, "udp", "")
+    return UsedPort(settings.listen_port, "tcp", ""), UsedPort(settings.data_path_port, "udp", "")
 
 
-def _wanted(facts: Facts) -> str:
+def _wanted(facts: HostFacts) -> str:
     return " and ".join(map(_name, _wanted_ports(facts)))
 
 
-def _foreign_ports(facts: Facts) -> list[Port]:
+def _foreign_ports(facts: HostFacts) -> list[UsedPort]:
     """Return the ports in use, without those that may be Shoal's own."""
     return [
         port
@@ -350,7 +350,7 @@ def _foreign_ports(facts: Facts) -> list[Port]:
     ]
 
 
-def _ports(facts: Facts) -> Iterator[Problem]:
+def _ports(facts: HostFacts) -> Iterator[Problem]:
     control, data = _wanted_ports(facts)
     # A running daemon may have got other ports from `swarm init` or `swarm join`.
     level: Level = "warning" if facts.shoal_runs else "error"
@@ -374,11 +374,11 @@ def _ports(facts: Facts) -> Iterator[Problem]:
             )
 
 
-def _install(facts: Facts, package: str) -> str:
+def _install(facts: HostFacts, package: str) -> str:
     return f"{'dnf' if _is_redhat(facts) else 'apt'} install {package}"
 
 
-def _routes(facts: Facts) -> Iterator[Problem]:
+def _routes(facts: HostFacts) -> Iterator[Problem]:
     if not facts.haproxy:
         install = _install(facts, "haproxy")
         yield "warning", "haproxy is missing: this node cannot serve routes", (install,)
@@ -391,7 +391,7 @@ def _routes(facts: Facts) -> Iterator[Problem]:
             yield "warning", f"{number}/tcp is used by {who}: this node cannot serve routes", ()
 
 
-def _set(facts: Facts, name: str, value: str) -> tuple[str, ...]:
+def _set(facts: HostFacts, name: str, value: str) -> tuple[str, ...]:
     """Return the commands that write a setting into the daemon's configuration file.
 
     The new line is the first of the file, because settings must come before all tables. An old line
@@ -402,7 +402,7 @@ def _set(facts: Facts, name: str, value: str) -> tuple[str, ...]:
     return "mkdir -p /etc/shoal", f"echo '{name} = {value}' >> {_CONFIG}"
 
 
-def _clock(facts: Facts) -> Iterator[Problem]:
+def _clock(facts: HostFacts) -> Iterator[Problem]:
     if facts.synchronized is False:
         yield (
             "warning",
@@ -412,7 +412,7 @@ def _clock(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def _time_service(facts: Facts) -> tuple[str, ...]:
+def _time_service(facts: HostFacts) -> tuple[str, ...]:
     if _is_redhat(facts):
         return ("dnf install chrony", "systemctl enable --now chronyd")
     if "debian" in facts.system:
@@ -420,7 +420,7 @@ def _time_service(facts: Facts) -> tuple[str, ...]:
     return ("timedatectl set-ntp true",)
 
 
-def _disk(facts: Facts) -> Iterator[Problem]:
+def _disk(facts: HostFacts) -> Iterator[Problem]:
     disk, directory = facts.disk, facts.settings.state_dir
     if disk.filesystem in _NO_OVERLAY or disk.filesystem.startswith("fuse"):
         text = f"{disk.place} is on {disk.filesystem}, which cannot hold containers"
@@ -438,15 +438,15 @@ def _disk(facts: Facts) -> Iterator[Problem]:
     yield from _room(disk, directory)
 
 
-def _state_dir(facts: Facts) -> tuple[str, ...]:
+def _state_dir(facts: HostFacts) -> tuple[str, ...]:
     return _set(facts, "state_dir", '"/mnt/DISK/shoal"')
 
 
-def _room(disk: Disk, directory: str) -> Iterator[Problem]:
+def _room(disk: DiskFacts, directory: str) -> Iterator[Problem]:
     free = f"only {disk.free / _GIB:.1f} GiB are free for {directory}"
-    taken = consumers.largest(disk.sizes)
+    taken = usage_breakdown.describe_largest(disk.sizes)
     more = f"; Shoal has there: {taken}" if taken else ""
-    remedy = tuple(filter(None, [consumers.remedy(disk.sizes)]))
+    remedy = tuple(filter(None, [usage_breakdown.cleanup_command(disk.sizes)]))
     if disk.free < _GIB:
         yield "error", f"{free}: images cannot be pulled{more}", remedy
     elif disk.free < 5 * _GIB:
@@ -458,7 +458,7 @@ def _room(disk: Disk, directory: str) -> Iterator[Problem]:
         yield "error", text, ()
 
 
-def _sysctls(facts: Facts) -> Iterator[Problem]:
+def _sysctls(facts: HostFacts) -> Iterator[Problem]:
     values = facts.kernel.sysctls
     for name in ("user.max_net_namespaces", "user.max_mnt_namespaces", "user.max_pid_namespaces"):
         if values.get(name) == "0":

@@ -8,9 +8,9 @@ has names such as NAME@DIGEST. Shoal is told Docker's id and digests, so they na
 import re
 from collections.abc import Callable, Iterator
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.migrate import helpers
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.migrate import helper_services
 from cli.migrate.state import Json
 from common.reasons import Reason
 
@@ -36,7 +36,7 @@ def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> 
             continue
         query: dict[str, object] = {"alias": [image["Id"], *digests]}
         try:
-            helpers.send_tar(shoal, "/images/load", _saved(docker, name), query)
+            helper_services.send_tar(shoal, "/images/load", _saved(docker, name), query)
             now = shoal.get(f"/images/{name}/json")
         except CliError as error:
             # The containerd store can run an image without the files from which it was unpacked.
@@ -52,7 +52,7 @@ def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> 
     say(f"images: {copied} copied, {same} here already")
 
 
-def remedy(image: str) -> str:
+def missing_image_remedy(image: str) -> str:
     """Return what to do if a node of Shoal cannot get the `image` of a service."""
     copy = "run `shoal migrate node` there"
     if re.fullmatch("(sha256:)?[0-9a-f]{12,64}", image):
@@ -68,7 +68,7 @@ def _wanted(images: list[Json], running: set[str]) -> dict[str, Json]:
     for image in images:
         names = [name for name in image["RepoTags"] or () if not name.startswith("<none>")]
         for name in names or [image["Id"]] * (image["Id"] in running):
-            if not name.startswith(f"{helpers.IMAGE}:"):
+            if not name.startswith(f"{helper_services.IMAGE}:"):
                 found[name] = image
     return found
 

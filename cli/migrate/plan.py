@@ -3,57 +3,65 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from cli.daemon.client import Client
-from cli.migrate import obstacles, specs, steps
-from cli.migrate.driver import refusals
-from cli.migrate.state import Old, World
+from cli.client.client import Client
+from cli.migrate import prechecks, specs, steps
+from cli.migrate.runner import migration_blockers
+from cli.migrate.state import DockerService, MigrationState
 
 
-class Plan(NamedTuple):
+class MigrationPlan(NamedTuple):
     rows: list[tuple[str, str, str, str]]  # stack, service, where it runs, its downtime
     notes: list[str]
     errors: list[str]
 
 
-def plan(shoal: Client, world: World, stacks: Sequence[str]) -> Plan:
+def plan_migration(shoal: Client, world: MigrationState, stacks: Sequence[str]) -> MigrationPlan:
     """Return the plan to move `stacks` together or, without any, each stack by itself."""
-    found = Plan([], [obstacles.NO_MANAGER] if world.is_on_worker and not stacks else [], [])
+    found = MigrationPlan(
+        [], [prechecks.NO_MANAGER] if world.is_on_worker and not stacks else [], []
+    )
     for group in [stacks] if stacks else [[stack] for stack in world.stacks]:
-        moving = steps.members(world, group)
-        for old in world.of(group):
+        moving = steps.services_to_move(world, group)
+        for old in world.services_in_stacks(group):
             downtime = _downtime(old) if old in moving and not old.is_stopped else "-"
             found.rows.append((old.stack, old.name, _side(world, old), downtime))
-        found.notes.extend(obstacles.differences(world, group))
-        found.errors.extend((*refusals(shoal, world, group), *_missing(shoal, world, moving)))
+        found.notes.extend(prechecks.behaviour_differences(world, group))
+        found.errors.extend(
+            (*migration_blockers(shoal, world, group), *_missing(shoal, world, moving))
+        )
     return found._replace(errors=list(dict.fromkeys(found.errors)))
 
 
-def _side(world: World, old: Old) -> str:
+def _side(world: MigrationState, old: DockerService) -> str:
     new = world.new.get(old.name)
     if new is None or new.is_stopped:
         return "neither" if old.is_stopped else "Docker"
     return "Shoal" if old.is_stopped or specs.is_job(old.spec) else "both"
 
 
-def _downtime(old: Old) -> str:
-    if specs.is_job(old.spec) or not (why := specs.why_exclusive(old.spec)):
+def _downtime(old: DockerService) -> str:
+    if specs.is_job(old.spec) or not (why := specs.cannot_overlap_reason(old.spec)):
         return "none"
-    grace_s = (specs.container(old.spec).get("StopGracePeriod") or 10**10) / 1e9
+    grace_s = (specs.container_spec(old.spec).get("StopGracePeriod") or 10**10) / 1e9
     return f"up to {grace_s:g} s to stop, plus its start: has {why}"
 
 
-def _missing(shoal: Client, world: World, olds: list[Old]) -> Iterator[str]:
+def _missing(shoal: Client, world: MigrationState, olds: list[DockerService]) -> Iterator[str]:
     """Yield the volumes that nodes lack. Only a move can check that the others are Docker's."""
     known: dict[str, set[str]] = {}
     # Other nodes list no volumes that are on a file server.
     here = shoal.get("/volumes")["Volumes"] or ()
     mounted = {each["Name"] for each in here if each.get("Options") or each["Driver"] != "local"}
     for old in olds:
-        record = steps.record_of(world, old, olds)
+        record = steps.find_task_placement(world, old, olds)
         if record is None or old.is_stopped or specs.is_job(old.spec):
             continue
-        plain = set(specs.plain_volumes(old.spec)) - mounted
-        found = {(at.node, specs.volume_at(v, old.spec, at)) for at in record.places for v in plain}
+        plain = set(specs.auto_created_volumes(old.spec)) - mounted
+        found = {
+            (at.node, specs.expand_volume_name(v, old.spec, at))
+            for at in record.places
+            for v in plain
+        }
         for name, volume in sorted(found):
             node = world.shoal.nodes.get(name)
             if node is None or not node.is_ready or "{{" in volume:

@@ -5,8 +5,8 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from cli.daemon.client import DEFAULT_HOST
-from cli.migrate.state import RECORD, STOPPED, Json, Place, Record, labels
+from cli.client.client import DEFAULT_HOST
+from cli.migrate.state import RECORD, STOPPED, Json, PlacementRecord, TaskLocation, spec_labels
 from common.model.extension_labels import (
     AUTOSCALE,
     BACKUP,
@@ -24,7 +24,7 @@ _REMOTE = ("nfs", "nfs4", "cifs", "smb3", "ceph")
 _TEMPLATE = re.compile(r"\{\{\s*\.([\w.]+)\s*\}\}")
 
 
-def container(spec: Json) -> Json:
+def container_spec(spec: Json) -> Json:
     found: Json = spec["TaskTemplate"].get("ContainerSpec") or {}
     return found
 
@@ -37,12 +37,12 @@ def constraints(spec: Json) -> list[str]:
     return (spec["TaskTemplate"].get("Placement") or {}).get("Constraints") or []
 
 
-def parts(spec: Json) -> list[tuple[str, str]]:
+def referenced_objects(spec: Json) -> list[tuple[str, str]]:
     """Return kind and name of the networks, configs and secrets that a service uses."""
     found = [("network", network["Target"]) for network in networks(spec)]
     for kind in ("Config", "Secret"):
         found += [
-            (kind.lower(), ref[f"{kind}Name"]) for ref in container(spec).get(f"{kind}s") or ()
+            (kind.lower(), ref[f"{kind}Name"]) for ref in container_spec(spec).get(f"{kind}s") or ()
         ]
     return found
 
@@ -74,10 +74,10 @@ def data_mounts(spec: Json) -> list[Json]:
         is_memory = _driver(mount)[1].get("type") == "tmpfs"
         return bool(mount.get("Source")) and not is_memory
 
-    return list(filter(has_data, container(spec).get("Mounts") or ()))
+    return list(filter(has_data, container_spec(spec).get("Mounts") or ()))
 
 
-def written(mounts: Iterable[Json]) -> frozenset[str]:
+def writable_sources(mounts: Iterable[Json]) -> frozenset[str]:
     """Return the sources of the writable mounts."""
     return frozenset(m["Source"] for m in mounts if m.get("Source") and not m.get("ReadOnly"))
 
@@ -92,7 +92,7 @@ def _is_remote(mount: Json) -> bool:
     return driver != "local" or options.get("type") in _REMOTE
 
 
-def plain_volumes(spec: Json) -> list[str]:
+def auto_created_volumes(spec: Json) -> list[str]:
     """Return the volumes that a node creates empty if it lacks them. Names may be templates."""
     return [
         mount["Source"]
@@ -101,38 +101,41 @@ def plain_volumes(spec: Json) -> list[str]:
     ]
 
 
-def volume_at(source: str, spec: Json, place: Place) -> str:
+def expand_volume_name(source: str, spec: Json, place: TaskLocation) -> str:
     """Fill in the template in a volume's name. Ids stay, as they differ between the clusters."""
     known = {"Service.Name": spec["Name"], "Node.Hostname": place.node}
     known["Task.Slot"] = str(place.slot or "{{.Task.Slot}}")
     return _TEMPLATE.sub(lambda found: known.get(found[1], found[0]), source)
 
 
-def volumes_on_nodes(spec: Json, record: Record) -> set[tuple[str, str]]:
+def volumes_on_nodes(spec: Json, record: PlacementRecord) -> set[tuple[str, str]]:
     """Return node and name of the volumes that the tasks in `record` had."""
     sources = [mount["Source"] for mount in data_mounts(spec) if mount.get("Type") != "bind"]
-    return {(at.node, volume_at(name, spec, at)) for at in record.places for name in sources}
+    return {
+        (at.node, expand_volume_name(name, spec, at)) for at in record.places for name in sources
+    }
 
 
-def files_at(spec: Json, places: Iterable[Place]) -> set[str]:
+def data_locations(spec: Json, places: Iterable[TaskLocation]) -> set[str]:
     """Name the volumes and directories of tasks at `places`, so that equal files get one name."""
     return {
-        volume_at(mount["Source"], spec, at) + ("" if _is_remote(mount) else f" on {at.node}")
+        expand_volume_name(mount["Source"], spec, at)
+        + ("" if _is_remote(mount) else f" on {at.node}")
         for at in places
         for mount in data_mounts(spec)
     }
 
 
-def why_exclusive(spec: Json) -> str:
+def cannot_overlap_reason(spec: Json) -> str:
     """Return what keeps a service from running in both clusters at once, or ""."""
     for mount in data_mounts(spec):
         return f"{'directory' if mount.get('Type') == 'bind' else 'volume'} {mount['Source']}"
     if any(port.get("PublishedPort") for port in ports(spec, "host")):
         return "a port with mode=host"
-    return "the host's network" if ("network", "host") in parts(spec) else ""
+    return "the host's network" if ("network", "host") in referenced_objects(spec) else ""
 
 
-def for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Json:
+def convert_for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Json:
     """Return a spec of Docker's as Shoal needs it.
 
     `names` has the names of Docker's networks and nodes by id, `assigned` the service's ports.
@@ -141,9 +144,9 @@ def for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Jso
     for network in networks(spec):
         network["Target"] = names.get(network["Target"], network["Target"])
     for kind in ("Config", "Secret"):
-        for ref in container(spec).get(f"{kind}s") or ():
+        for ref in container_spec(spec).get(f"{kind}s") or ():
             ref[f"{kind}ID"] = ""
-    for mount in container(spec).get("Mounts") or ():
+    for mount in container_spec(spec).get("Mounts") or ():
         if mount.get("Type") == "bind" and mount["Source"] in DOCKER_SOCKETS:
             mount["Source"] = SHOAL_SOCKET
     for index, text in enumerate(found := constraints(spec)):
@@ -161,7 +164,7 @@ def for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Jso
     return spec
 
 
-def pins(spec: Json, record: Record, nodes: Iterable[str]) -> list[str]:
+def pinning_constraints(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> list[str]:
     """Return constraints that keep a service on those of `nodes` that have its files."""
     if not replicas(spec) or all(map(_is_remote, data_mounts(spec))):
         return []
@@ -170,9 +173,14 @@ def pins(spec: Json, record: Record, nodes: Iterable[str]) -> list[str]:
     return [f"node.hostname!={node}" for node in sorted(nodes) if node not in record.nodes]
 
 
-def pinned(spec: Json, record: Record, nodes: Iterable[str]) -> Json:
-    """Return `spec` with its `pins`. No node gets more tasks than one of them had."""
-    new = [text for text in pins(spec, record, nodes) if text not in constraints(spec)]
+def pin_to_nodes(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> Json:
+    """Return `spec` with its `pinning_constraints`.
+
+    No node gets more tasks than one of them had.
+    """
+    new = [
+        text for text in pinning_constraints(spec, record, nodes) if text not in constraints(spec)
+    ]
     spec = _constrained(spec, [*constraints(spec), *new])
     if len(record.nodes) > 1 and replicas(spec) and data_mounts(spec):
         most = max(Counter(place.node for place in record.places).values())
@@ -181,60 +189,64 @@ def pinned(spec: Json, record: Record, nodes: Iterable[str]) -> Json:
     return spec
 
 
-def started(spec: Json, record: Record, nodes: Iterable[str], *, is_open: bool) -> Json:
+def running_shoal_spec(
+    spec: Json, record: PlacementRecord, nodes: Iterable[str], *, is_open: bool
+) -> Json:
     """Return the spec with which a service runs in Shoal. Docker keeps ports until `is_open`."""
-    added = {RECORD: record.text()}
+    added = {RECORD: record.to_label()}
     if ports(spec):
         added[PUBLISH_OVER] = "on"
         if not is_open and not ports(spec, "host"):
             added[PUBLISH_AT] = NO_ADDRESS
-    if plain_volumes(spec) and replicas(spec) == 1:
-        added[VOLUMES] = labels(spec).get(VOLUMES, "home")
-    return pinned(spec, record, nodes) | {"Labels": labels(spec) | added}
+    if auto_created_volumes(spec) and replicas(spec) == 1:
+        added[VOLUMES] = spec_labels(spec).get(VOLUMES, "home")
+    return pin_to_nodes(spec, record, nodes) | {"Labels": spec_labels(spec) | added}
 
 
-def is_closed(spec: Json) -> bool:
-    return labels(spec).get(PUBLISH_AT) == NO_ADDRESS
+def has_closed_ports(spec: Json) -> bool:
+    return spec_labels(spec).get(PUBLISH_AT) == NO_ADDRESS
 
 
-def opened(spec: Json, original: Json) -> Json:
+def with_open_ports(spec: Json, original: Json) -> Json:
     """Return `spec` with its ports open where those of `original` are."""
-    kept = {name: text for name, text in labels(spec).items() if name != PUBLISH_AT}
-    own = {name: text for name, text in labels(original).items() if name == PUBLISH_AT}
+    kept = {name: text for name, text in spec_labels(spec).items() if name != PUBLISH_AT}
+    own = {name: text for name, text in spec_labels(original).items() if name == PUBLISH_AT}
     return spec | {"Labels": kept | own}
 
 
-def stopped_in_shoal(spec: Json) -> Json:
+def stopped_shoal_spec(spec: Json) -> Json:
     """Return `spec` without tasks, and without labels that would make Shoal start some."""
-    kept = {k: text for k, text in labels(spec).items() if not k.startswith((AUTOSCALE, BACKUP))}
+    kept = {
+        k: text for k, text in spec_labels(spec).items() if not k.startswith((AUTOSCALE, BACKUP))
+    }
     spec = spec | {"Labels": kept | {STOPPED: ""}}
     if replicas(spec) is None:
         return _constrained(spec, [*constraints(spec), NOWHERE])
     return _scaled(spec, 0)
 
 
-def stopped_in_docker(spec: Json, record: Record) -> Json:
-    """Return `spec` without tasks. `resumed` undoes that."""
-    spec = resumed(spec)
-    added = {STOPPED: str(replicas(spec) or 0), RECORD: record.text()}
+def stopped_docker_spec(spec: Json, record: PlacementRecord) -> Json:
+    """Return `spec` without tasks. `spec_before_stop` undoes that."""
+    spec = spec_before_stop(spec)
+    added = {STOPPED: str(replicas(spec) or 0), RECORD: record.to_label()}
     spec = _constrained(spec, [*constraints(spec), NOWHERE])
-    return _scaled(spec, 0) | {"Labels": labels(spec) | added}
+    return _scaled(spec, 0) | {"Labels": spec_labels(spec) | added}
 
 
-def is_marked(spec: Json) -> bool:
-    return STOPPED in labels(spec)
+def is_marked_stopped(spec: Json) -> bool:
+    return STOPPED in spec_labels(spec)
 
 
-def resumed(spec: Json) -> Json:
+def spec_before_stop(spec: Json) -> Json:
     """Return the spec that a service of Docker had before it was stopped."""
-    if (count := labels(spec).get(STOPPED)) is None:
+    if (count := spec_labels(spec).get(STOPPED)) is None:
         return spec
     spec = _constrained(spec, [text for text in constraints(spec) if text != NOWHERE])
-    kept = {name: text for name, text in labels(spec).items() if name not in (STOPPED, RECORD)}
+    kept = {name: text for name, text in spec_labels(spec).items() if name not in (STOPPED, RECORD)}
     return _scaled(spec, int(count) if count.isdecimal() else 0) | {"Labels": kept}
 
 
-def forced(spec: Json) -> Json:
+def with_force_update(spec: Json) -> Json:
     """Return `spec` so that its tasks are replaced."""
     template = spec["TaskTemplate"]
     return spec | {"TaskTemplate": template | {"ForceUpdate": template.get("ForceUpdate", 0) + 1}}

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from cli.daemon.errors import CliError
+from cli.client.errors import CliError
 
 Json = dict[str, Any]
 
@@ -22,33 +22,35 @@ HELPER = "shoal-migrate.helper"  # on services and containers that a move needs 
 _ON_NODE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
 
-class Place(NamedTuple):
+class TaskLocation(NamedTuple):
     """Where a task ran. `slot` is 0 in a global service."""
 
     slot: int
     node: str  # hostname, which is the same in both clusters
 
 
-class Record(NamedTuple):
+class PlacementRecord(NamedTuple):
     """How a service ran in Docker. Docker forgets it when the service is stopped."""
 
-    places: tuple[Place, ...]
+    places: tuple[TaskLocation, ...]
 
     @property
     def nodes(self) -> list[str]:
         return sorted({place.node for place in self.places})
 
-    def text(self) -> str:
+    def to_label(self) -> str:
         return json.dumps(self.places, separators=(",", ":"))
 
 
-def record_in(spec: Json) -> Record | None:
+def read_placement_record(spec: Json) -> PlacementRecord | None:
     """Return the record in the labels of a service. Raises CliError if somebody has changed it."""
-    text = labels(spec).get(RECORD)
+    text = spec_labels(spec).get(RECORD)
     if text is None:
         return None
     try:
-        return Record(tuple(Place(int(slot), str(node)) for slot, node in json.loads(text)))
+        return PlacementRecord(
+            tuple(TaskLocation(int(slot), str(node)) for slot, node in json.loads(text))
+        )
     except (ValueError, TypeError):
         raise CliError(
             f"{spec['Name']}: label {RECORD} = {text[:80]!r} is damaged: write the slot and node "
@@ -56,7 +58,7 @@ def record_in(spec: Json) -> Record | None:
         ) from None
 
 
-def labels(spec: Json) -> dict[str, str]:
+def spec_labels(spec: Json) -> dict[str, str]:
     return spec.get("Labels") or {}
 
 
@@ -80,14 +82,14 @@ class Task:
 
 
 @dataclass(frozen=True)
-class Old:
+class DockerService:
     """A service in Docker, or the containers of one service of a compose project."""
 
     name: str
     stack: str
     spec: Json  # for Shoal: with its replicas, and with names instead of Docker's ids
     # None: it runs. A record without `is_stopped` means that stopping or starting was cut off.
-    record: Record | None = None
+    record: PlacementRecord | None = None
     is_stopped: bool = False
     service: Json | None = None  # as Docker's API shows it
     containers: tuple[Json, ...] = ()
@@ -95,7 +97,7 @@ class Old:
 
 
 @dataclass(frozen=True)
-class New:
+class ShoalService:
     """A service in Shoal."""
 
     id: str
@@ -106,11 +108,11 @@ class New:
     def is_stopped(self) -> bool:
         # A user may have scaled it up, which leaves the label.
         replicas = (self.spec["Mode"].get("Replicated") or {}).get("Replicas", 0)
-        return STOPPED in labels(self.spec) and not replicas
+        return STOPPED in spec_labels(self.spec) and not replicas
 
 
 @dataclass(frozen=True)
-class Part:
+class StackObject:
     """A network, config or secret. `source` is its id in Docker, or "" if it is from a file."""
 
     kind: str
@@ -132,20 +134,20 @@ class Cluster:
     nodes: Mapping[str, Node]  # by hostname
     tasks: tuple[Task, ...]  # oldest first
 
-    def tasks_of(self, service: str) -> list[Task]:
+    def service_tasks(self, service: str) -> list[Task]:
         return [task for task in self.tasks if task.service == service]
 
 
 @dataclass(frozen=True)
-class World:
+class MigrationState:
     """The state of both clusters. Services are by name, parts by kind and name."""
 
     docker: Cluster
     shoal: Cluster
-    old: Mapping[str, Old]
-    new: Mapping[str, New]
-    old_parts: Mapping[tuple[str, str], Part] = field(default_factory=dict)
-    new_parts: Mapping[tuple[str, str], Part] = field(default_factory=dict)
+    old: Mapping[str, DockerService]
+    new: Mapping[str, ShoalService]
+    old_parts: Mapping[tuple[str, str], StackObject] = field(default_factory=dict)
+    new_parts: Mapping[tuple[str, str], StackObject] = field(default_factory=dict)
     homes: Mapping[tuple[str, str], str] = field(default_factory=dict)  # service, volume -> node
     # By stack: what was wrong, or worth a note, when its compose files were read
     problems: Mapping[str, list[str]] = field(default_factory=dict)
@@ -156,7 +158,7 @@ class World:
     def stacks(self) -> list[str]:
         return sorted({old.stack for old in self.old.values()} | self.problems.keys())
 
-    def of(self, stacks: Iterable[str]) -> list[Old]:
+    def services_in_stacks(self, stacks: Iterable[str]) -> list[DockerService]:
         """Return Docker's services of these stacks, by name."""
         wanted = set(stacks)
         return [old for _, old in sorted(self.old.items()) if old.stack in wanted]

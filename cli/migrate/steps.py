@@ -17,19 +17,19 @@ from cli.migrate import specs
 from cli.migrate.state import (
     SOURCE,
     Cluster,
+    DockerService,
     Json,
-    Old,
-    Place,
-    Record,
+    MigrationState,
+    PlacementRecord,
     Task,
-    World,
-    labels,
-    record_in,
+    TaskLocation,
+    read_placement_record,
+    spec_labels,
 )
 from common.model.extension_labels import DEPENDS_ON, PUBLISH_OVER
 
 
-class Do(enum.Enum):
+class StepKind(enum.Enum):
     CHECK_VOLUME = enum.auto()  # that both clusters have the same directory for it on the node
     CHECK_IMAGE = enum.auto()  # that the node takes a task of the service, and has its image
     CHECK_OLD_IMAGE = enum.auto()  # the same in Docker
@@ -51,28 +51,32 @@ class Do(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Step:
-    do: Do
+class MigrationStep:
+    do: StepKind
     name: str = ""
     where: str = ""  # a node, the kind of a part, or the ids of watched containers
     text: str = field(default="", compare=False)  # for the user
     spec: Json = field(default_factory=dict, compare=False)
-    record: Record = field(default=Record(()), compare=False)
+    record: PlacementRecord = field(default=PlacementRecord(()), compare=False)
     services: tuple[str, ...] = field(default=(), compare=False)
 
 
 # Steps of this call that leave no trace in the clusters. It is harmless to repeat them.
-Done = Collection[Step]
+Done = Collection[MigrationStep]
 
 
-def members(world: World, stacks: Iterable[str]) -> list[Old]:
+def services_to_move(world: MigrationState, stacks: Iterable[str]) -> list[DockerService]:
     """Return the services that move. Those that have done their work would do it again."""
-    return [old for old in world.of(stacks) if old.name in world.new or not has_ended(world, old)]
+    return [
+        old
+        for old in world.services_in_stacks(stacks)
+        if old.name in world.new or not has_ended(world, old)
+    ]
 
 
-def has_ended(world: World, old: Old) -> bool:
+def has_ended(world: MigrationState, old: DockerService) -> bool:
     """Whether a job, or a service that is not restarted, has run and is over."""
-    tasks = world.docker.tasks_of(old.name)
+    tasks = world.docker.service_tasks(old.name)
     if old.record is not None or any(task.may_run or task.state == "pending" for task in tasks):
         return False
     if specs.is_job(old.spec):
@@ -81,27 +85,31 @@ def has_ended(world: World, old: Old) -> bool:
     return _is_over(world, old) or bool(old.containers)
 
 
-def _is_over(world: World, old: Old) -> bool:
-    tasks = world.docker.tasks_of(old.name)
+def _is_over(world: MigrationState, old: DockerService) -> bool:
+    tasks = world.docker.service_tasks(old.name)
     condition = (old.spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition", "any")
     return bool(tasks) and tasks[-1].state == "complete" and condition != "any"
 
 
-def is_exclusive(world: World, old: Old) -> bool:
+def needs_exclusive_run(world: MigrationState, old: DockerService) -> bool:
     new = world.new.get(old.name)
-    return bool(specs.why_exclusive(old.spec) or (new and specs.why_exclusive(new.spec)))
+    return bool(
+        specs.cannot_overlap_reason(old.spec) or (new and specs.cannot_overlap_reason(new.spec))
+    )
 
 
-def record_of(world: World, old: Old, others: Sequence[Old]) -> Record | None:
+def find_task_placement(
+    world: MigrationState, old: DockerService, others: Sequence[DockerService]
+) -> PlacementRecord | None:
     """Return where the tasks of `old` belong, or None if that is not known."""
     if old.record is not None:
         return old.record
-    wanted = [task for task in world.docker.tasks_of(old.name) if task.is_wanted]
+    wanted = [task for task in world.docker.service_tasks(old.name) if task.is_wanted]
     running = [task for task in wanted if task.state == "running"]
-    now = Record(tuple(sorted(Place(task.slot, task.node) for task in running)))
+    now = PlacementRecord(tuple(sorted(TaskLocation(task.slot, task.node) for task in running)))
     count = specs.replicas(old.spec)
     is_whole = len(running) == (len(wanted) if count is None else count)
-    noted = record_in(world.new[old.name].spec) if old.name in world.new else None
+    noted = read_placement_record(world.new[old.name].spec) if old.name in world.new else None
     # Without its database, a service may fail in Docker, and get to a node without its files.
     has_begun = any(other.record is not None for other in others)
     if noted is not None and (has_begun or not is_whole):
@@ -109,25 +117,31 @@ def record_of(world: World, old: Old, others: Sequence[Old]) -> Record | None:
     return now if is_whole else None
 
 
-def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
-    """Return the next steps to Shoal; none at the end. Call `obstacles.to_shoal` first."""
-    everything = members(world, stacks)
+def next_steps_to_shoal(
+    world: MigrationState, stacks: Sequence[str], done: Done
+) -> list[MigrationStep]:
+    """Return the next steps to Shoal; none at the end. Call `prechecks.move_blockers` first."""
+    everything = services_to_move(world, stacks)
     olds = [old for old in everything if not specs.is_job(old.spec)]
-    records = {old.name: record_of(world, old, olds) or Record(()) for old in olds}
+    records = {
+        old.name: find_task_placement(world, old, olds) or PlacementRecord(()) for old in olds
+    }
     if steps := _prepare(world, everything, records, done):
         return steps
-    exclusive = [old for old in olds if is_exclusive(world, old)]
+    exclusive = [old for old in olds if needs_exclusive_run(world, old)]
     free = [old for old in olds if old not in exclusive]
 
-    def start(old: Old) -> Step:
-        spec = specs.started(
+    def start(old: DockerService) -> MigrationStep:
+        spec = specs.running_shoal_spec(
             old.spec, records[old.name], world.shoal.nodes, is_open=old in exclusive
         )
-        return Step(Do.PUT, old.name, text="starts in Shoal", spec=spec)
+        return MigrationStep(StepKind.PUT, old.name, text="starts in Shoal", spec=spec)
 
-    def stop(some: Iterable[Old]) -> list[Step]:
+    def stop(some: Iterable[DockerService]) -> list[MigrationStep]:
         return [
-            Step(Do.STOP_OLD, old.name, text="stops in Docker", record=records[old.name])
+            MigrationStep(
+                StepKind.STOP_OLD, old.name, text="stops in Docker", record=records[old.name]
+            )
             for old in some
             if not old.is_stopped
         ]
@@ -141,20 +155,25 @@ def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     if held := [old for old in exclusive if world.new[old.name].is_stopped]:
         ready = [old for old in held if not _users(world.docker, old)]
         return list(map(start, ready)) or _ending(world.docker, "Docker", held)
-    if steps := _running(world.shoal, "Shoal", counts, Do.RETRY_NEW, done):
+    if steps := _running(world.shoal, "Shoal", counts, StepKind.RETRY_NEW, done):
         return steps
     watches = _watch(world.shoal, "Shoal", counts, done)
     if watches and not exclusive:  # otherwise requests fail until Shoal has the ports
         return watches
     if steps := [
-        Step(Do.PUT, old.name, text="Shoal answers its ports", spec=specs.opened(spec, old.spec))
+        MigrationStep(
+            StepKind.PUT,
+            old.name,
+            text="Shoal answers its ports",
+            spec=specs.with_open_ports(spec, old.spec),
+        )
         for old in olds
-        if specs.is_closed(spec := world.new[old.name].spec)
+        if specs.has_closed_ports(spec := world.new[old.name].spec)
     ]:
         return steps
     front = [old for old in free if specs.ports(old.spec)]
     if steps := stop(front):
-        return steps if Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
+        return steps if MigrationStep(StepKind.SETTLE) in done else [MigrationStep(StepKind.SETTLE)]
     return (
         _gone(world.docker, "Docker", front)
         or watches
@@ -163,66 +182,86 @@ def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     )
 
 
-def _prepare(world: World, olds: list[Old], records: dict[str, Record], done: Done) -> list[Step]:
+def _prepare(
+    world: MigrationState,
+    olds: list[DockerService],
+    records: dict[str, PlacementRecord],
+    done: Done,
+) -> list[MigrationStep]:
     """Return the steps that come before any task starts or stops."""
     news = {old.name: world.new.get(old.name) for old in olds}
     coming = [old for old in olds if (new := news[old.name]) is None or new.is_stopped]
-    exclusive = [old for old in coming if old.name in records and is_exclusive(world, old)]
+    exclusive = [old for old in coming if old.name in records and needs_exclusive_run(world, old)]
     if steps := _check_volumes(exclusive, records, done):
         return steps
     # Docker removes the containers of a stopped service, and their anonymous volumes with them.
     ending = [old.name for old in coming if old.service and old.record is None]
-    nodes = sorted({task.node for name in ending for task in with_containers(world, name)})
-    checks = [Step(Do.CHECK_ANONYMOUS, where=node, services=tuple(ending)) for node in nodes]
+    nodes = sorted({task.node for name in ending for task in running_docker_tasks(world, name)})
+    checks = [
+        MigrationStep(StepKind.CHECK_ANONYMOUS, where=node, services=tuple(ending))
+        for node in nodes
+    ]
     if steps := [step for step in checks if step not in done]:
         return steps
     if steps := [
-        Step(Do.LABEL_NODE, name, text="gets its labels from Docker", spec=node.labels)
+        MigrationStep(
+            StepKind.LABEL_NODE, name, text="gets its labels from Docker", spec=node.labels
+        )
         for name, node in sorted(world.docker.nodes.items())
         if coming and name in world.shoal.nodes
         if node.labels.keys() - world.shoal.nodes[name].labels.keys()
     ]:
         return steps
     images = [
-        Step(Do.CHECK_IMAGE, old.name, node, spec=old.spec)
+        MigrationStep(StepKind.CHECK_IMAGE, old.name, node, spec=old.spec)
         for old in exclusive
         for node in records[old.name].nodes
     ]
     if steps := [step for step in images if step not in done]:
         return steps
-    if missing := missing_parts(world, coming):
-        return [Step(Do.CREATE_PART, name, kind, f"{kind} is created") for kind, name in missing]
+    if missing := missing_objects(world, coming):
+        return [
+            MigrationStep(StepKind.CREATE_PART, name, kind, f"{kind} is created")
+            for kind, name in missing
+        ]
     steps = []
     for old in sorted(coming, key=lambda old: old.name in records):  # labels may name jobs
-        new, record = news[old.name], records.get(old.name, Record(()))
-        if new is None or record_in(new.spec) != record:
-            spec = specs.started(old.spec, record, world.shoal.nodes, is_open=False)
-            spec = specs.stopped_in_shoal(spec) if old.name in records else spec
-            steps.append(Step(Do.PUT, old.name, text="is created in Shoal", spec=spec))
+        new, record = news[old.name], records.get(old.name, PlacementRecord(()))
+        if new is None or read_placement_record(new.spec) != record:
+            spec = specs.running_shoal_spec(old.spec, record, world.shoal.nodes, is_open=False)
+            spec = specs.stopped_shoal_spec(spec) if old.name in records else spec
+            steps.append(
+                MigrationStep(StepKind.PUT, old.name, text="is created in Shoal", spec=spec)
+            )
     return steps
 
 
-def with_containers(world: World, service: str) -> list[Task]:
+def running_docker_tasks(world: MigrationState, service: str) -> list[Task]:
     """Return the tasks that a service runs in Docker."""
-    tasks = world.docker.tasks_of(service)
+    tasks = world.docker.service_tasks(service)
     return [task for task in tasks if task.container and task.may_run and task.is_reachable]
 
 
-def missing_parts(world: World, olds: Iterable[Old]) -> list[tuple[str, str]]:
+def missing_objects(world: MigrationState, olds: Iterable[DockerService]) -> list[tuple[str, str]]:
     """Return kind and name of the networks, configs and secrets that Shoal lacks for `olds`."""
-    used = {key for old in olds for key in specs.parts(old.spec)}
+    used = {key for old in olds for key in specs.referenced_objects(old.spec)}
     missing = used & (world.old_parts.keys() - world.new_parts.keys())
     # Networks that keep their subnets come first, or Shoal may choose these for the others.
     return sorted(missing, key=lambda key: (not world.old_parts[key].spec.get("IPAM"), key))
 
 
-def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
-    """Return the next steps back to Docker; none at the end. Call `obstacles.to_docker` first."""
-    everything = members(world, stacks)
+def next_steps_to_docker(
+    world: MigrationState, stacks: Sequence[str], done: Done
+) -> list[MigrationStep]:
+    """Return the next steps back to Docker; none at the end.
+
+    Call `prechecks.move_back_blockers` first.
+    """
+    everything = services_to_move(world, stacks)
     olds = [
-        old for old in everything if not specs.is_job(old.spec) and not _was_left_out(world, old)
+        old for old in everything if not specs.is_job(old.spec) and not _was_skipped(world, old)
     ]
-    exclusive = [old for old in olds if is_exclusive(world, old)]
+    exclusive = [old for old in olds if needs_exclusive_run(world, old)]
     free = [old for old in olds if old not in exclusive]
     records = {old.name: old.record for old in olds if old.record is not None}
     held = [old for old in exclusive if old.name in records]
@@ -232,13 +271,18 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
         if (new := world.new.get(old.name)) is not None and not new.is_stopped
     }
 
-    def start(old: Old) -> Step:
-        return Step(Do.START_OLD, old.name, text="starts in Docker", record=records[old.name])
+    def start(old: DockerService) -> MigrationStep:
+        return MigrationStep(
+            StepKind.START_OLD, old.name, text="starts in Docker", record=records[old.name]
+        )
 
-    def stop(some: Iterable[Old]) -> list[Step]:
+    def stop(some: Iterable[DockerService]) -> list[MigrationStep]:
         return [
-            Step(
-                Do.PUT, old.name, text="stops in Shoal", spec=specs.stopped_in_shoal(live[old.name])
+            MigrationStep(
+                StepKind.PUT,
+                old.name,
+                text="stops in Shoal",
+                spec=specs.stopped_shoal_spec(live[old.name]),
             )
             for old in some
             if old.name in live
@@ -247,7 +291,7 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     if steps := _check_volumes(held, records, done):
         return steps
     images = [
-        Step(Do.CHECK_OLD_IMAGE, old.name, node, spec=old.spec)
+        MigrationStep(StepKind.CHECK_OLD_IMAGE, old.name, node, spec=old.spec)
         for old in held
         if old.service and old.is_stopped and old.name in live
         for node in records[old.name].nodes
@@ -255,21 +299,23 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     if steps := [step for step in images if step not in done]:
         return steps
     if steps := [  # `stack deploy` removes the label
-        Step(Do.PUT, name, spec=spec | {"Labels": labels(spec) | {PUBLISH_OVER: "on"}})
+        MigrationStep(
+            StepKind.PUT, name, spec=spec | {"Labels": spec_labels(spec) | {PUBLISH_OVER: "on"}}
+        )
         for name, spec in live.items()
-        if specs.ports(spec) and labels(spec).get(PUBLISH_OVER) != "on"
+        if specs.ports(spec) and spec_labels(spec).get(PUBLISH_OVER) != "on"
     ]:
-        return [*steps, Step(Do.SETTLE, "labels")]
+        return [*steps, MigrationStep(StepKind.SETTLE, "labels")]
     if steps := [start(old) for old in free if old.name in records]:
         return steps
-    counts = {old.name: _wanted(old.spec, record_of(world, old, olds)) for old in olds}
+    counts = {old.name: _wanted(old.spec, find_task_placement(world, old, olds)) for old in olds}
     if steps := stop(exclusive):
         is_first = len(steps) == len(exclusive)
         return (is_first and _warm_up(world.docker, "Docker", free, counts, done)) or steps
     if held:
         ready = [old for old in held if not _users(world.shoal, old)]
         return list(map(start, ready)) or _ending(world.shoal, "Shoal", held)
-    if steps := _running(world.docker, "Docker", counts, Do.RETRY_OLD, done):
+    if steps := _running(world.docker, "Docker", counts, StepKind.RETRY_OLD, done):
         return steps
     watches = _watch(world.docker, "Docker", counts.keys() & world.new.keys(), done)
     if watches and not exclusive:
@@ -277,7 +323,11 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     front = [old for old in free if specs.ports(live.get(old.name, old.spec))]
     if steps := stop(front):
         # With exclusive services in Docker, those that are left in Shoal cannot do their work.
-        return steps if exclusive or Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
+        return (
+            steps
+            if exclusive or MigrationStep(StepKind.SETTLE) in done
+            else [MigrationStep(StepKind.SETTLE)]
+        )
     if (
         steps := _gone(world.shoal, "Shoal", front)
         or watches
@@ -288,55 +338,61 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
     return _clean_up(world, everything) or _unlink(world, olds, done)
 
 
-def _was_left_out(world: World, old: Old) -> bool:
+def _was_skipped(world: MigrationState, old: DockerService) -> bool:
     """Whether a service that has done its work in Docker came to Shoal only by a deployment."""
     new = world.new.get(old.name)
-    if new is None or record_in(new.spec) is not None or not has_ended(world, old):
+    if new is None or read_placement_record(new.spec) is not None or not has_ended(world, old):
         return False
     return specs.is_job(new.spec) or _is_over(world, old)
 
 
-def _clean_up(world: World, olds: list[Old]) -> list[Step]:
+def _clean_up(world: MigrationState, olds: list[DockerService]) -> list[MigrationStep]:
     """Return the steps that remove from Shoal what a move has created for `olds`."""
     if there := [old.name for old in olds if old.name in world.new]:
-        return [Step(Do.REMOVE, name, text="is removed from Shoal") for name in there]
-    ours = {key for old in olds for key in specs.parts(old.spec)}
-    used = {key for new in world.new.values() for key in specs.parts(new.spec)}
+        return [
+            MigrationStep(StepKind.REMOVE, name, text="is removed from Shoal") for name in there
+        ]
+    ours = {key for old in olds for key in specs.referenced_objects(old.spec)}
+    used = {key for new in world.new.values() for key in specs.referenced_objects(new.spec)}
     return [
-        Step(Do.REMOVE_PART, name, kind, f"{kind} is removed from Shoal")
+        MigrationStep(StepKind.REMOVE_PART, name, kind, f"{kind} is removed from Shoal")
         for kind, name in sorted((ours - used) & world.new_parts.keys())
-        if SOURCE in labels(world.new_parts[kind, name].spec)
+        if SOURCE in spec_labels(world.new_parts[kind, name].spec)
     ]
 
 
-def _unlink(world: World, olds: list[Old], done: Done) -> list[Step]:
+def _unlink(world: MigrationState, olds: list[DockerService], done: Done) -> list[MigrationStep]:
     """Return the steps after which a deployment to Shoal starts no database on Docker's files."""
     used = {mount["Source"] for new in world.new.values() for mount in specs.data_mounts(new.spec)}
     steps = {
-        Step(Do.UNLINK, volume, task.node)
+        MigrationStep(StepKind.UNLINK, volume, task.node)
         for old in olds
-        for task in world.docker.tasks_of(old.name)
+        for task in world.docker.service_tasks(old.name)
         if task.is_wanted and task.node in world.shoal.nodes
-        for source in set(specs.plain_volumes(old.spec)) - used
-        for volume in [specs.volume_at(source, old.spec, Place(task.slot, task.node))]
+        for source in set(specs.auto_created_volumes(old.spec)) - used
+        for volume in [
+            specs.expand_volume_name(source, old.spec, TaskLocation(task.slot, task.node))
+        ]
     }
     return sorted((step for step in steps if step not in done), key=repr)
 
 
-def _check_volumes(olds: Iterable[Old], records: dict[str, Record], done: Done) -> list[Step]:
+def _check_volumes(
+    olds: Iterable[DockerService], records: dict[str, PlacementRecord], done: Done
+) -> list[MigrationStep]:
     found = {pair for old in olds for pair in specs.volumes_on_nodes(old.spec, records[old.name])}
-    steps = (Step(Do.CHECK_VOLUME, volume, node) for node, volume in sorted(found))
+    steps = (MigrationStep(StepKind.CHECK_VOLUME, volume, node) for node, volume in sorted(found))
     return [step for step in steps if step not in done]
 
 
-def _wanted(spec: Json, record: Record | None) -> int:
+def _wanted(spec: Json, record: PlacementRecord | None) -> int:
     count = specs.replicas(spec)
     return len(record.places if record else ()) if count is None else count
 
 
-def _users(cluster: Cluster, old: Old) -> list[str]:
+def _users(cluster: Cluster, old: DockerService) -> list[str]:
     """Return the nodes on which `cluster` may still run the service, or write to its volumes."""
-    files = specs.written(specs.data_mounts(old.spec))
+    files = specs.writable_sources(specs.data_mounts(old.spec))
 
     def uses(task: Task) -> bool:
         if task.service == old.name:
@@ -348,24 +404,26 @@ def _users(cluster: Cluster, old: Old) -> list[str]:
     return [task.node for task in cluster.tasks if uses(task)]
 
 
-def _ending(cluster: Cluster, side: str, olds: Iterable[Old]) -> list[Step]:
+def _ending(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[MigrationStep]:
     return [
-        Step(Do.WAIT, old.name, text=f"has not ended in {side} on {_users(cluster, old)[0]}")
+        MigrationStep(
+            StepKind.WAIT, old.name, text=f"has not ended in {side} on {_users(cluster, old)[0]}"
+        )
         for old in olds
     ]
 
 
-def _gone(cluster: Cluster, side: str, olds: Iterable[Old]) -> list[Step]:
+def _gone(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[MigrationStep]:
     return [
-        Step(Do.WAIT, old.name, text=f"has not ended in {side}")
+        MigrationStep(StepKind.WAIT, old.name, text=f"has not ended in {side}")
         for old in olds
-        if any(task.may_run and task.is_reachable for task in cluster.tasks_of(old.name))
+        if any(task.may_run and task.is_reachable for task in cluster.service_tasks(old.name))
     ]
 
 
 def _lack(cluster: Cluster, side: str, name: str, count: int) -> str:
     """Return why a service does not run `count` tasks, or "" if it does."""
-    tasks = cluster.tasks_of(name)
+    tasks = cluster.service_tasks(name)
     running = sum(t.is_wanted and t.is_reachable and t.state == "running" for t in tasks)
     return f"runs {running} of {count} tasks in {side}{_error(tasks)}" if running < count else ""
 
@@ -374,20 +432,20 @@ def _error(tasks: list[Task]) -> str:
     return next((f": {task.error}" for task in reversed(tasks) if task.error), "")
 
 
-def _watch(cluster: Cluster, side: str, names: Iterable[str], done: Done) -> list[Step]:
+def _watch(cluster: Cluster, side: str, names: Iterable[str], done: Done) -> list[MigrationStep]:
     """Wait until the same containers have run for a while. One that crashes runs at first, too."""
     steps = []
     for name in sorted(names):
-        tasks = cluster.tasks_of(name)
+        tasks = cluster.service_tasks(name)
         if ids := sorted(t.container for t in tasks if t.is_wanted and t.state == "running"):
             text = f"was not seen to stay up in {side}{_error(tasks)}"
-            steps.append(Step(Do.WATCH, name, " ".join(ids), text))
+            steps.append(MigrationStep(StepKind.WATCH, name, " ".join(ids), text))
     return [step for step in steps if step not in done]
 
 
 def _warm_up(
-    cluster: Cluster, side: str, olds: list[Old], counts: dict[str, int], done: Done
-) -> list[Step]:
+    cluster: Cluster, side: str, olds: list[DockerService], counts: dict[str, int], done: Done
+) -> list[MigrationStep]:
     """Wait for services before their database stops. Some cannot become healthy without it.
 
     A service whose containers do not even start would make the whole stack fail, so it has to.
@@ -395,28 +453,28 @@ def _warm_up(
     steps = []
     for old in olds:
         lack = _lack(cluster, side, old.name, counts[old.name])
-        states = {task.state for task in cluster.tasks_of(old.name)}
-        if not lack or states & {"failed", "complete"} or DEPENDS_ON in labels(old.spec):
+        states = {task.state for task in cluster.service_tasks(old.name)}
+        if not lack or states & {"failed", "complete"} or DEPENDS_ON in spec_labels(old.spec):
             continue
         if not states & {"starting", "running"}:
-            steps.append(Step(Do.WAIT, old.name, text=lack))
-        elif Step(Do.WARM_UP, old.name) not in done:
-            steps.append(Step(Do.WARM_UP, old.name, text=lack))
+            steps.append(MigrationStep(StepKind.WAIT, old.name, text=lack))
+        elif MigrationStep(StepKind.WARM_UP, old.name) not in done:
+            steps.append(MigrationStep(StepKind.WARM_UP, old.name, text=lack))
     return steps
 
 
 def _running(
-    cluster: Cluster, side: str, counts: dict[str, int], retry: Do, done: Done
-) -> list[Step]:
+    cluster: Cluster, side: str, counts: dict[str, int], retry: StepKind, done: Done
+) -> list[MigrationStep]:
     """Wait until all services run. Those that have given up without their database start again."""
     waits, retries = [], []
     for name, count in counts.items():
         if lack := _lack(cluster, side, name, count):
-            waits.append(Step(Do.WAIT, name, text=lack))
-            tasks = cluster.tasks_of(name)
+            waits.append(MigrationStep(StepKind.WAIT, name, text=lack))
+            tasks = cluster.service_tasks(name)
             ended = [task for task in tasks if task.state in ("failed", "complete")]
             coming = [task for task in tasks if task.is_wanted and task not in ended]
-            if ended and len(coming) < count and Step(retry, name) not in done:
-                retries.append(Step(retry, name, text=f"starts again in {side}"))
+            if ended and len(coming) < count and MigrationStep(retry, name) not in done:
+                retries.append(MigrationStep(retry, name, text=f"starts again in {side}"))
     # The others first: what has given up may need them.
     return retries if len(retries) == len(waits) else waits

@@ -1,4 +1,4 @@
-"""What commands print: tables, templates, plans and progress.
+"""What commands print: tables, templates, plans and logs.
 
 Start with `format.py`. All text passes through `safe_terminal.py`, so that control characters from
 users never reach the terminal.

@@ -17,22 +17,22 @@ _DIGITS_MIN = 7  # so many digits of a digest still tell images apart
 _SPAN = re.compile(r"\b(\d+) (s)econds?\b|\b(\d+) (m)inutes?\b|\b(\d+) (h)ours?\b")
 
 
-def width_of(columns: Columns, gap: int) -> int:
+def table_width(columns: Columns, gap: int) -> int:
     return sum(max(map(len, column)) + gap for column in columns) - gap
 
 
-def without_shared_host(text: str) -> str:
+def strip_internal_registry(text: str) -> str:
     """Leave out the made-up registry of the images that a cluster builds: it reads as an error."""
     return text.replace("shoal.invalid/", "")
 
 
-def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
+def fit_columns(columns: Columns, width: int) -> tuple[Columns, int]:
     """Return the columns to show in `width` characters, and the gap between them.
 
     Names, and ids without a name, are never cut, because people copy them. So the table can still
     be too wide.
     """
-    if width_of(columns, GAP) <= width:
+    if table_width(columns, GAP) <= width:
         return columns, GAP
     steps: list[Callable[[Columns], Columns]] = [
         _without_empty,
@@ -42,13 +42,13 @@ def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
     ]
     steps += [_without_minor] * len(_MINOR)
     for step in steps:
-        if width_of(columns, NARROW_GAP) > width:
+        if table_width(columns, NARROW_GAP) > width:
             columns = step(columns)
     widths = [max(map(len, column)) for column in columns]
     for place, (heading, *cells) in enumerate(columns):
         if heading == "IMAGE":  # its registry and path go before anything else is cut
             least = max([len(heading), *(len(cell.rpartition("/")[2]) + 2 for cell in cells)])
-            excess = max(width_of(columns, NARROW_GAP) - width, 0)
+            excess = max(table_width(columns, NARROW_GAP) - width, 0)
             widths[place] = min(widths[place], max(least, widths[place] - excess))
     while sum(widths) + NARROW_GAP * (len(widths) - 1) > width:
         long = [

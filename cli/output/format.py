@@ -11,11 +11,11 @@ from typing import Any
 
 import click
 
-from cli.output.fit_table import CELL_MIN, GAP, fitted, width_of, without_shared_host
-from cli.output.safe_terminal import draw
-from cli.output.safe_terminal import printable as printable
-from cli.output.times import moment_of
-from cli.output.wrap import wrapped
+from cli.output.fit_table import CELL_MIN, GAP, fit_columns, strip_internal_registry, table_width
+from cli.output.safe_terminal import print_unfiltered
+from cli.output.safe_terminal import replace_control_chars as replace_control_chars
+from cli.output.timestamps import parse_api_time
+from cli.output.word_wrap import wrap_text
 
 SECOND_NS = 1_000_000_000
 STATES = ("STATUS", "STATE", "CURRENT STATE")
@@ -42,7 +42,7 @@ _COLUMNS = {
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return a table as text. Each column is as wide as its widest cell."""
-    cells = [list(headings), *([printable(str(cell)) for cell in row] for row in rows)]
+    cells = [list(headings), *([replace_control_chars(str(cell)) for cell in row] for row in rows)]
     return "\n".join(_aligned(cells))
 
 
@@ -54,7 +54,7 @@ def _aligned(cells: Sequence[Sequence[str]]) -> list[str]:
     ]
 
 
-def show(
+def show_list(
     headings: Sequence[str],
     rows: Sequence[Sequence[object]],
     objects: Sequence[Any],
@@ -66,7 +66,7 @@ def show(
 ) -> None:
     """Print a list as a table, as ids, as one JSON object on each line, or with a template.
 
-    On a terminal, wide tables are cut, unless `whole` is set. For `below`, see `for_terminal`.
+    On a terminal, wide tables are cut, unless `whole` is set. For `below`, see `terminal_table`.
     Raises click.BadParameter for an invalid template.
     """
     if output == "json":
@@ -82,15 +82,19 @@ def show(
         import shutil  # imported here, because the import is slow
 
         width = 0 if whole else shutil.get_terminal_size().columns
-        draw(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ, below=below))
+        print_unfiltered(
+            terminal_table(headings, rows, width, colours="NO_COLOR" not in os.environ, below=below)
+        )
     else:
         if "IMAGE" in headings and not whole:
             at = headings.index("IMAGE")
-            rows = [(*row[:at], without_shared_host(str(row[at])), *row[at + 1 :]) for row in rows]
+            rows = [
+                (*row[:at], strip_internal_registry(str(row[at])), *row[at + 1 :]) for row in rows
+            ]
         click.echo(table(headings, rows))
 
 
-def for_terminal(
+def terminal_table(
     headings: Sequence[str],
     rows: Sequence[Sequence[object]],
     width: int,
@@ -101,20 +105,20 @@ def for_terminal(
     """Return a table that fits into `width` characters (0: no limit), with coloured states.
 
     While the table is too wide, the columns `below` go under their rows, one after the other. All
-    but the first get their heading there. For the rest, see `fitted`.
+    but the first get their heading there. For the rest, see `fit_columns`.
     """
-    cells = [[printable(str(cell)) for cell in row] for row in rows]
+    cells = [[replace_control_chars(str(cell)) for cell in row] for row in rows]
     columns, gap = [list(column) for column in zip(headings, *cells, strict=True)], GAP
     for column in columns:
         if width and column[0] == "IMAGE":
-            column[:] = map(without_shared_host, column)
+            column[:] = map(strip_internal_registry, column)
     moved: list[list[str]] = []
     for heading in below:
-        if width and width_of(columns, gap) > width:
+        if width and table_width(columns, gap) > width:
             moved += [column for column in columns if column[0] == heading]
             columns = [column for column in columns if column[0] != heading]
     if width:
-        columns, gap = fitted(columns, width)
+        columns, gap = fit_columns(columns, width)
     for column in columns:
         most, is_state = max(map(len, column)), column[0] in STATES
         column[:] = [cell.ljust(most) for cell in column]
@@ -128,7 +132,7 @@ def for_terminal(
             for column in reversed(moved)
             if column[number]
         )
-        found += [line, *wrapped("; ".join(parts), max(width, 2 * CELL_MIN), "    ", "    ")]
+        found += [line, *wrap_text("; ".join(parts), max(width, 2 * CELL_MIN), "    ", "    ")]
     return "\n".join(found)
 
 
@@ -148,18 +152,18 @@ def _filled(
 
     If `output` begins with `table`, the lines have aligned columns and headings.
     """
-    from cli.output.template_row import Row
+    from cli.output.template_row import TemplateRow
     from common.docker.go_template import BadTemplate, Template
 
     in_table = output.startswith("table ")
     text = output.removeprefix("table ").replace("\\t", "\t").replace("\\n", "\n")
     items = objects if len(objects) == len(rows) else [{}] * len(rows)
-    names = [column_names(heading) for heading in headings]
+    names = [template_field_names(heading) for heading in headings]
     try:
         template = Template(text)
         lines = [
             template.render(
-                Row(
+                TemplateRow(
                     {name: cell for each, cell in zip(names, row, strict=False) for name in each},
                     item,
                 )
@@ -174,7 +178,7 @@ def _filled(
         titles["Labels"] = "LABELS"
         # A heading has no fields, so that of .Spec.Role is the one of .Role.
         flat = re.sub(r"(?<=[{(\s])(?:\.\w+)+(\.\w+)", r"\1", text)
-        head = Template(flat).render(Row(titles, _Titles()))
+        head = Template(flat).render(TemplateRow(titles, _Titles()))
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
     columns = [line.split("\t") for line in (head, *lines)]
@@ -191,7 +195,7 @@ class _Titles(dict[str, Any]):
         return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).upper()
 
 
-def column_names(heading: str) -> tuple[str, ...]:
+def template_field_names(heading: str) -> tuple[str, ...]:
     """Return the names of a column in templates: `CURRENT STATE` is .CurrentState."""
     if heading in _COLUMNS:
         return _COLUMNS[heading]
@@ -213,42 +217,42 @@ def show_json(items: Sequence[Any], output: str = "") -> None:
         click.echo(json.dumps(items, indent=4))
         return
     for item in items:
-        show_one(item, output)
+        show_object(item, output)
 
 
-def show_one(item: Any, output: str) -> None:
+def show_object(item: Any, output: str) -> None:
     """Print one object as JSON in one line, or with the template in `output`."""
     if output == "json":
         click.echo(json.dumps(item))
         return
-    from cli.output.template_row import Details
+    from cli.output.template_row import TemplateObject
     from common.docker.go_template import BadTemplate, Template
 
     try:
         template = Template(output.replace("\\t", "\t").replace("\\n", "\n"))
-        _show_rendered(template.render(Details(item)), output)
+        _show_rendered(template.render(TemplateObject(item)), output)
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
 
 
 def _show_rendered(text: str, template: str) -> None:
     """Print the result of a user's template. If that has colours of its own, they stay."""
-    (draw if "\033" in template else click.echo)(text)
+    (print_unfiltered if "\033" in template else click.echo)(text)
 
 
-def ago(text: str | float, now: dt.datetime | None = None) -> str:
+def time_since(text: str | float, now: dt.datetime | None = None) -> str:
     """Return the time that has passed since `text`, such as "5 minutes", or "" for "never".
 
     `text` is a time in RFC 3339, or in seconds since 1970. "" and the year 1 mean "never".
     """
-    moment = moment_of(text)
+    moment = parse_api_time(text)
     if moment is None:
         return ""
     present = now or dt.datetime.now(dt.UTC)
-    return span(max(0, int((present - moment).total_seconds())))
+    return human_duration(max(0, int((present - moment).total_seconds())))
 
 
-def span(seconds: int) -> str:
+def human_duration(seconds: int) -> str:
     """Return a duration in one unit, such as "3 hours"."""
     for limit, size, unit in (
         (60, 1, "second"),
@@ -259,11 +263,11 @@ def span(seconds: int) -> str:
     ):
         if seconds < limit:
             count = seconds // size
-            return counted(count, unit)
+            return pluralize(count, unit)
     return ""
 
 
-def size(count: float) -> str:
+def human_size(count: float) -> str:
     """Return a number of bytes in decimal units, with up to three digits."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 999.5:  # larger numbers would be rounded to 1e+03
@@ -272,7 +276,7 @@ def size(count: float) -> str:
     return f"{count:.3g}TB"
 
 
-def binary_size(count: int) -> str:
+def human_size_binary(count: int) -> str:
     """Return a number of bytes in binary units, such as MiB, for sizes of memory."""
     value = float(count)
     for unit in ("B", "KiB", "MiB"):
@@ -282,7 +286,7 @@ def binary_size(count: int) -> str:
     return f"{value:.4g}GiB"
 
 
-def duration(nanoseconds: int | None) -> str:
+def go_duration(nanoseconds: int | None) -> str:
     """Return a duration in a spec as text, such as 10s, 1m30s or 500ms."""
     if nanoseconds is None:
         return ""
@@ -296,24 +300,24 @@ def duration(nanoseconds: int | None) -> str:
     return "".join(parts) or "0s"
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" + ("" if count == 1 else "s")
 
 
-def listed(names: Sequence[str], most: int = 10) -> str:
+def truncated_list(names: Sequence[str], most: int = 10) -> str:
     """Return a text such as "a, b, c and 4 more"."""
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if names[most:] else "")
 
 
-def short(identifier: str) -> str:
+def short_id(identifier: str) -> str:
     """Return the short form of an id for lists."""
     return identifier.removeprefix("sha256:")[:12]
 
 
-def state(text: str) -> str:
+def capitalize_state(text: str) -> str:
     """Return a state for lists, with a capital letter."""
     return text[:1].upper() + text[1:]
 
 
-def label_text(labels: dict[str, Any] | None) -> str:
+def format_labels(labels: dict[str, Any] | None) -> str:
     return ",".join(f"{name}={value}" for name, value in (labels or {}).items())

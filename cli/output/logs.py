@@ -6,15 +6,15 @@ from collections.abc import Iterator
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.connection import Response
-from cli.daemon.errors import CliError
-from cli.daemon.terminal import CHUNK, Output
-from cli.flags.option_groups import combined
+from cli.client.client import Client
+from cli.client.connection import Response
+from cli.client.errors import CliError
+from cli.client.terminal import CHUNK, OutputPrinter
+from cli.flags.option_groups import combine_options
 from cli.flags.types import DURATION
 
 # The options of every command that prints logs.
-log_options = combined(
+log_options = combine_options(
     click.option(
         "-f", "--follow", is_flag=True, help="Keep printing new lines, until you press Ctrl-C."
     ),
@@ -50,7 +50,7 @@ log_options = combined(
 )
 
 
-def frames(response: Response) -> Iterator[tuple[int, bytes]]:
+def read_log_frames(response: Response) -> Iterator[tuple[int, bytes]]:
     """Yield the stream (1 or 2) and the bytes of each frame of a log, as Docker's API sends it.
 
     Raises CliError for a frame of stream 3, which contains the error that cut off the log.
@@ -65,13 +65,13 @@ def frames(response: Response) -> Iterator[tuple[int, bytes]]:
 def show_container_logs(client: Client, ref: str, *, tty: bool, query: dict[str, object]) -> None:
     """Print a container's log. What the container wrote to stderr is printed to stderr."""
     response = client.open("GET", f"/containers/{ref}/logs", query=query)
-    response.remove_time_limit()
-    output = Output(tty)
+    response.disable_timeout()
+    output = OutputPrinter(tty)
     while data := response.read1(CHUNK):
         output.feed(data)
 
 
-def moment(text: str, flag: str) -> str | None:
+def parse_timestamp(text: str, flag: str) -> str | None:
     """Return the time in `text` as seconds since 1970, or None if `text` is empty.
 
     A duration such as 10m means the time that long ago. Raises BadParameter for any other text.

@@ -1,8 +1,9 @@
 """Keeps control characters in labels, names and errors away from the terminal, which obeys them.
 
-`protect` filters all text that commands print. The command's own colours and cursor movements, and
-the output of containers, go past the filter with `draw`. Pipes and files are not filtered.
-As all messages pass here, the filter also breaks long errors, warnings and notes between words.
+`install_output_filter` filters all text that commands print. The command's own colours and cursor
+movements, and the output of containers, go past the filter with `print_unfiltered`. Pipes and files
+are not filtered. As all messages pass here, the filter also breaks long errors, warnings and notes
+between words.
 """
 
 import contextlib
@@ -13,7 +14,7 @@ from typing import Any, TextIO
 
 import click
 
-from cli.output.wrap import wrapped
+from cli.output.word_wrap import wrap_text
 
 # All C0 and C1 controls but tab and line end, and the marks that reverse the direction of text
 _OBEYED = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
@@ -36,31 +37,36 @@ class _Filtered:
         return getattr(self.unfiltered, name)
 
 
-def protect() -> None:
+def install_output_filter() -> None:
     """Filter standard output and standard error from now on, if they are terminals."""
     for name in ("stdout", "stderr"):
         if (stream := getattr(sys, name)).isatty():
             setattr(sys, name, _Filtered(stream))
 
 
-def draw(text: str, *, nl: bool = True, err: bool = False, color: bool | None = None) -> None:
-    """Print `text` with its escape sequences. Users' text in it must have passed `printable`."""
+def print_unfiltered(
+    text: str, *, nl: bool = True, err: bool = False, color: bool | None = None
+) -> None:
+    """Print `text` with its escape sequences.
+
+    Users' text in it must have passed `replace_control_chars`.
+    """
     stream = sys.stderr if err else sys.stdout
     click.echo(text, stream.unfiltered if isinstance(stream, _Filtered) else None, nl, err, color)
 
 
-def say(line: str) -> None:
+def print_wrapped(line: str) -> None:
     """Print one line of prose. On a terminal, it breaks between words."""
-    click.echo(_fitted(printable(line), sys.stdout))
+    click.echo(_fitted(replace_control_chars(line), sys.stdout))
 
 
 def _fitted(text: str, stream: TextIO) -> str:
     with contextlib.suppress(OSError, ValueError):
         if width := os.get_terminal_size(stream.fileno()).columns:
-            return _PROSE.sub(lambda line: "\n".join(wrapped(line[0], width, indent="  ")), text)
+            return _PROSE.sub(lambda line: "\n".join(wrap_text(line[0], width, indent="  ")), text)
     return text
 
 
-def printable(text: str) -> str:
+def replace_control_chars(text: str) -> str:
     """Return `text` for one line of output: with spaces in place of control characters."""
     return text if text.isprintable() else _OBEYED.sub(" ", _BREAKS.sub(" ", text))

@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.connection import Response
-from cli.daemon.errors import ApiError, CliError, HttpError, if_found
-from cli.daemon.following import follow
-from cli.output.format import counted, listed, printable
-from cli.output.logs import frames, moment
-from cli.output.safe_terminal import draw
-from cli.output.streams import end_with_reader
+from cli.client.client import Client
+from cli.client.connection import Response
+from cli.client.errors import ApiError, CliError, HttpError, ignore_not_found
+from cli.client.reconnect import stream_with_reconnect
+from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.format import pluralize, replace_control_chars, truncated_list
+from cli.output.logs import parse_timestamp, read_log_frames
+from cli.output.safe_terminal import print_unfiltered
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Service, Task
+    from cli.client.api_types import Service, Task
 
 # The text that managers add before a line if the request has `details`.
 _ORIGIN = re.compile(
@@ -52,7 +52,7 @@ _ENDED = ("complete", "shutdown", "failed", "rejected", "orphaned", "remove", "e
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
-class Line(NamedTuple):
+class LogLine(NamedTuple):
     """A line of a log. Lines are sorted by `time`, and then by `number`."""
 
     time: str  # RFC 3339 in UTC; "" if the daemon was not asked for times
@@ -72,7 +72,7 @@ class LogQuery(NamedTuple):
     until: str
 
 
-class Names:
+class TaskNameCache:
     """Returns readable names of tasks. It looks up only the tasks that it has not been told."""
 
     def __init__(
@@ -98,18 +98,18 @@ class Names:
         self._hostnames: dict[str, str] = {}
         self.down: set[str] = set()  # names of the nodes that were down at a lookup
 
-    def learn(self, tasks: Iterable[Task]) -> None:
+    def add_tasks(self, tasks: Iterable[Task]) -> None:
         """Remember `tasks`, which saves a request for each."""
         self._tasks |= {task["ID"]: task for task in tasks}
 
-    def learn_deleted(self, node_id: str, service_id: str, task_id: str, name: str) -> None:
+    def add_deleted_task(self, node_id: str, service_id: str, task_id: str, name: str) -> None:
         task: Any = {"Name": name, "NodeID": node_id, "ServiceID": service_id}
         self._tasks.setdefault(task_id, task | {"Status": {"State": "ended"}})
 
     def __call__(self, task_id: str) -> str:
         """Return the readable name of the task with this id."""
         if task_id not in self._known:
-            self._known[task_id] = self._ask(task_id)
+            self._known[task_id] = self._fetch_name(task_id)
         return self._known[task_id]
 
     def _hostname(self, node_id: str) -> str:
@@ -121,7 +121,7 @@ class Names:
                     self.down.add(self._hostnames[node["ID"]])
         return self._hostnames[node_id]
 
-    def _ask(self, task_id: str) -> str:
+    def _fetch_name(self, task_id: str) -> str:
         try:
             task = self._tasks.get(task_id)
             if task is None or not task.get("NodeID"):
@@ -164,51 +164,59 @@ class _Prefixes:
         return click.style(text, fg=colour) if self._coloured else text
 
 
-def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Names | None) -> None:
+def show_logs(
+    client: Client, refs: tuple[str, ...], query: LogQuery, name: TaskNameCache | None
+) -> None:
     """Print the logs of services or tasks.
 
     With `query.follow`, lines are printed as they arrive. Otherwise, `_by_time` sorts them.
     `name` gets the id of a task, and returns the text to print before each line of this task. If
     `name` is None, there is no such text. After an error in one log, the other logs are still
     printed, and CliError is raised at the end. A `query.tail` asks for the present, so it leaves
-    out the tasks that are `superseded`, unless the query names a time.
+    out the tasks in `superseded_task_ids`, unless the query names a time.
     """
     # Look up all services and tasks first, so that a wrong name is an error before any output.
     found = _find_all(client, refs)
     asked = query._replace(
         timestamps=query.timestamps or not query.follow,
-        since=moment(query.since, "--since") or "",
-        until=moment(query.until, "--until") or "",
+        since=parse_timestamp(query.since, "--since") or "",
+        until=parse_timestamp(query.until, "--until") or "",
     )
     is_recent = query.tail.isdecimal() and not (query.since or query.until)
     ids = [log.id for log in found if log.kind == "services"]
     tasks = _listed(client, "/tasks", "service", ids) if name or is_recent else []
     if name:
-        name.learn(tasks)
-    hidden = superseded(tasks) if is_recent else set()
+        name.add_tasks(tasks)
+    hidden = superseded_task_ids(tasks) if is_recent else set()
     if hidden and int(query.tail):
-        click.echo(f"Note: --tail leaves out {counted(len(hidden), 'earlier task')}", err=True)
+        click.echo(f"Note: --tail leaves out {pluralize(len(hidden), 'earlier task')}", err=True)
     errors: list[str] = []
     numbers = itertools.count()
     starts: dict[str, str] = {}  # the time of each log's first line
 
-    def read(ref: str, log: _Log) -> Iterator[Line]:
+    def read(ref: str, log: _Log) -> Iterator[LogLine]:
         try:
             connect = _Reader(client, log, asked, name, archived=not is_recent).connect
-            lines = follow(client, f"the log of {ref}", connect) if query.follow else connect()
+            lines = (
+                stream_with_reconnect(client, f"the log of {ref}", connect)
+                if query.follow
+                else connect()
+            )
             for time, stream, task_id, text in lines:
                 if time:
                     starts[ref] = min(starts.get(ref, time), time)
                 if task_id not in hidden or log.kind == "tasks":
-                    yield Line(time, next(numbers), stream, task_id, text)
+                    yield LogLine(time, next(numbers), stream, task_id, text)
         except (CliError, OSError, HttpError) as error:
             why = str(error) or type(error).__name__
             errors.append(message := f"the log of {ref} is not complete: {why}")
             if query.follow and len(refs) > 1:  # the other logs may never end
-                yield Line("", next(numbers), 2, "", printable(f"Warning: {message}"))
+                yield LogLine(
+                    "", next(numbers), 2, "", replace_control_chars(f"Warning: {message}")
+                )
 
     logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
-    end_with_reader()
+    exit_on_broken_pipe()
     prefixes = _Prefixes()
     # As in Compose, `stack logs | grep` gets all lines. Redirections still separate the streams.
     is_merged = bool(name and name.stack) and _is_piped()
@@ -217,9 +225,9 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
         before = prefixes.before(name(line.task_id)) if name and line.task_id else ""
         end = "" if line.text.endswith("\n") else "\n"
         is_apart = line.stream == 2 and not (is_merged and line.task_id)
-        draw(f"{time}{before}{line.text}{end}", nl=False, err=is_apart, color=True)
+        print_unfiltered(f"{time}{before}{line.text}{end}", nl=False, err=is_apart, color=True)
     if name and starts and not query.tail.isdecimal():
-        click.echo(printable(_beginnings(starts, sorted(name.down))), err=True)
+        click.echo(replace_control_chars(_beginnings(starts, sorted(name.down))), err=True)
     if errors:
         raise CliError("\nError: ".join(errors))
 
@@ -238,12 +246,14 @@ def _beginnings(starts: dict[str, str], down: list[str]) -> str:
     for ref in sorted(starts, key=starts.__getitem__):
         start = dt.datetime.fromisoformat(starts[ref].strip()).astimezone()
         minutes.setdefault(f"{start:%Y-%m-%d %H:%M}", []).append(ref)
-    each = [f"{at} ({listed(refs)})" if len(minutes) > 1 else at for at, refs in minutes.items()]
-    missing = f"; any lines on {listed(down)} (down) are missing" if down else ""
+    each = [
+        f"{at} ({truncated_list(refs)})" if len(minutes) > 1 else at for at, refs in minutes.items()
+    ]
+    missing = f"; any lines on {truncated_list(down)} (down) are missing" if down else ""
     return f"Note: these logs begin at {', '.join(each)}{missing}"
 
 
-def superseded(tasks: Iterable[Task]) -> set[str]:
+def superseded_task_ids(tasks: Iterable[Task]) -> set[str]:
     """Return the ids of the ended tasks whose replica has had a newer container.
 
     The last but one is not among them if it has failed, because its log says why.
@@ -265,7 +275,7 @@ def _has_ended(task: Task) -> bool:
     return task["Status"]["State"] in _ENDED
 
 
-def last_lines(client: Client, task: Task, count: int) -> list[str]:
+def tail_task_log(client: Client, task: Task, count: int) -> list[str]:
     """Return the last `count` lines of a task's log, shortened and safe for a terminal.
 
     If the log cannot be read, such as when the node is down, a last line says so.
@@ -279,7 +289,7 @@ def last_lines(client: Client, task: Task, count: int) -> list[str]:
     except (CliError, OSError, HttpError) as error:
         found.append(f"(the log cannot be read: {error})")
     cut = [line if len(line) <= _SHORT else f"{line[:_SHORT]}…" for line in found[-count:]]
-    return [printable(_COLOUR.sub("", line)) for line in cut]
+    return [replace_control_chars(_COLOUR.sub("", line)) for line in cut]
 
 
 def _listed(client: Client, path: str, key: str, values: list[str]) -> list[Any]:
@@ -296,7 +306,7 @@ def _find_all(client: Client, refs: tuple[str, ...]) -> list[_Log]:
 
 
 def _find(client: Client, ref: str) -> _Log:
-    if service := if_found(lambda: client.get(f"/services/{ref}")):
+    if service := ignore_not_found(lambda: client.get(f"/services/{ref}")):
         return _of_service(service)
     try:
         task = client.get(f"/tasks/{ref}")
@@ -321,7 +331,7 @@ class _Reader:
         client: Client,
         log: _Log,
         query: LogQuery,
-        names: Names | None = None,
+        names: TaskNameCache | None = None,
         *,
         archived: bool = False,
     ) -> None:
@@ -336,7 +346,7 @@ class _Reader:
         With `patient`, there is no time limit. Raises CliError, OSError and HttpError.
         """
         query = self._query
-        wishes: dict[str, Any] = {
+        parameters: dict[str, Any] = {
             "stdout": True,
             "stderr": True,
             "follow": query.follow,
@@ -352,16 +362,18 @@ class _Reader:
             self._began_s = monotonic()
         else:
             newest = heapq.nlargest(_MARKS_MAX, self._marks.items(), key=lambda item: item[1])
-            wishes["after"] = [f"{id}:{time}-{count}" for id, (time, count) in newest]
-            wishes["late"] = f"{monotonic() - self._began_s:.6f}"
-        response = self._client.open("GET", f"/{self._log.kind}/{self._log.id}/logs", query=wishes)
+            parameters["after"] = [f"{id}:{time}-{count}" for id, (time, count) in newest]
+            parameters["late"] = f"{monotonic() - self._began_s:.6f}"
+        response = self._client.open(
+            "GET", f"/{self._log.kind}/{self._log.id}/logs", query=parameters
+        )
         if patient:
-            response.remove_time_limit()
+            response.disable_timeout()
         return self._lines(response)
 
     def _lines(self, response: Response) -> Iterator[tuple[str, int, str, str]]:
         shown = self._marks.copy()  # tasks that the request had no room for are sent again
-        for stream, data in _unframed(response) if self._log.tty else frames(response):
+        for stream, data in _unframed(response) if self._log.tty else read_log_frames(response):
             text = data.decode(errors="replace")
             found = _TIME.match(text) if self._query.timestamps else None
             time = found[0] if found else ""
@@ -375,7 +387,7 @@ class _Reader:
                 shown.pop(task_id, None)  # the node's clock may be set back later
                 self._marks[task_id] = mark
             if name and self._names:
-                self._names.learn_deleted(node_id, service_id, task_id, name)
+                self._names.add_deleted_task(node_id, service_id, task_id, name)
             yield time, stream, task_id, text[origin.end() :]
 
 
@@ -385,12 +397,12 @@ def _unframed(response: Response) -> Iterator[tuple[int, bytes]]:
         yield 1, line
 
 
-def _by_time(lines: Iterable[Line]) -> Iterator[Line]:
+def _by_time(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     """Yield lines sorted by time.
 
     A line gets a wrong place if more than `_SORTED` newer lines were read before it.
     """
-    held: list[Line] = []
+    held: list[LogLine] = []
     for line in lines:
         heapq.heappush(held, line)
         if len(held) > _SORTED:
@@ -398,14 +410,14 @@ def _by_time(lines: Iterable[Line]) -> Iterator[Line]:
     yield from sorted(held)
 
 
-def _as_they_arrive(logs: list[Iterator[Line]]) -> Iterator[Line]:
+def _as_they_arrive(logs: list[Iterator[LogLine]]) -> Iterator[LogLine]:
     """Yield the lines of all logs in the order in which they arrive."""
     if len(logs) == 1:
         yield from logs[0]
         return
-    waiting: queue.Queue[Line | None] = queue.Queue(_WAITING_MAX)
+    waiting: queue.Queue[LogLine | None] = queue.Queue(_WAITING_MAX)
 
-    def forward(log: Iterator[Line]) -> None:
+    def forward(log: Iterator[LogLine]) -> None:
         for line in log:
             waiting.put(line)
         waiting.put(None)

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from cli.output.times import date
-from common.docker.go_template import BadTemplate, Fields
+from cli.output.timestamps import format_timestamp
+from common.docker.go_template import BadTemplate, TemplateFields
 
 
 class _Struct(dict[str, Any]):
@@ -14,14 +14,14 @@ class _Struct(dict[str, Any]):
         return True
 
 
-class _ManagerStatus(Fields):
+class _ManagerStatus(TemplateFields):
     """The API leaves out `Leader` if it is false, but scripts compare it with "false"."""
 
     def __missing__(self, name: str) -> Any:
         return False if name == "Leader" else None
 
 
-class Details(Fields):
+class TemplateObject(TemplateFields):
     """An object in the API's form. As with docker, `.ID` also means the field `Id`."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
@@ -37,7 +37,7 @@ class Details(Fields):
         return self.get("Id") if name == "ID" else None
 
 
-class Row(Fields):
+class TemplateRow(TemplateFields):
     """A row of a list, with its columns by name.
 
     Fields without a column come from `item`, the object in the API's form. Some of these fields are
@@ -56,7 +56,7 @@ class Row(Fields):
         if name in self._item:
             return self._item[name]
         if name == "CreatedAt" and "Created" in self._item:
-            return date(self._item["Created"])
+            return format_timestamp(self._item["Created"])
         if f"Enable{name}" in self._item:  # for .IPv4 and .IPv6 of networks
             return self._item[f"Enable{name}"]
         known = ", ".join(dict.fromkeys([*self, "Labels", *self._item]))

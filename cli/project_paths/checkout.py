@@ -8,9 +8,13 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cli.project_paths.decisions import Local
-from cli.project_paths.uses import is_handwritten, is_settings_file, is_state_file
-from common.compose.stack_labels import Decision
+from cli.project_paths.mount_planner import Local
+from cli.project_paths.relative_mounts import (
+    has_handwritten_suffix,
+    has_state_suffix,
+    is_settings_file,
+)
+from common.compose.stack_labels import MountDecision
 from common.errors import Invalid
 from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile
 
@@ -43,11 +47,11 @@ _ASSETS = (
 _HEAD_BYTES = 8000  # git, too, calls a file binary if these have a zero
 
 
-class TooLarge(Invalid):
+class FilesTooLarge(Invalid):
     """The mounted files exceed BYTES_MAX or FILES_MAX."""
 
 
-class Files(NamedTuple):
+class FileSelection(NamedTuple):
     """The files to send, and the names of those that stay on this computer."""
 
     sent: list[ProjectFile]
@@ -56,7 +60,7 @@ class Files(NamedTuple):
     ignored: tuple[str, ...] = ()  # sent although git ignores them; of a directory, only its name
 
     @property
-    def unsent(self) -> list[str]:
+    def skipped_names(self) -> list[str]:
         return self.databases + self.leftovers
 
 
@@ -72,9 +76,9 @@ class Checkout:
         """`databases`: the data directories of the stack's database servers."""
         self._root = root
         self._databases = databases
-        self._git = functools.cache(_ask_git)
+        self._git = functools.cache(_query_git)
 
-    def kind_of(self, source: Path) -> Local:
+    def path_kind(self, source: Path) -> Local:
         try:
             status = source.stat()
         except FileNotFoundError:
@@ -83,17 +87,19 @@ class Checkout:
             return "directory"
         if not stat.S_ISREG(status.st_mode):
             raise Invalid("it is a socket, pipe or device; write its absolute path on the nodes")
-        is_blank = not status.st_size and not is_handwritten(source.name)
-        is_data = is_blank or is_state_file(str(source)) or _is_database_file(source)
+        is_blank = not status.st_size and not has_handwritten_suffix(source.name)
+        is_data = is_blank or has_state_suffix(str(source)) or _is_database_file(source)
         return "data file" if is_data else "file"
 
-    def read(self, path: str, source: Path, decision: Decision, inner: Collection[Path]) -> Files:
+    def read_files(
+        self, path: str, source: Path, decision: MountDecision, inner: Collection[Path]
+    ) -> FileSelection:
         """Return the files of `path`, which is at `source`, without the paths in `inner`."""
         # A path with ../ or ~ may lie outside of the project, because the compose file names it.
         top = Path(os.path.commonpath([self._root, source]))
         bounds = [self._root.resolve(), top.resolve() / source.relative_to(top)]
         if decision.choice == "volume" and source.is_dir() and not _is_within(source, bounds):
-            return Files([], [], [])
+            return FileSelection([], [], [])
         _check_link(source, bounds)
         is_private = path.startswith("~") and decision.choice != "copy"
         within = (one for one in (source, *source.parents) if one.is_relative_to(top))
@@ -102,11 +108,11 @@ class Checkout:
         walk = _Walk(source, decision, git, bounds, self._databases, inner)
         if decision.is_file:
             if walk.is_database(source):
-                return Files([ProjectFile("", b"", 0o666)], [source.name], [])
+                return FileSelection([ProjectFile("", b"", 0o666)], [source.name], [])
             if is_private or walk.is_local_state(source):
                 mode = _mode(source, b"", source.stat().st_mode)
-                return Files([ProjectFile("", b"", mode)], [], [source.name])
-            return Files(_load(source, [source], bounds), [], [])
+                return FileSelection([ProjectFile("", b"", mode)], [], [source.name])
+            return FileSelection(_load(source, [source], bounds), [], [])
         is_strict = is_private or decision.choice == "volume"
         found = list(walk.entries(source, is_strict=is_strict))
         untracked = [one for one in found if one not in git.tracked and not one.is_dir()]
@@ -118,7 +124,7 @@ class Checkout:
             # The program has run here, so the keys and uploads beside its database are its own.
             walk.leftovers += untracked
             found = [one for one in found if one in git.tracked]
-        return Files(
+        return FileSelection(
             _load(source, found, bounds),
             [str(one.relative_to(source.parent)) for one in walk.databases],
             [str(one.relative_to(source.parent)) for one in walk.leftovers],
@@ -132,7 +138,7 @@ class _Walk:
     def __init__(
         self,
         source: Path,
-        decision: Decision,
+        decision: MountDecision,
         git: _Git,
         bounds: list[Path],
         servers: Collection[Path],
@@ -165,7 +171,7 @@ class _Walk:
             names -= _PLACEHOLDERS
         self._visits += len(names)
         if not is_strict and self._visits > _VISITS_MAX:
-            raise TooLarge
+            raise FilesTooLarge
         if len(directory.parts) - len(self._source.parts) > DEPTH_MAX:
             raise Invalid(f"it has a loop of links, or more than {DEPTH_MAX} levels; remove them")
         if not names and directory != self._source:
@@ -194,7 +200,7 @@ class _Walk:
         return (
             self._decision.kind == "volume"
             and self._decision.choice != "copy"
-            and is_state_file(str(file))
+            and has_state_suffix(str(file))
             and _read_head(file).strip() not in (b"", b"{}", b"[]")
             and (self._is_ignored(file) or _is_program_output(file))
         )
@@ -268,7 +274,7 @@ def _check_link(path: Path, bounds: list[Path]) -> None:
 
 def _load(source: Path, entries: list[Path], bounds: list[Path]) -> list[ProjectFile]:
     if len(entries) > FILES_MAX:
-        raise TooLarge
+        raise FilesTooLarge
     files, room = [], BYTES_MAX
     for entry in entries:
         _check_link(entry, bounds)
@@ -279,7 +285,7 @@ def _load(source: Path, entries: list[Path], bounds: list[Path]) -> list[Project
             with entry.open("rb") as file:
                 data = file.read(room + 1)
             if (room := room - len(data)) < 0:
-                raise TooLarge
+                raise FilesTooLarge
             files.append(ProjectFile(name, data, _mode(entry, data, mode)))
     return files
 
@@ -297,10 +303,10 @@ def _mode(path: Path, data: bytes, mode: int) -> int:
     is_key = b"PRIVATE KEY-----" in data or path.name.endswith(_KEYS)
     if (is_key or (not data and path.suffix == ".json")) and not mode & 0o077:
         return 0o600
-    return 0o666 if is_state_file(str(path)) else 0o644
+    return 0o666 if has_state_suffix(str(path)) else 0o644
 
 
-def _ask_git(top: Path) -> _Git:
+def _query_git(top: Path) -> _Git:
     """Return what git knows of the files in `top`; nothing if they are in no repository."""
 
     def list_files(*options: str) -> set[Path]:

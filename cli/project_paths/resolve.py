@@ -8,38 +8,38 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cli.daemon.client import Client
-from cli.project_paths import mounts
-from cli.project_paths.checkout import BYTES_MAX, Checkout, Files, TooLarge
-from cli.project_paths.cluster import read_deployed
-from cli.project_paths.decisions import Decider, Deployed, Local, flag
-from cli.project_paths.uses import (
-    Use,
-    binds_of,
+from cli.client.client import Client
+from cli.project_paths import rewrite_mounts
+from cli.project_paths.checkout import BYTES_MAX, Checkout, FileSelection, FilesTooLarge
+from cli.project_paths.deployed_paths import fetch_deployed_paths
+from cli.project_paths.mount_planner import DeployedPaths, Local, MountPlanner, format_path_flag
+from cli.project_paths.relative_mounts import (
+    RelativeMount,
+    bind_mounts,
     database_directories,
-    find_uses,
+    find_relative_mounts,
     is_copy_writable,
-    may_be_saved,
-    parents_of,
+    may_persist_settings,
+    parent_directories,
 )
-from common.compose.containers import Spec
-from common.compose.paths import clean_relative
+from common.compose.compose_only_keys import container_spec
+from common.compose.container_spec import Spec
+from common.compose.paths import normalize_relative_path
 from common.compose.project import Project
-from common.compose.stack_labels import PATHS, Decision, to_label
-from common.compose.translations import container_of
+from common.compose.stack_labels import PATHS, MountDecision, encode_mount_decisions
 from common.errors import Invalid
 from common.model import project_mounts
 from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
 
-_NAMES_SHOWN = 3
+_LISTED_NAMES_MAX = 3
 _IGNORED_MAX = 20  # names in the label; a fresh checkout lacks all of them
 
 
-class Outcome(NamedTuple):
+class ResolvedPath(NamedTuple):
     """What has become of a path, for the user."""
 
     path: str
-    decision: Decision
+    decision: MountDecision
     text: str
     is_news: bool  # a deployment prints it even without --verbose
     warning: str
@@ -49,28 +49,29 @@ class Outcome(NamedTuple):
         return {"Path": self.path, "Kind": one.kind, "Source": one.source, "Subpath": one.subpath}
 
 
-def resolve(
+def resolve_relative_mounts(
     client: Client | None, project: Project, stack: Spec, flags: Sequence[str] = ()
-) -> list[Outcome]:
+) -> list[ResolvedPath]:
     """Change `stack` in place. `flags` are the values of --path. Without `client`, it is new.
 
     Adds the problems of paths to `project.problems`. Raises CliError and Invalid.
     """
-    uses = find_uses(project, stack)
+    uses = find_relative_mounts(project, stack)
     choices = dict(_parse_flag(text, uses) for text in flags)
-    binds = (mount for service in stack["Services"] for mount in binds_of(service))
+    binds = (mount for service in stack["Services"] for mount in bind_mounts(service))
     if not uses and all(mount.get("ReadOnly") for mount in binds):
         return []
-    deployed = Deployed() if client is None else read_deployed(client, stack, uses)
+    deployed = DeployedPaths() if client is None else fetch_deployed_paths(client, stack, uses)
     return _Paths(project, stack, uses, deployed, choices).resolve()
 
 
-def _parse_flag(text: str, uses: Mapping[str, Sequence[Use]]) -> tuple[str, str]:
+def _parse_flag(text: str, uses: Mapping[str, Sequence[RelativeMount]]) -> tuple[str, str]:
     name, _, choice = text.rpartition("=")
     if not name or not (choice in ("volume", "copy", "bind") or choice.startswith("/")):
         raise Invalid(f"--path {text}: write PATH=volume, PATH=copy, PATH=bind or PATH=/ON/NODES")
     for path, (use, *_) in uses.items():
-        if path == clean_relative(name) or use.mount["Source"] == name:  # a shell expands ~
+        # A shell expands ~.
+        if path == normalize_relative_path(name) or use.mount["Source"] == name:
             return path, os.path.normpath(choice)
     raise Invalid(
         f"--path {text}: no service mounts {name}; relative paths: {', '.join(uses) or 'none'}"
@@ -82,8 +83,8 @@ class _Paths:
         self,
         project: Project,
         stack: Spec,
-        uses: dict[str, list[Use]],
-        deployed: Deployed,
+        uses: dict[str, list[RelativeMount]],
+        deployed: DeployedPaths,
         choices: Mapping[str, str],
     ) -> None:
         self._project = project
@@ -99,17 +100,19 @@ class _Paths:
             if use.is_writable and project.is_on_disk and not os.path.isfile(self._sources[path])
         ]
         self._checkout = Checkout(project.root, set(database_directories(stack)))
-        every = (one for each in stack["Services"] for one in container_of(each).get("Mounts", ()))
+        every = (
+            one for each in stack["Services"] for one in container_spec(each).get("Mounts", ())
+        )
         named = {one.get("Source") for one in every}
         named |= {f"{stack['Name']}_{key}" for key in project.tree.get("volumes") or ()}
-        self._decider = Decider(stack, uses, deployed, named)
+        self._decider = MountPlanner(stack, uses, deployed, named)
         self._decisions = self._decider.decisions
         self._local: dict[str, Local] = {}
-        self._files: dict[str, Files] = {}
+        self._files: dict[str, FileSelection] = {}
         self._refused: list[str] = []
         self._room = BYTES_MAX
 
-    def resolve(self) -> list[Outcome]:
+    def resolve(self) -> list[ResolvedPath]:
         for path in self._uses:
             with self._reporting(path):
                 self._decisions[path] = self._decide(path)
@@ -118,18 +121,20 @@ class _Paths:
             with self._reporting(path):
                 self._decisions[path] = self._pack(path)
         for path in self._refused:  # it stays as deployed, so that later checks add no false error
-            self._decisions[path] = self._deployed.decisions.get(path, Decision(kind="copy"))
-            mounts.keep_archive(self._stack, path, self._decisions[path].parts)
-        mounts.rewrite(self._stack, self._uses, self._decisions)
+            self._decisions[path] = self._deployed.decisions.get(path, MountDecision(kind="copy"))
+            rewrite_mounts.reuse_archive_secrets(self._stack, path, self._decisions[path].parts)
+        rewrite_mounts.rewrite_bind_mounts(self._stack, self._uses, self._decisions)
         for service in self._stack["Services"]:
-            for mount in filter(mounts.may_be_created, binds_of(service)):
+            for mount in filter(rewrite_mounts.looks_like_data_directory, bind_mounts(service)):
                 source = Path(mount["Source"])
                 # An empty directory is no substitute for ${PWD}/conf.
                 is_here = self._project.is_on_disk and source.is_relative_to(self._project.root)
                 is_new = not (is_here and os.path.lexists(source))
-                mounts.create_on_first_start(service, mount, self._deployed, is_new=is_new)
+                rewrite_mounts.auto_create_bind_source(
+                    service, mount, self._deployed, is_new=is_new
+                )
         if stored := {path: one for path, one in self._decisions.items() if self._is_final(path)}:
-            self._stack.setdefault("Labels", {})[PATHS] = to_label(stored)
+            self._stack.setdefault("Labels", {})[PATHS] = encode_mount_decisions(stored)
         return [self._outcome(path) for path in self._uses]
 
     def _is_final(self, path: str) -> bool:
@@ -140,7 +145,7 @@ class _Paths:
     def _add_inner_uses(self) -> None:
         written = [use for each in self._uses.values() for use in each if use.path in self._local]
         for use in written:
-            for inner in mounts.add_inner(use, self._decisions):
+            for inner in rewrite_mounts.add_nested_mounts(use, self._decisions):
                 path, is_known = inner.path, inner.path in self._uses
                 self._uses.setdefault(path, []).append(inner)
                 if not is_known:
@@ -152,14 +157,17 @@ class _Paths:
     def _reporting(self, path: str) -> Iterator[None]:
         try:
             yield
-        except TooLarge:
+        except FilesTooLarge:
             why = (
                 f"it is too large: a deployment sends at most {BYTES_MAX >> 20} MiB of mounted "
                 f"files, and {FILES_MAX} for each path; remove the mount, write build: with a "
                 f"Dockerfile, and there: COPY {path} {self._uses[path][0].mount['Target']}"
             )
             if self._decisions[path].kind == "volume" and not self._decisions[path].choice:
-                why += f"; or, if it is data that may stay here, add: {flag(path, 'volume')}"
+                why += (
+                    "; or, if it is data that may stay here, add: "
+                    f"{format_path_flag(path, 'volume')}"
+                )
         except Invalid as error:
             why = str(error)
         except OSError as error:
@@ -169,11 +177,11 @@ class _Paths:
         self._refused.append(path)
         self._project.problems.add(self._uses[path][0].keys, f'cannot mount "{path}": {why}')
 
-    def _decide(self, path: str) -> Decision:
+    def _decide(self, path: str) -> MountDecision:
         if not path.isprintable():
             raise Invalid("it has a control character; remove that")
         choice, is_old = self._choices.get(path, ""), self._deployed.is_old
-        bind = self._decider.as_bind(path, choice, is_forced=is_old)
+        bind = self._decider.plan_bind_mount(path, choice, is_forced=is_old)
         if bind is not None and bind.source.startswith("/"):
             return bind
         if not self._project.is_on_disk and path not in self._deployed.decisions:
@@ -186,22 +194,26 @@ class _Paths:
                 f"only bind mounts are possible until all managers have release {RELEASE}"
             )
         local = (
-            self._checkout.kind_of(self._sources[path]) if self._project.is_on_disk else "unknown"
+            self._checkout.path_kind(self._sources[path]) if self._project.is_on_disk else "unknown"
         )
         if local == "file" and not choice and path not in self._deployed.decisions:
-            local = "data file" if may_be_saved(self._uses[path], self._directories) else local
-        decision = self._decider.as_own(path, choice, local)
+            local = (
+                "data file" if may_persist_settings(self._uses[path], self._directories) else local
+            )
+        decision = self._decider.plan_managed_mount(path, choice, local)
         if decision.kind == "volume" and not choice:
-            self._decider.check_no_data_is_left(path)
+            self._decider.check_no_orphaned_data(path)
         self._local[path] = local
         return decision
 
-    def _pack(self, path: str) -> Decision:
+    def _pack(self, path: str) -> MountDecision:
         """Add the files of `path` to the stack. Return its decision with what was added."""
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
         if self._local[path] in ("missing", "unknown"):
             # A checkout without the data directory must not take away what another one has sent.
-            is_deleted = any(self._local.get(one) == "directory" for one in parents_of(path))
+            is_deleted = any(
+                self._local.get(one) == "directory" for one in parent_directories(path)
+            )
             if is_deleted and decision.is_file:
                 raise Invalid(
                     "it was deployed, but is missing here; restore it, or remove the mount"
@@ -209,15 +221,15 @@ class _Paths:
             if before is None or is_deleted:
                 self._check_ignored(path)
                 return replace(decision, parts=0, ignored=())
-            mounts.keep_archive(self._stack, path, before.parts)
+            rewrite_mounts.reuse_archive_secrets(self._stack, path, before.parts)
             return replace(decision, parts=before.parts, ignored=before.ignored)
         source = self._sources[path]
         inner = {
             other: other.removeprefix(f"{path}/")
             for other in self._uses
-            if path in parents_of(other)
+            if path in parent_directories(other)
         }
-        files = self._checkout.read(
+        files = self._checkout.read_files(
             path, source, decision, {source / one for one in inner.values()}
         )
         self._check_unsent(path, files)
@@ -226,14 +238,15 @@ class _Paths:
         sent = files.sent + [
             ProjectFile(f"{name}/{file.path}".rstrip("/"), file.data, file.mode)
             for other, name in inner.items()
-            if other in self._files and mounts.is_part_of(self._decisions[other], decision)
+            if other in self._files
+            and rewrite_mounts.is_stored_with_parent(self._decisions[other], decision)
             for file in self._files[other].sent
         ]
         archive = project_mounts.pack(sent)
         if (size := sum(len(file.data or b"") for file in sent)) > self._room:
-            raise TooLarge
+            raise FilesTooLarge
         self._room -= size
-        mounts.add_archive(self._stack, path, archive)
+        rewrite_mounts.add_archive_secrets(self._stack, path, archive)
         return replace(decision, parts=len(archive), ignored=files.ignored[:_IGNORED_MAX])
 
     def _check_ignored(self, path: str) -> None:
@@ -246,22 +259,28 @@ class _Paths:
         ]:
             raise Invalid(
                 f"it was deployed with files that git ignores, and that are missing here "
-                f"({_names(missing)}); get them, or, to delete them, add: {flag(path, 'copy')}"
+                f"({_names(missing)}); get them, or, to delete them, add: "
+                f"{format_path_flag(path, 'copy')}"
             )
 
-    def _check_unsent(self, path: str, files: Files) -> None:
+    def _check_unsent(self, path: str, files: FileSelection) -> None:
         """Raise Invalid if the user has to know first that some files stay on this computer."""
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
-        if not files.unsent or path in self._choices:
+        if not files.skipped_names or path in self._choices:
             return
         if decision.kind == "copy":
             if decision.is_file or files.leftovers:
-                raise Invalid(f"{_unsent(path, files)}; to send it, add: {flag(path, 'copy')}")
+                raise Invalid(
+                    f"{_unsent(path, files)}; to send it, add: {format_path_flag(path, 'copy')}"
+                )
             return
         is_first = before is None and not self._deployed.has_volume(decision.source)
         loses_files = before is not None and before.parts and files.leftovers and not files.sent
         if is_first or loses_files:
-            why = f"{_unsent(path, files)}; to go on without that, add: {flag(path, 'volume')}"
+            why = (
+                f"{_unsent(path, files)}; to go on without that, add: "
+                f"{format_path_flag(path, 'volume')}"
+            )
             other = " (with =copy, all but databases is sent)" if files.leftovers else ""
             raise Invalid(why + other)
 
@@ -271,7 +290,7 @@ class _Paths:
         return not (decision.subpath or decision.choice) and any(
             all(
                 one.get("Type") != "volume" or self._has_sent_files(one.get("Source"))
-                for one in container_of(use.service)["Mounts"]
+                for one in container_spec(use.service)["Mounts"]
             )
             for use in self._uses[path]
         )
@@ -279,9 +298,9 @@ class _Paths:
     def _has_sent_files(self, volume: str | None) -> bool:
         return any(one.source == volume and one.parts for one in self._decisions.values())
 
-    def _outcome(self, path: str) -> Outcome:
+    def _outcome(self, path: str) -> ResolvedPath:
         decision, before = self._decisions[path], self._deployed.decisions.get(path)
-        files = self._files.get(path, Files([], [], []))
+        files = self._files.get(path, FileSelection([], [], []))
         count = sum(file.data is not None for file in files.sent)
         contents = f"{count} file{'s' * (count != 1)} of the project"
         if path not in self._files and decision.parts:
@@ -298,22 +317,28 @@ class _Paths:
             text = f"{decision.subpath} in " * bool(decision.subpath) + f"volume {decision.source}"
             text += f", with {contents}" if decision.parts and not decision.is_file else ""
             if count and self._could_be_copy(path):
-                text += f"; if it is only read, :ro and {flag(path, 'copy')} free it from its node"
+                text += (
+                    f"; if it is only read, :ro and {format_path_flag(path, 'copy')} free it "
+                    "from its node"
+                )
         elif decision.is_file:
             text = "file, sent with the deployment"
             if any(is_copy_writable(use, decision) for use in self._uses[path]):
-                text += f"; what a task writes to it is not kept without {flag(path, 'volume')}"
+                text += (
+                    "; what a task writes to it is not kept without "
+                    f"{format_path_flag(path, 'volume')}"
+                )
             elif any(use.is_writable for use in self._uses[path]):
-                text += f"; read-only without {flag(path, 'volume')}"
+                text += f"; read-only without {format_path_flag(path, 'volume')}"
         else:
             text = f"read-only directory, with {contents}"
-        if files.unsent and decision.choice:
-            text, is_news = f"{text}; not sent: {_names(files.unsent)}", True
-        elif files.unsent:
+        if files.skipped_names and decision.choice:
+            text, is_news = f"{text}; not sent: {_names(files.skipped_names)}", True
+        elif files.skipped_names:
             warning = f"{path}: {_unsent(path, files)}"
             if files.leftovers:
-                warning += f"; to send all but databases, add: {flag(path, 'copy')}"
-        return Outcome(path, decision, text, is_news, warning)
+                warning += f"; to send all but databases, add: {format_path_flag(path, 'copy')}"
+        return ResolvedPath(path, decision, text, is_news, warning)
 
 
 def _has_files(path: Path) -> bool:
@@ -321,11 +346,11 @@ def _has_files(path: Path) -> bool:
 
 
 def _names(names: Sequence[str]) -> str:
-    return ", ".join(names[:_NAMES_SHOWN]) + ", …" * (len(names) > _NAMES_SHOWN)
+    return ", ".join(names[:_LISTED_NAMES_MAX]) + ", …" * (len(names) > _LISTED_NAMES_MAX)
 
 
-def _unsent(path: str, files: Files) -> str:
-    shown = _names(files.unsent)
+def _unsent(path: str, files: FileSelection) -> str:
+    shown = _names(files.skipped_names)
     if files.databases:
         return f"this computer's database is not sent ({shown})"
     if path.startswith("~"):

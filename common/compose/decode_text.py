@@ -41,10 +41,10 @@ def read_text(read_file: ReadFile, path: Path, name: str) -> str:
         data = read_file(path)
     except OSError as error:
         raise Invalid(f"{name}: {error.strerror or error}") from error
-    return decoded(data, name)
+    return decode_file(data, name)
 
 
-def decoded(data: bytes, file: str) -> str:
+def decode_file(data: bytes, file: str) -> str:
     """Return the text of `data` with line ends as \\n. Raises Invalid."""
     if len(data) > FILE_BYTES_MAX:
         limit = FILE_BYTES_MAX >> 20
@@ -63,7 +63,7 @@ def decoded(data: bytes, file: str) -> str:
     return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
 
 
-def lookalike(text: str, line: int) -> str:
+def lookalike_hint(text: str, line: int) -> str:
     """Return a hint about a probable copying error on line `line` of `text`, or the line before.
 
     Such an error is one of the `_LOOKALIKES`, or the mark ``` around code on web pages. Without an
@@ -74,13 +74,13 @@ def lookalike(text: str, line: int) -> str:
         if 0 < number <= len(lines):
             if lines[number - 1].startswith("```"):
                 return f"remove line {number}, which belongs to the web page that this comes from"
-            name, place = strange_letter(lines[number - 1])
+            name, place = find_lookalike_char(lines[number - 1])
             if name:
                 return f"{name} is on line {number}, column {place}"
     return ""
 
 
-def strange_letter(text: str) -> tuple[str, int]:
+def find_lookalike_char(text: str) -> tuple[str, int]:
     """Return the description and position of the first of the `_LOOKALIKES` in `text`.
 
     Positions count from 1. Returns ("", 0) if there is no such character.

@@ -1,18 +1,18 @@
 """Gives a node's socket to the services that mount Docker's. Does no I/O."""
 
-from common.compose.containers import Spec
+from common.compose.compose_only_keys import DeployedStack, container_spec
+from common.compose.container_spec import Spec
 from common.compose.stack_labels import ON_ONE_NODE
-from common.compose.translations import Deployed, container_of
 from common.model import extension_labels
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 
 
 def socket_mounts(spec: Spec, sources: tuple[str, ...] = DOCKER_SOCKETS) -> list[Spec]:
-    mounts = container_of(spec).get("Mounts") or ()
+    mounts = container_spec(spec).get("Mounts") or ()
     return [one for one in mounts if one.get("Type") == "bind" and one.get("Source") in sources]
 
 
-def grant(stack: Spec, deployed: Deployed, node: str = "") -> list[str]:
+def mount_node_socket(stack: Spec, deployed: DeployedStack, node: str = "") -> list[str]:
     """Replace Docker's socket by that of `node`. Return the services that have it.
 
     Without `node`, only the services that were granted it earlier keep it. A node's socket shows
@@ -24,7 +24,7 @@ def grant(stack: Spec, deployed: Deployed, node: str = "") -> list[str]:
         if extension_labels.API in spec.get("Labels", {}):
             for mount in socket_mounts(spec):
                 if mount["Target"] in DOCKER_SOCKETS:  # the label puts a socket there
-                    container_of(spec)["Mounts"].remove(mount)
+                    container_spec(spec)["Mounts"].remove(mount)
         if socket_mounts(spec) and (node or had_it):
             users.append(spec)
             for mount in socket_mounts(spec):

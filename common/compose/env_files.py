@@ -5,7 +5,7 @@ from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from common.compose.variables import substitute
+from common.compose.interpolation import substitute
 from common.errors import Invalid
 
 LETTERS_MAX = 4 << 20  # maximum length of all values of a file together
@@ -28,8 +28,8 @@ class EnvFile(NamedTuple):
     notes: list[str]
 
 
-class Line(NamedTuple):
-    """A `Variable` of `stack_inputs.py`. `place` is for messages, and empty for a stored one."""
+class EnvLine(NamedTuple):
+    """An `EnvVariable` with its source. `place` is for messages, and empty for a stored one."""
 
     name: str
     text: str | None
@@ -47,10 +47,10 @@ def parse(
     those of `earlier` files. A line with only NAME takes the value from `outside`, and is ignored
     if NAME is not set there. Raises Invalid, with the number of the line.
     """
-    return evaluate(lines(text), outside, earlier)
+    return evaluate(parse_lines(text), outside, earlier)
 
 
-def lines(text: str, prefix: str = "") -> Iterator[Line]:
+def parse_lines(text: str, prefix: str = "") -> Iterator[EnvLine]:
     """Yield the assignments in `text`. Messages begin with `prefix`. Raises Invalid."""
     place, line = 0, 1
     while place < len(text):
@@ -64,13 +64,13 @@ def lines(text: str, prefix: str = "") -> Iterator[Line]:
             value, rest = None, ""
             if assignment[2]:
                 value, end, rest = _value(text, place + assignment.end(), end, where)
-            yield Line(assignment[1], value, where, bool(rest))
+            yield EnvLine(assignment[1], value, where, bool(rest))
         line += text.count("\n", place, end) + 1
         place = end + 1
 
 
 def evaluate(
-    assignments: Iterable[Line],
+    assignments: Iterable[EnvLine],
     outside: Mapping[str, str],
     earlier: Mapping[str, str] | None = None,
 ) -> EnvFile:
@@ -143,13 +143,13 @@ def parse_raw(text: str, outside: Mapping[str, str]) -> dict[str, str]:
     """
     return {
         one.name: outside[one.name] if one.text is None else one.text.replace("$$", "$")
-        for one in raw_lines(text)
+        for one in parse_raw_lines(text)
         if one.text is not None or one.name in outside
     }
 
 
-def raw_lines(text: str) -> Iterator[Line]:
+def parse_raw_lines(text: str) -> Iterator[EnvLine]:
     for number, line in enumerate(map(str.lstrip, text.split("\n")), 1):
         if line and not line.startswith("#"):
             name, equals, value = line.partition("=")
-            yield Line(name, value.replace("$", "$$") if equals else None, f"line {number}")
+            yield EnvLine(name, value.replace("$", "$$") if equals else None, f"line {number}")

@@ -27,20 +27,22 @@ def check(service: Section) -> None:
     privileges, replace tasks, or run a job again, although its file is the same.
     """
     deploy = service.section("deploy")
-    of_containers, of_service = service.table("labels"), deploy.table("labels")
+    of_containers, of_service = service.get_mapping("labels"), deploy.get_mapping("labels")
     for name in of_containers:
         why = "belongs under deploy: labels:; here it is a label of the containers, without effect"
-        if label := meant(name):
+        if label := suggest_label(name):
             spelling = f". Write it as {label}" if label != name else ""
             _report(service, name, why + spelling)
         elif name.startswith(PREFIX):
-            service.note("labels", f"{name} is only put on the containers; Shoal does not read it")
+            service.add_note(
+                "labels", f"{name} is only put on the containers; Shoal does not read it"
+            )
     for name in of_service:
         # Managers refuse the unknown names with the prefix. They may know more than this release.
-        if not name.startswith(PREFIX) and (label := meant(name)):
+        if not name.startswith(PREFIX) and (label := suggest_label(name)):
             _report(deploy, name, f"has no effect; write it as {label}")
     if _for_traefik(of_containers) - of_service.keys():
-        service.note(
+        service.add_note(
             "labels",
             "Traefik's provider for Swarm does not read these traefik.… labels: move them under "
             "deploy: labels:. Its provider for Docker does, but only on Traefik's own node",
@@ -53,10 +55,10 @@ def check_volume(service: Section, keys: Keys, labels: Mapping[str, str]) -> Non
         is_switch = name == extension_labels.BACKUP and value.strip().isalpha()  # not a schedule
         if name.startswith(PREFIX) and name not in _OF_VOLUMES and not is_switch:
             why = "has no effect on a volume; put it under deploy: labels: of the service"
-            service.problems.note(keys, f"the label {name} {why}")
+            service.problems.add_note(keys, f"the label {name} {why}")
 
 
-def meant(name: str) -> str:
+def suggest_label(name: str) -> str:
     """Return the label of Shoal that `name` is, or misspells. Otherwise, return ""."""
     if name in _KNOWN:
         return name
@@ -71,7 +73,7 @@ def meant(name: str) -> str:
 def _report(holder: Section, name: str, text: str) -> None:
     """Refuse the label `name`. If it may be another program's, only add a note."""
     is_ours = name.strip().lower().startswith(PREFIX.rstrip("."))
-    report = holder.problems.add if is_ours else holder.problems.note
+    report = holder.problems.add if is_ours else holder.problems.add_note
     report((*holder.keys, "labels", name), text)
 
 

@@ -4,11 +4,11 @@ import os.path
 from pathlib import Path
 from typing import NamedTuple
 
-from common.compose.document import Filled, refilled
+from common.compose.yaml_document import InterpolatedString, copy_unset_variables
 from common.errors import Invalid
 
 
-class RelativeSource(Filled):
+class RelativeBindSource(InterpolatedString):
     """The text of a mount whose source was written as a relative path. It begins with `source`."""
 
     source = ""  # absolute, unless the compose file has no directory
@@ -17,10 +17,12 @@ class RelativeSource(Filled):
     def relative_to(self, root: Path) -> str:
         """Return the form of the source that is the same in every checkout of the project."""
         is_final = self.written.startswith("~") or not os.path.isabs(self.source)
-        return clean_relative(self.written if is_final else os.path.relpath(self.source, root))
+        return normalize_relative_path(
+            self.written if is_final else os.path.relpath(self.source, root)
+        )
 
 
-def clean_relative(text: str) -> str:
+def normalize_relative_path(text: str) -> str:
     """Return the shortest form of a relative path that begins with ., .. or ~."""
     if text == "~" or text.startswith("~/"):
         return f"~/{os.path.normpath('./' + text[2:])}".removesuffix("/.")
@@ -28,24 +30,24 @@ def clean_relative(text: str) -> str:
     return text if text.partition("/")[0] in (".", "..") else f"./{text}"
 
 
-class Directory(NamedTuple):
+class PathResolver(NamedTuple):
     """The directory to which paths are relative, and the home directory that ~ stands for."""
 
     path: Path
     home: str = ""
     exists: bool = True  # False: the compose file is only a text, as in the console
 
-    def mount_source(self, text: str, rest: str = "") -> str:
+    def resolve_bind_source(self, text: str, rest: str = "") -> str:
         """Return the source of a service's bind mount as an absolute path, followed by `rest`."""
         if not text or os.path.isabs(text):
-            return refilled(text, self.absolute(text) + rest)
-        source = str(self.absolute(text)) if self.exists else clean_relative(text)
-        found = RelativeSource(source + rest)
+            return copy_unset_variables(text, self.absolute(text) + rest)
+        source = str(self.absolute(text)) if self.exists else normalize_relative_path(text)
+        found = RelativeBindSource(source + rest)
         found.source, found.written = source, str(text)
-        found.unset = text.unset if isinstance(text, Filled) else ()
+        found.unset = text.unset if isinstance(text, InterpolatedString) else ()
         return found
 
-    def device(self, text: str) -> str:
+    def resolve_volume_device(self, text: str) -> str:
         """Return the directory that a volume binds as an absolute path. Raises Invalid."""
         if text and not self.exists and not os.path.isabs(text):
             raise Invalid(
@@ -62,5 +64,5 @@ class Directory(NamedTuple):
         if not text:
             return text
         if self.home and (text == "~" or text.startswith("~/")):
-            text = refilled(text, self.home + text[1:])
-        return refilled(text, os.path.normpath(self.path / text))
+            text = copy_unset_variables(text, self.home + text[1:])
+        return copy_unset_variables(text, os.path.normpath(self.path / text))

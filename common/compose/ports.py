@@ -3,10 +3,10 @@
 import ipaddress
 from typing import Any
 
-from common.compose.document import Filled
-from common.compose.problems import Keys, Problems
+from common.compose.problems import ComposeProblems, Keys
 from common.compose.section import Section
-from common.docker import docker_values
+from common.compose.yaml_document import InterpolatedString
+from common.docker import value_syntax
 from common.errors import Invalid
 from common.model import extension_labels
 
@@ -16,13 +16,13 @@ Identity = tuple[str, int, int, str]  # address, published port, target port, pr
 PORTS_MAX = 11_000
 
 
-def ports(section: Section) -> list[Port]:
+def parse_ports(section: Section) -> list[Port]:
     """Return the ports that a service publishes.
 
     A later port replaces an earlier one with the same address, port numbers and protocol.
     """
     found: dict[Identity, Port] = {}
-    for item, keys in section.items("ports"):
+    for item, keys in section.list_items("ports"):
         for port in _read(item, keys, section.problems):
             if port["Protocol"] == "sctp":
                 section.problems.add(keys, "protocol sctp is not supported: use tcp or udp")
@@ -41,28 +41,30 @@ def _at_addresses(section: Section, found: list[Port]) -> list[Port]:
     for port in found:
         address = port.get("HostIp", "")
         if ":" in address and _identity(port)[1:] in on_ipv4:
-            section.note("ports", f"{address} is left out: a single address has to be of IPv4")
+            section.add_note("ports", f"{address} is left out: a single address has to be of IPv4")
             continue
         kept.append(port)
         if address.startswith("127."):
             why = "is that of the task's node, where an update first stops the old task"
-            is_routed = extension_labels.ROUTE in section.section("deploy").table("labels")
+            is_routed = extension_labels.ROUTE in section.section("deploy").get_mapping("labels")
             if is_routed:
-                section.note("ports", f"{address} {why}; the route needs no published port")
+                section.add_note("ports", f"{address} {why}; the route needs no published port")
             else:
-                section.detail("ports", f"{address} {why}")
+                section.add_verbose_note("ports", f"{address} {why}")
         elif address and "placement" not in section.section("deploy"):
             line = "deploy: {placement: {constraints: [node.hostname == NAME]}}"
-            section.note("ports", f"the task has to run on the node with {address}; write {line}")
+            section.add_note(
+                "ports", f"the task has to run on the node with {address}; write {line}"
+            )
     return kept
 
 
-def merged(old: list[Any], new: list[Any]) -> list[Any]:
+def merge_ports(old: list[Any], new: list[Any]) -> list[Any]:
     """Return the ports of `new`, and the ports of `old` that `new` does not replace."""
-    taken = {_identity(port) for item in new for port in _read(item, (), Problems())}
+    taken = {_identity(port) for item in new for port in _read(item, (), ComposeProblems())}
     kept: list[Any] = []
     for item in old:
-        own = _read(item, (), Problems())
+        own = _read(item, (), ComposeProblems())
         left = [port for port in own if _identity(port) not in taken]
         if len(left) == len(own):
             kept.append(item)
@@ -72,10 +74,14 @@ def merged(old: list[Any], new: list[Any]) -> list[Any]:
     return kept + new
 
 
-def _read(item: Any, keys: Keys, problems: Problems) -> list[Port]:
+def _read(item: Any, keys: Keys, problems: ComposeProblems) -> list[Port]:
     if isinstance(item, dict):
         return [_long_port(Section(item, keys, problems))]
-    if isinstance(item, Filled) and item.unset and "" in item.partition("/")[0].split(":"):
+    if (
+        isinstance(item, InterpolatedString)
+        and item.unset
+        and "" in item.partition("/")[0].split(":")
+    ):
         name = item.unset[0]
         why = f"{str(item)!r} lacks a port, as {name} is not set: set it, or write a default"
         problems.add(keys, f"{why}, ${{{name}:-8080}}")
@@ -90,35 +96,37 @@ def _read(item: Any, keys: Keys, problems: Problems) -> list[Port]:
 def _short_ports(text: str) -> list[Port]:
     """Read [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]. Raises Invalid."""
     address, *numbers = text.rsplit(":", 2)
-    if len(numbers) < 2 or docker_values.means_all(address):
-        return docker_values.published(text)
+    if len(numbers) < 2 or value_syntax.is_wildcard_address(address):
+        return value_syntax.parse_published_ports(text)
     try:
         ipaddress.ip_address(address.strip("[]"))
     except ValueError:
-        raise docker_values.bad_port(text, f"{address!r} is not an IP address") from None
-    return [port | _listen_at(address) for port in docker_values.published(":".join(numbers))]
+        raise value_syntax.invalid_port_error(text, f"{address!r} is not an IP address") from None
+    return [
+        port | _listen_at(address) for port in value_syntax.parse_published_ports(":".join(numbers))
+    ]
 
 
 def _listen_at(address: str) -> Port:
     """The routing mesh listens on all addresses, so a single one implies the mode host."""
-    if docker_values.means_all(address):
+    if value_syntax.is_wildcard_address(address):
         return {}
     return {"PublishMode": "host", "HostIp": address.strip("[]")}
 
 
 def _long_port(section: Section) -> Port:
-    address = section.deliberate_text("host_ip")
+    address = section.get_strict_string("host_ip")
     found = {
-        "Name": section.text("name"),
-        "TargetPort": section.number("target"),
-        "PublishedPort": section.number("published"),
-        "Protocol": section.choice_as_docker("protocol", ("tcp", "udp", "sctp")) or "tcp",
-        "PublishMode": section.choice_as_docker("mode", ("ingress", "host")) or "ingress",
+        "Name": section.get_string("name"),
+        "TargetPort": section.get_int("target"),
+        "PublishedPort": section.get_int("published"),
+        "Protocol": section.get_lenient_choice("protocol", ("tcp", "udp", "sctp")) or "tcp",
+        "PublishMode": section.get_lenient_choice("mode", ("ingress", "host")) or "ingress",
         **_listen_at(address),
     }
-    section.raw("app_protocol")  # known, but not used: it only describes the port for people
+    section.get_raw("app_protocol")  # known, but not used: it only describes the port for people
     if found["TargetPort"] is None:
-        section.bad("target", "is missing")
+        section.add_error("target", "is missing")
     section.report_unknown_keys()
     return {name: value for name, value in found.items() if value not in (None, "")}
 

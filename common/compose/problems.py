@@ -4,12 +4,12 @@ from collections.abc import Mapping
 
 from common.errors import Invalid
 
-SHOWN_MAX = 50  # maximum number of problems in one message
+LISTED_PROBLEMS_MAX = 50  # maximum number of problems in one message
 
 Keys = tuple[str | int, ...]  # path of keys to a value, such as services, web, ports, 0
 
 
-class Problems:
+class ComposeProblems:
     """Collects problems and notes, so that the user sees many of them at once."""
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Problems:
         self._lines: dict[str, None] = {}
         self._places: list[tuple[str, Mapping[Keys, int]]] = []
 
-    def record_lines(self, file: str, lines: Mapping[Keys, int]) -> None:
+    def record_line_numbers(self, file: str, lines: Mapping[Keys, int]) -> None:
         """Record the line of each key in `file`.
 
         If several files have the key of a problem, the message names the file that was recorded
@@ -32,24 +32,24 @@ class Problems:
     def add(self, keys: Keys, text: str, *, is_unsupported: bool = False) -> None:
         """Add a problem with the value at `keys`. An unsupported key is left out of the spec."""
         self.has_invalid_values |= not is_unsupported
-        place, where = self._place(keys), path(keys)
+        place, where = self._place(keys), format_key_path(keys)
         self._lines[f"{place}: {where}: {text}" if where else f"{place}: {text}"] = None
 
-    def note(self, keys: Keys, text: str, *, is_urgent: bool = False) -> None:
+    def add_note(self, keys: Keys, text: str, *, is_urgent: bool = False) -> None:
         """Add a note: the file can be deployed, but may not do what its author expects."""
         self.notes[_with_path(keys, text)] = None
         if is_urgent:
             self.urgent.add(_with_path(keys, text))
 
-    def detail(self, keys: Keys, text: str) -> None:
+    def add_verbose_note(self, keys: Keys, text: str) -> None:
         """Add a note that needs no action, and so is only shown on request."""
-        self.note(keys, text)
+        self.add_note(keys, text)
         self.details.add(_with_path(keys, text))
 
-    def check(self) -> None:
-        """Raise Invalid if there are problems. Its message has the first SHOWN_MAX of them."""
+    def raise_if_any(self) -> None:
+        """Raise Invalid if there are problems. It lists the first LISTED_PROBLEMS_MAX."""
         if self._lines:
-            shown = list(self._lines)[:SHOWN_MAX]
+            shown = list(self._lines)[:LISTED_PROBLEMS_MAX]
             if more := len(self._lines) - len(shown):
                 shown.append(f"and {more} more of such lines")
             raise Invalid("\nError: ".join(shown))
@@ -68,9 +68,9 @@ class Problems:
 
 
 def _with_path(keys: Keys, text: str) -> str:
-    return f"{path(keys)}: {text}" if keys else text
+    return f"{format_key_path(keys)}: {text}" if keys else text
 
 
-def path(keys: Keys) -> str:
+def format_key_path(keys: Keys) -> str:
     """Return `keys` as text: services.web.ports[0]."""
     return "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys)[1:]

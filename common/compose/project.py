@@ -13,17 +13,17 @@ from typing import Any
 
 import msgspec
 
-from common.compose import document, env_files, merging
+from common.compose import env_files, merging, yaml_document
 from common.compose.decode_text import ReadFile, read_text
-from common.compose.document import Filled
-from common.compose.env_files import Line
+from common.compose.env_files import EnvLine
 from common.compose.env_store import EnvStore
+from common.compose.interpolation import substitute
 from common.compose.merging import Tree
-from common.compose.names import without_dots
-from common.compose.paths import Directory, RelativeSource
-from common.compose.problems import Keys, Problems
+from common.compose.paths import PathResolver, RelativeBindSource
+from common.compose.problems import ComposeProblems, Keys
 from common.compose.section import Section
-from common.compose.variables import substitute
+from common.compose.service_names import replace_dots_in_names
+from common.compose.yaml_document import InterpolatedString
 from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, Scope, StackInputs
 
@@ -40,7 +40,7 @@ class Project(msgspec.Struct, frozen=True):
 
     tree: Tree
     environment: Mapping[str, str]
-    problems: Problems
+    problems: ComposeProblems
     read_file: ReadFile
     directory: Path  # in messages, the paths of files in this directory are relative to it
     name: str  # name of the stack; "" if it has none
@@ -60,13 +60,13 @@ class Project(msgspec.Struct, frozen=True):
         """Return the project as it is stored and shown: absolute sources would mean the nodes'."""
 
         def restore(text: str, _: Keys) -> str:
-            if isinstance(text, RelativeSource):
+            if isinstance(text, RelativeBindSource):
                 return text.relative_to(self.root) + text.removeprefix(text.source)
             return text
 
-        return msgspec.structs.replace(self, tree=document.texts(self.tree, restore))
+        return msgspec.structs.replace(self, tree=yaml_document.map_strings(self.tree, restore))
 
-    def exists(self, path: Path) -> bool:
+    def path_exists(self, path: Path) -> bool:
         """Whether there is something at `path`, even if it cannot be read."""
         try:
             self.read_file(path)
@@ -86,7 +86,7 @@ class Project(msgspec.Struct, frozen=True):
         return [*filter(None, map(str.strip, names))]
 
 
-class Request(msgspec.Struct, frozen=True):
+class LoadOptions(msgspec.Struct, frozen=True):
     """The compose files to read. Variables such as COMPOSE_FILE replace missing fields."""
 
     directory: Path  # relative paths start from this directory
@@ -98,13 +98,13 @@ class Request(msgspec.Struct, frozen=True):
     overwrite_env: bool = False  # see `EnvStore`
 
 
-def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> Project:
+def load_project(request: LoadOptions, outside: Mapping[str, str], read_file: ReadFile) -> Project:
     """Read the files of a stack, and merge them. Later files have priority.
 
     Variables come from `outside` (the environment of the process), or else from env files. Raises
     Invalid.
     """
-    problems = Problems()
+    problems = ComposeProblems()
     read_file = functools.cache(read_file)  # a pipe, such as /dev/stdin, can be read only once
     reader = _Files(read_file, request, problems)
     files, override_note, environment = _locate(reader, request, outside, problems)
@@ -116,7 +116,9 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
         reader.restore_scopes(request.stored.scopes, loader.environment)
     trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
-        tree=without_dots(merging.with_contexts(merging.joined(trees), directory)),
+        tree=replace_dots_in_names(
+            merging.default_build_contexts(merging.merge_files(trees), directory)
+        ),
         environment=loader.environment,
         problems=problems,
         read_file=read_file,
@@ -132,30 +134,30 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     )
 
 
-def name_of(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> str:
-    """Return the name that `load` finds, for which the stored variables are then read."""
+def find_project_name(request: LoadOptions, outside: Mapping[str, str], read_file: ReadFile) -> str:
+    """Return the name that `load_project` finds, for which the stored variables are then read."""
     if request.name:
         return request.name
-    reader = _Files(read_file, request, problems := Problems())
+    reader = _Files(read_file, request, problems := ComposeProblems())
     files, _, environment = _locate(reader, request, outside, problems)
     loader = _Loader(files=reader, environment=environment, problems=problems)
     return environment.get(_NAME, "") or loader.name(files)
 
 
 def _locate(
-    reader: "_Files", request: Request, outside: Mapping[str, str], problems: Problems
+    reader: "_Files", request: LoadOptions, outside: Mapping[str, str], problems: ComposeProblems
 ) -> tuple[tuple[Path, ...], str, dict[str, str]]:
     """Return the compose files, the note on an override file, and the variables for the files."""
-    store, local = reader.env_store, list[Line]()
+    store, local = reader.env_store, list[EnvLine]()
 
-    def variables(notes: Problems) -> dict[str, str]:
-        lines = store.choose(PROJECT, local if store.project_files else None)
+    def variables(notes: ComposeProblems) -> dict[str, str]:
+        lines = store.effective_lines(PROJECT, local if store.project_files else None)
         return {**evaluate_env(lines, outside, notes), **outside}
 
     environment, files, override_note = outside, request.files, ""
     if not files:  # .env can set COMPOSE_FILE
         local += reader.project_lines(_env_paths(reader, request, request.directory, outside))
-        environment = variables(Problems())
+        environment = variables(ComposeProblems())
         files = _chosen(reader, request.directory, environment, problems)
         if not environment.get("COMPOSE_FILE"):
             override_note = _override_note(reader, files[0], request.directory)
@@ -173,7 +175,7 @@ def _absolute(directory: Path, file: Path | str) -> Path:
 
 
 def _chosen(
-    reader: "_Files", directory: Path, environment: Mapping[str, str], problems: Problems
+    reader: "_Files", directory: Path, environment: Mapping[str, str], problems: ComposeProblems
 ) -> tuple[Path, ...]:
     """Return the files that COMPOSE_FILE names, or else the nearest one in or above `directory`."""
     separator = environment.get("COMPOSE_PATH_SEPARATOR") or ":"
@@ -182,7 +184,7 @@ def _chosen(
     for path in (above / name for above in (directory, *directory.parents) for name in USUAL_NAMES):
         if reader.exists(path):
             if path.parent != directory:
-                problems.note((), f"the compose file is {path}")
+                problems.add_note((), f"the compose file is {path}")
             return (path,)
     raise Invalid(f"there is no {USUAL_NAMES[0]} in {directory}: name the file with -f FILE")
 
@@ -191,13 +193,13 @@ def _override_note(reader: "_Files", file: Path, directory: Path) -> str:
     """Name the override file beside `file`. It is not read unasked, as many are for development."""
     for name in (file.name, *USUAL_NAMES):
         if reader.exists(path := file.with_name(name.replace(".", ".override."))):
-            first, second = (shlex.quote(shown(each, directory)) for each in (file, path))
+            first, second = (shlex.quote(display_path(each, directory)) for each in (file, path))
             return f"{second} is not read; to deploy with it, add: -f {first} -f {second}"
     return ""
 
 
 def _env_paths(
-    reader: "_Files", request: Request, directory: Path, outside: Mapping[str, str]
+    reader: "_Files", request: LoadOptions, directory: Path, outside: Mapping[str, str]
 ) -> list[Path]:
     """Return the env files in `request`, or else in COMPOSE_ENV_FILES, or else `directory`/.env."""
     named = request.env_files or tuple(
@@ -212,7 +214,9 @@ def _env_paths(
 class _Files:
     """Reads env files and compose files. Each compose file is parsed only once."""
 
-    def __init__(self, read_file: ReadFile, request: Request, problems: Problems) -> None:
+    def __init__(
+        self, read_file: ReadFile, request: LoadOptions, problems: ComposeProblems
+    ) -> None:
         """In messages, the paths of files in the request's directory are relative to it."""
         self.are_on_disk = request.is_on_disk
         self.included: dict[Keys, Mapping[str, str]] = {}
@@ -238,19 +242,19 @@ class _Files:
     def documents(self, path: Path) -> list[Tree]:
         """Return the YAML documents of a compose file. Raises Invalid."""
         if path not in self._documents:
-            name = shown(path, self._directory)
+            name = display_path(path, self._directory)
             text = read_text(self._read_file, path, name)
-            self._documents[path] = found = document.read(text, name, self._problems)
+            self._documents[path] = found = yaml_document.load_yaml(text, name, self._problems)
             if len(found) > 1:
                 why = "are merged; `docker stack deploy` reads the first alone"
-                self._problems.detail((), f"{name}: its {len(found)} documents {why}")
+                self._problems.add_verbose_note((), f"{name}: its {len(found)} documents {why}")
         return self._documents[path]
 
     def count_include(self, path: Path) -> None:
         """Count the included file `path`. Raises Invalid if there are more than INCLUDES_MAX."""
         self._includes += 1
         if self._includes > INCLUDES_MAX:
-            name = shown(path, self._directory)
+            name = display_path(path, self._directory)
             raise Invalid(f"{name}: files are included more than {INCLUDES_MAX} times")
 
     def count_letters(self, count: int) -> None:
@@ -263,16 +267,16 @@ class _Files:
             limit = LETTERS_MAX >> 20
             raise Invalid(f"the files take more than {limit} MiB with their variables filled in")
 
-    def project_lines(self, paths: Iterable[Path]) -> list[Line]:
+    def project_lines(self, paths: Iterable[Path]) -> list[EnvLine]:
         """Return the lines of these env files. Those that are stored may be missing."""
-        store, found = self.env_store, list[Line]()
+        store, found = self.env_store, list[EnvLine]()
         for path in paths:
             if self.exists(path) or not (store.inputs and path.name in store.inputs.project_files):
-                name = shown(path, self._directory)
-                found += env_files.lines(read_text(self._read_file, path, name), f"{name}: ")
+                name = display_path(path, self._directory)
+                found += env_files.parse_lines(read_text(self._read_file, path, name), f"{name}: ")
                 store.project_files.append(path.name)
             else:  # it may have overridden the earlier files, which often have only defaults
-                stored = store.choose(PROJECT, None)
+                stored = store.effective_lines(PROJECT, None)
                 names = {line.name for line in stored}
                 found = [*(line for line in found if line.name not in names), *stored]
                 store.missing.add(PROJECT)
@@ -293,26 +297,28 @@ class _Files:
         """
         found: dict[str, str] = {}
         for path in paths:
-            lines, _ = self.env_store.read(self._read_file, path, shown(path, self._directory))
+            lines, _ = self.env_store.read(
+                self._read_file, path, display_path(path, self._directory)
+            )
             found |= evaluate_env(lines, outside, self._problems, found)
         return {**found, **outside}
 
 
-def shown(path: Path, directory: Path) -> str:
+def display_path(path: Path, directory: Path) -> str:
     """Return the path of a file for messages. It is relative if the file is in `directory`."""
     return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
 
 
 def evaluate_env(
-    lines: Iterable[Line],
+    lines: Iterable[EnvLine],
     outside: Mapping[str, str],
-    problems: Problems,
+    problems: ComposeProblems,
     earlier: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Return the variables that these lines set. Raises Invalid."""
     found = env_files.evaluate(lines, outside, earlier)
     for note in found.notes:
-        problems.note((), note, is_urgent=True)  # each is about a value that has lost a part
+        problems.add_note((), note, is_urgent=True)  # each is about a value that has lost a part
     return found.values
 
 
@@ -324,7 +330,7 @@ class _Loader:
         *,
         files: _Files,
         environment: Mapping[str, str],
-        problems: Problems,
+        problems: ComposeProblems,
         above: tuple[Path, ...] = (),
         scope: Scope = (),
     ) -> None:
@@ -355,28 +361,28 @@ class _Loader:
         return [self._whole(dict(tree), file, directory) for tree in self._normal(file, directory)]
 
     def _whole(self, tree: Tree, file: Path, directory: Path) -> Tree:
-        tree = merging.extended(
+        tree = merging.resolve_extends(
             tree,
             lambda other: self._normal(other, other.parent),
             directory / "-" if file == STDIN else file,
             self._problems,
         )
-        wishes = Section({"include": tree.pop("include", None)}, (), self._problems)
+        includes = Section({"include": tree.pop("include", None)}, (), self._problems)
         included = [
             self._included(
-                Section({"path": wish} if isinstance(wish, str) else wish, keys, self._problems),
+                Section({"path": entry} if isinstance(entry, str) else entry, keys, self._problems),
                 directory,
                 (*self._above, file),
             )
-            for wish, keys in wishes.items("include")
+            for entry, keys in includes.list_items("include")
         ]
         if not included:
             return tree
         result: Tree = {}
         for part in (*included, tree):
-            merging.check_same_definitions(result, part, self._problems)
-            result = merging.merged(result, part)
-        return merging.with_marks(result, tree)
+            merging.check_include_conflicts(result, part, self._problems)
+            result = merging.merge_values(result, part)
+        return merging.restore_merge_tags(result, tree)
 
     def _normal(self, file: Path, directory: Path) -> list[Tree]:
         def resolved(text: str, keys: Keys) -> str:
@@ -388,11 +394,11 @@ class _Loader:
             return text
 
         if (file, directory) not in self._known:
-            seen_from = Directory(
+            seen_from = PathResolver(
                 directory, self.environment.get("HOME", ""), self._files.are_on_disk
             )
             self._known[file, directory] = [
-                merging.normal(document.texts(tree, resolved), seen_from)
+                merging.normalize(yaml_document.map_strings(tree, resolved), seen_from)
                 for tree in self._files.documents(file)
             ]
         return self._known[file, directory]
@@ -403,7 +409,7 @@ class _Loader:
         if not self._files.are_on_disk:
             values = self._files.included.get(keys[:2], values)
         try:
-            filled = Filled(substitute(text, values, missing.append))
+            filled = InterpolatedString(substitute(text, values, missing.append))
         except Invalid as error:
             self._problems.add(keys, str(error))
             return text
@@ -414,36 +420,39 @@ class _Loader:
         self._files.origins[filled.origin] = None
         for name in missing:
             why = f"variable {name} is not set: it is empty (write ${{{name}:-}} to say so)"
-            self._problems.note((), why, is_urgent=True)
+            self._problems.add_note((), why, is_urgent=True)
         return filled
 
-    def _included(self, wish: Section, directory: Path, above: tuple[Path, ...]) -> Tree:
-        """Return the files in `wish`, an item of `include`, merged into one tree.
+    def _included(self, entry: Section, directory: Path, above: tuple[Path, ...]) -> Tree:
+        """Return the files in `entry`, an item of `include`, merged into one tree.
 
         These files can also use variables from their own env files.
         """
-        files = [_absolute(directory, text) for text in wish.texts("path")]
-        project_directory, named = wish.text("project_directory"), wish.texts("env_file")
-        wish.report_unknown_keys()
+        files = [_absolute(directory, text) for text in entry.get_strings("path")]
+        project_directory, named = (
+            entry.get_string("project_directory"),
+            entry.get_strings("env_file"),
+        )
+        entry.report_unknown_keys()
         if not files:
-            wish.bad("path", "is missing")
+            entry.add_error("path", "is missing")
             return {}
         self._files.count_include(files[0])
         there = _absolute(directory, project_directory) if project_directory else files[0].parent
         env = [_absolute(directory, name) for name in named]
         usual = there / ".env"
-        if not env and (self._files.exists(usual) or self._files.env_store.has(usual)):
+        if not env and (self._files.exists(usual) or self._files.env_store.has_file(usual)):
             env = [usual]
         own = self._files.variables(env, self.environment)
         store = self._files.env_store
-        scope = (*self._scope, tuple(map(store.key, env)))
+        scope = (*self._scope, tuple(map(store.file_key, env)))
         loader = _Loader(
             files=self._files, environment=own, problems=self._problems, above=above, scope=scope
         )
         trees = (tree for file in files for tree in loader.whole(file, there))
-        found = merging.with_contexts(merging.joined(trees), there)
+        found = merging.default_build_contexts(merging.merge_files(trees), there)
         for kind in ("services", "secrets", "configs"):
-            for name in Section(found.get(kind), (), Problems()).names():
+            for name in Section(found.get(kind), (), ComposeProblems()).key_names():
                 self._files.included.setdefault((kind, name), own)  # inner files come first
                 store.scopes.setdefault(f"{kind}.{name}", scope)
         return found

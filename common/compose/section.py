@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from common.compose.decode_text import strange_letter
-from common.compose.docker_scalars import docker_text
-from common.compose.document import Filled, Plain, unset_variable
-from common.compose.problems import Keys, Problems
-from common.docker import docker_values
+from common.compose.decode_text import find_lookalike_char
+from common.compose.problems import ComposeProblems, Keys
+from common.compose.yaml_document import InterpolatedString, UnquotedString, unset_variable_hint
+from common.compose.yaml_scalars import normalize_yaml_scalar
+from common.docker import value_syntax
 from common.errors import Invalid
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ _NO = ("false", "no", "off", "n")
 class Section:
     """A mapping in a compose file. `keys` is the path of keys to this mapping."""
 
-    def __init__(self, value: Any, keys: Keys, problems: Problems) -> None:
+    def __init__(self, value: Any, keys: Keys, problems: ComposeProblems) -> None:
         self.keys = keys
         self.problems = problems
         self._known: set[str] = set()
@@ -39,74 +39,76 @@ class Section:
     def __contains__(self, name: str) -> bool:
         return self._values.get(name) is not None
 
-    def raw(self, name: str) -> Any:
+    def get_raw(self, name: str) -> Any:
         """Return the value of `name` as it is in the file, or None if it is missing."""
         self._known.add(name)
         return self._values.get(name)
 
-    def bad(self, name: str | int, text: str) -> None:
+    def add_error(self, name: str | int, text: str) -> None:
         """Add a problem with the value of `name`."""
-        remark = unset_variable(self._values.get(str(name)))
+        remark = unset_variable_hint(self._values.get(str(name)))
         self.problems.add((*self.keys, name), text + remark)
 
-    def note(self, name: str | int, text: str, *, is_urgent: bool = False) -> None:
+    def add_note(self, name: str | int, text: str, *, is_urgent: bool = False) -> None:
         """Add a note about the value of `name`."""
-        self.problems.note((*self.keys, name), text, is_urgent=is_urgent)
+        self.problems.add_note((*self.keys, name), text, is_urgent=is_urgent)
 
-    def detail(self, name: str | int, text: str) -> None:
+    def add_verbose_note(self, name: str | int, text: str) -> None:
         """Add a note about the value of `name` that needs no action."""
-        self.problems.detail((*self.keys, name), text)
+        self.problems.add_verbose_note((*self.keys, name), text)
 
-    def text(self, name: str) -> str:
+    def get_string(self, name: str) -> str:
         """Return the text at `name`, or "" if it is missing."""
-        value = self.raw(name)
+        value = self.get_raw(name)
         if isinstance(value, dict | list):
-            self.bad(name, "has to be a text")
+            self.add_error(name, "has to be a text")
             return ""
         return "" if value is None else str(value)
 
-    def deliberate_text(self, name: str) -> str:
+    def get_strict_string(self, name: str) -> str:
         """Like `text`, for a value that must not be empty just because a variable is not set."""
-        value = self.raw(name)
-        if value == "" and unset_variable(value):
+        value = self.get_raw(name)
+        if value == "" and unset_variable_hint(value):
             self.problems.add((*self.keys, name), _why_empty(value))
-        return self.text(name)
+        return self.get_string(name)
 
-    def flag(self, name: str) -> bool | None:
+    def get_bool(self, name: str) -> bool | None:
         """Return the flag at `name`, or None if it is missing."""
-        return self.read(name, _flag)
+        return self.get_parsed(name, _flag)
 
-    def number(self, name: str) -> int | None:
+    def get_int(self, name: str) -> int | None:
         """Return the whole number at `name`, or None if it is missing."""
-        return self.read(name, int)
+        return self.get_parsed(name, int)
 
-    def mode(self, name: str) -> int | None:
+    def get_file_mode(self, name: str) -> int | None:
         """Return the file permissions at `name`.
 
         The number is octal if it begins with 0, and otherwise decimal.
         """
-        found = self.read(name, _mode)
-        if found is not None and not self.text(name).startswith("0") and not _is_usual(found):
-            self.note(name, f"is the decimal number of mode {found:04o}; octal ones begin with 0")
+        found = self.get_parsed(name, _mode)
+        if found is not None and not self.get_string(name).startswith("0") and not _is_usual(found):
+            self.add_note(
+                name, f"is the decimal number of mode {found:04o}; octal ones begin with 0"
+            )
         return found
 
-    def decimal(self, name: str) -> float | None:
+    def get_float(self, name: str) -> float | None:
         """Return the number at `name`, with its fraction."""
-        return self.read(name, _finite)
+        return self.get_parsed(name, _finite)
 
-    def duration(self, name: str) -> int | None:
+    def get_duration(self, name: str) -> int | None:
         """Return the duration at `name` in nanoseconds."""
-        return self.read(name, docker_values.duration)
+        return self.get_parsed(name, value_syntax.parse_duration)
 
-    def size(self, name: str) -> int | None:
+    def get_size(self, name: str) -> int | None:
         """Return the size at `name` in bytes."""
-        return self.read(name, docker_values.size)
+        return self.get_parsed(name, value_syntax.parse_size)
 
-    def cpus(self, name: str) -> int | None:
+    def get_nano_cpus(self, name: str) -> int | None:
         """Return the number of CPUs at `name`, in billionths of a CPU."""
-        return self.read(name, docker_values.cpus)
+        return self.get_parsed(name, value_syntax.parse_nano_cpus)
 
-    def choice(
+    def get_choice(
         self, name: str, allowed: tuple[str, ...], meant: Mapping[str, str] = MappingProxyType({})
     ) -> str:
         """Return the value of `name` in lower case, or "" if it is missing.
@@ -114,99 +116,101 @@ class Section:
         For a value that is not in `allowed`, add a problem, and return "". `meant` maps common
         wrong words to the right ones, for the error message.
         """
-        value = self.text(name)
+        value = self.get_string(name)
         if value and value.lower() not in allowed:
             right = meant.get(value.lower()) or ", ".join(allowed)
-            self.bad(name, f"{value!r} is not known; use {right}")
+            self.add_error(name, f"{value!r} is not known; use {right}")
             return ""
         return value.lower()
 
-    def choice_as_docker(self, name: str, allowed: tuple[str, ...]) -> str:
+    def get_lenient_choice(self, name: str, allowed: tuple[str, ...]) -> str:
         """Return the value of `name` if it is one of `allowed`, or "" if it is missing.
 
         For an unknown value, return the first of `allowed`, as Swarm does, and add a note.
         """
-        value = self.text(name).lower()
+        value = self.get_string(name).lower()
         if value and value not in allowed:
-            self.note(name, f"{value!r} is not known, and means {allowed[0]} as with docker")
+            self.add_note(name, f"{value!r} is not known, and means {allowed[0]} as with docker")
             return allowed[0]
         return value
 
-    def texts(self, name: str) -> list[str]:
+    def get_strings(self, name: str) -> list[str]:
         """Return the list of texts at `name`. The file may have a single text instead."""
-        value = self.raw(name)
+        value = self.get_raw(name)
         if isinstance(value, str):
             return [value]
         found = value if isinstance(value, list) else [] if value is None else [{}]
         if any(isinstance(item, dict | list) for item in found):
-            self.bad(name, "has to be a list of texts")
+            self.add_error(name, "has to be a list of texts")
             return []
         return ["" if item is None else item for item in found]
 
-    def words(self, name: str) -> list[str] | None:
+    def get_command(self, name: str) -> list[str] | None:
         """Return the words of the command at `name`. A single text is split as in a shell."""
-        value = self.raw(name)
+        value = self.get_raw(name)
         if isinstance(value, str):
-            odd, place = strange_letter(value.replace("\t", " "))
+            odd, place = find_lookalike_char(value.replace("\t", " "))
             if odd:
-                self.note(name, f"{odd} is letter {place}: it is part of a word, as with docker")
-            found = self.read(name, docker_values.words) if value else []
+                self.add_note(
+                    name, f"{odd} is letter {place}: it is part of a word, as with docker"
+                )
+            found = self.get_parsed(name, value_syntax.split_command) if value else []
             if found is not None and "".join(found).count("#") < value.count("#"):
                 why = "a word that begins with # is left out, with the rest of its line"
-                self.note(name, f"{why}; to pass it as compose does, put it in quotes")
+                self.add_note(name, f"{why}; to pass it as compose does, put it in quotes")
             return found
-        return None if value is None else self.texts(name)
+        return None if value is None else self.get_strings(name)
 
-    def table(self, name: str) -> dict[str, str]:
+    def get_mapping(self, name: str) -> dict[str, str]:
         """Return the mapping at `name`, such as labels. A missing value in it becomes ""."""
-        return {key: value or "" for key, value in self.assignments(name).items()}
+        return {key: value or "" for key, value in self.get_nullable_mapping(name).items()}
 
-    def assignments(self, name: str) -> dict[str, str | None]:
+    def get_nullable_mapping(self, name: str) -> dict[str, str | None]:
         """Return the mapping at `name`, such as labels. A missing value in it becomes None."""
-        value = self.raw(name)
+        value = self.get_raw(name)
         if value is None:
             return {}
         if isinstance(value, list) and all(isinstance(item, str) for item in value):
             parts = [item.partition("=") for item in value]
             return {name: str(text) if equals else None for name, equals, text in parts}
         if not isinstance(value, dict) or any(isinstance(v, dict | list) for v in value.values()):
-            self.bad(name, "has to be names with values, NAME: VALUE or a list of NAME=VALUE")
+            self.add_error(name, "has to be names with values, NAME: VALUE or a list of NAME=VALUE")
             return {}
         for key, text in value.items():
             if key != key.strip():
-                self.note(name, f"{key!r} begins or ends with a space, as written; remove it")
-            if isinstance(text, Plain) and (other := docker_text(text)) != text:
+                self.add_note(name, f"{key!r} begins or ends with a space, as written; remove it")
+            if isinstance(text, UnquotedString) and (other := normalize_yaml_scalar(text)) != text:
                 why = f"is {text}, as written; docker would pass {other}: quote it to have it alike"
-                self.problems.detail((*self.keys, name, key), why)
+                self.problems.add_verbose_note((*self.keys, name, key), why)
         return {key: None if text is None else str(text) for key, text in value.items()}
 
     def section(self, name: str) -> "Section":
         """Return the mapping at `name` as a section."""
-        return Section(self.raw(name), (*self.keys, name), self.problems)
+        return Section(self.get_raw(name), (*self.keys, name), self.problems)
 
     def sections(self, name: str) -> dict[str, "Section"]:
         """Return the section below each key of `name`, such as each service under `services`."""
         outer = self.section(name)
-        return {each: outer.section(each) for each in outer.names()}
+        return {each: outer.section(each) for each in outer.key_names()}
 
-    def items(self, name: str) -> Iterator[tuple[Any, Keys]]:
+    def list_items(self, name: str) -> Iterator[tuple[Any, Keys]]:
         """Yield each item of the list at `name`, with the path of keys to the item."""
-        value = self.raw(name)
+        value = self.get_raw(name)
         if value is not None and not isinstance(value, list):
-            self.bad(name, "has to be a list")
+            self.add_error(name, "has to be a list")
             return
         for place, item in enumerate(value or ()):
             yield item, (*self.keys, name, place)
 
-    def names(self) -> list[str]:
+    def key_names(self) -> list[str]:
         """Return all keys of this mapping."""
         return list(self._values)
 
     def has_value(self, name: str) -> bool:
         """Whether `name` has a value that is neither empty nor false."""
-        return self.raw(name) not in (None, [], {}, "", "false")
+        return self.get_raw(name) not in (None, [], {}, "", "false")
 
-    def refuse(self, remedies: Mapping[str, str]) -> None:
+    def reject_keys(self, remedies: Mapping[str, str]) -> None:
         """Add a problem for each key of this section that is in `remedies` and has a value.
 
         Services do not support these keys. `remedies` says what to do instead.
@@ -216,12 +220,12 @@ class Section:
                 text = f"is not supported for services: {remedy}"
                 self.problems.add((*self.keys, name), text, is_unsupported=True)
 
-    def leave_out(self, reasons: Mapping[str, str], *, is_harmless: bool = False) -> None:
+    def note_ignored_keys(self, reasons: Mapping[str, str], *, is_harmless: bool = False) -> None:
         """Add a note for each key of this section that is in `reasons` and has a value.
 
         Shoal ignores these keys, as `docker stack deploy` does.
         """
-        report = self.detail if is_harmless else self.note
+        report = self.add_verbose_note if is_harmless else self.add_note
         for name, reason in reasons.items():
             if self.has_value(name):
                 report(name, f"is left out: {reason}")
@@ -229,23 +233,25 @@ class Section:
     def report_unknown_keys(self) -> None:
         """Add a problem for each key that no method has read, except extensions (x-…)."""
         unknown = [
-            name for name in self.names() if name not in self._known and not name.startswith("x-")
+            name
+            for name in self.key_names()
+            if name not in self._known and not name.startswith("x-")
         ]
         for place, name in enumerate(unknown):
             near: list[str] = []
             if place < _COMPARED_MAX and len(name) < _COMPARED_MAX:
                 near = difflib.get_close_matches(name.lower(), self._known, 1)
-            odd, _ = strange_letter(name)
+            odd, _ = find_lookalike_char(name)
             why = f"is not known{f': it has {odd}' if odd else ''}"
-            self.bad(name, why + (f"; did you mean {near[0]}?" if near else ""))
+            self.add_error(name, why + (f"; did you mean {near[0]}?" if near else ""))
 
-    def read(self, name: str, convert: Callable[[str], T]) -> T | None:
+    def get_parsed(self, name: str, convert: Callable[[str], T]) -> T | None:
         """Return the text at `name`, converted with `convert`.
 
         Return None if there is no text. For a wrong value, add a problem, and return None, too.
         """
-        value = self.raw(name)
-        text = self.text(name)
+        value = self.get_raw(name)
+        text = self.get_string(name)
         if not text:
             if isinstance(value, str):
                 self.problems.add((*self.keys, name), _why_empty(value))
@@ -253,15 +259,15 @@ class Section:
         try:
             return convert(text)
         except Invalid as error:
-            self.bad(name, str(error))
+            self.add_error(name, str(error))
         except ValueError:
-            self.bad(name, f"{text[:80]!r} is not a number")
+            self.add_error(name, f"{text[:80]!r} is not a number")
         return None
 
 
 def _why_empty(value: str) -> str:
     """Return the reason why a value that is needed is empty."""
-    if isinstance(value, Filled) and value.unset:
+    if isinstance(value, InterpolatedString) and value.unset:
         name = value.unset[0]
         return f"is empty, as {name} is not set: set it, or write a default, ${{{name}:-VALUE}}"
     return "is empty: write a value, or remove the key"

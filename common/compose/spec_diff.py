@@ -7,9 +7,9 @@ from typing import Any
 from common.docker.image_reference import SHARED_HOST
 from common.errors import Invalid
 from common.model import extension_labels, project_mounts
-from common.printable import printable
+from common.redaction import redact_credentials
 
-SHOWN_MAX = 60  # maximum length of a value in characters
+VALUE_LENGTH_MAX = 60  # maximum length of a value in characters
 _ORDER = "order of variables"
 _DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}\Z")
 _MOUNTED = "path "
@@ -62,7 +62,7 @@ def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, l
     others, paths = dict(files), dict[str, list[Any]]()
     for mount in mounts:
         own = paths.setdefault(
-            f"{_MOUNTED}{printable(mount.source or mount.target)[:SHOWN_MAX]}", []
+            f"{_MOUNTED}{redact_credentials(mount.source or mount.target)[:VALUE_LENGTH_MAX]}", []
         )
         own.append(mount)
         for name in mount.secrets:
@@ -71,12 +71,12 @@ def _split_paths(container: dict[str, Any]) -> tuple[dict[str, Any], dict[str, l
     return container | {"Labels": labels, "Secrets": list(others.values())}, paths
 
 
-def changed(old: Any, new: Any) -> Iterator[str]:
+def changed_fields(old: Any, new: Any) -> Iterator[str]:
     """Return the names of the fields in which two JSON values differ."""
     return (path[-1] for path, _, _ in _differences(old, new))
 
 
-def described(old: Any, new: Any) -> Iterator[str]:
+def describe_changes(old: Any, new: Any) -> Iterator[str]:
     """Yield each difference as text, with both values if these are short, and not lists or objects.
 
     The values of environment variables and the data of secrets and configs are never shown.
@@ -88,12 +88,12 @@ def described(old: Any, new: Any) -> Iterator[str]:
         if name == "Env" and isinstance(before or after, list | tuple):
             yield f"Env: {_variables(before, after)}"
         elif name != "Data" and not is_foreign and _may_show(before) and _may_show(after):
-            yield f"{name}: {_shown(before)} → {_shown(after)}"
+            yield f"{name}: {_format_value(before)} → {_format_value(after)}"
         else:
             yield name
 
 
-def compose_keys(old: Any, new: Any) -> tuple[str, ...]:
+def changed_compose_keys(old: Any, new: Any) -> tuple[str, ...]:
     """Return the differences as keys of a compose file. Only images and replicas have values."""
     found = list(_differences(old, new))
     if any(path[-2:] == ("ContainerSpec", "Image") for path, _, _ in found):
@@ -118,13 +118,15 @@ def _compose_key(path: Path, before: Any, after: Any) -> str:
             if new.startswith(f"{SHARED_HOST}/"):
                 return "build"
             old = old.removeprefix(f"{SHARED_HOST}/")
-            return "image" if old == new else printable(f"image: {old} → {new}")
+            return "image" if old == new else redact_credentials(f"image: {old} → {new}")
         case ["Mode", "Replicas"]:
-            return f"deploy.replicas: {_shown(before)} → {_shown(after)}"
+            return f"deploy.replicas: {_format_value(before)} → {_format_value(after)}"
         case ["Mode"] if "EndpointSpec" in path:
             return "deploy.endpoint_mode"
         case ["Labels", name]:
-            return _KEYS_OF_LABELS.get(name) or f"label {printable(name)[:SHOWN_MAX]}"
+            return (
+                _KEYS_OF_LABELS.get(name) or f"label {redact_credentials(name)[:VALUE_LENGTH_MAX]}"
+            )
         case [name] if name.startswith(_MOUNTED):
             return name.removeprefix(_MOUNTED)
         case ["Healthcheck" | "UpdateConfig" | "RollbackConfig" | "Resources" as name, inner, *_]:
@@ -142,8 +144,8 @@ def _variables(before: Iterable[str] | None, after: Iterable[str] | None) -> str
     return ", ".join(dict.fromkeys(line.partition("=")[0] for line in lines)) or _ORDER
 
 
-def variables_in(texts: Iterable[str]) -> Iterator[str]:
-    """Yield the names of the environment variables that differ, from the texts of `described`."""
+def changed_variables(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the names of the variables that differ, from the texts of `describe_changes`."""
     for text in texts:
         field, _, names = text.partition(": ")
         if field == "Env" and names != _ORDER:
@@ -153,11 +155,12 @@ def variables_in(texts: Iterable[str]) -> Iterator[str]:
 def _may_show(value: Any) -> bool:
     if isinstance(value, dict | list | tuple):
         return False
-    text = _shown(value)
-    return len(text) <= SHOWN_MAX and printable(text) == text  # a URL may have a password
+    text = _format_value(value)
+    # A URL may have a password.
+    return len(text) <= VALUE_LENGTH_MAX and redact_credentials(text) == text
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Return `value` as text. Digests of images are shortened."""
     return "none" if value in (None, "") else short_digest(str(value))
 

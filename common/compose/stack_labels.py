@@ -7,14 +7,14 @@ import msgspec
 
 from common.errors import Invalid
 
-PATHS = "shoal.paths"  # a Decision for each relative path
+PATHS = "shoal.paths"  # a MountDecision for each relative path
 # On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
 # Managers of 0.4.0 get it too, and refuse the role deploy any unknown label with the prefix shoal.
 UNTRANSLATED = "x-shoal.untranslated"
 ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
 
 
-class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class MountDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a path is: a copy for each task, a volume of the stack, or a bind mount."""
 
     kind: Literal["copy", "volume", "bind"]
@@ -27,13 +27,13 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ignored: tuple[str, ...] = ()  # names in it that were sent, and that other checkouts may lack
 
 
-def to_label(decisions: Mapping[str, Decision]) -> str:
+def encode_mount_decisions(decisions: Mapping[str, MountDecision]) -> str:
     return msgspec.json.encode(decisions, order="deterministic").decode()
 
 
-def paths_of(labels: Mapping[str, str]) -> dict[str, Decision]:
+def decode_mount_decisions(labels: Mapping[str, str]) -> dict[str, MountDecision]:
     """Raises Invalid."""
     try:
-        return msgspec.json.decode(labels.get(PATHS, "{}"), type=dict[str, Decision])
+        return msgspec.json.decode(labels.get(PATHS, "{}"), type=dict[str, MountDecision])
     except (msgspec.DecodeError, RecursionError) as error:
         raise Invalid(f"the stack's label {PATHS}: {error}; use a newer shoal command") from error

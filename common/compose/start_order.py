@@ -24,7 +24,7 @@ def start_order(services: Mapping[str, Section]) -> Order:
     for name, other in _closing_circles(order):
         del order[name][other]
         why = f"{other}: is not waited for, as {other} waits for {name} itself"
-        services[name].note("depends_on", why)
+        services[name].add_note("depends_on", why)
     return order
 
 
@@ -33,26 +33,28 @@ def _dependencies(
 ) -> dict[str, str]:
     found = {}
     for name, each in section.sections("depends_on").items():
-        condition = each.choice("condition", tuple(CONDITIONS)) or "service_started"
-        required = each.flag("required")
-        if each.flag("restart"):
-            each.detail("restart", "is left out: a service keeps running when another one restarts")
+        condition = each.get_choice("condition", tuple(CONDITIONS)) or "service_started"
+        required = each.get_bool("required")
+        if each.get_bool("restart"):
+            each.add_verbose_note(
+                "restart", "is left out: a service keeps running when another one restarts"
+            )
         each.report_unknown_keys()
         if name in idle:
-            each.problems.detail(each.keys, "is not waited for, as it has no replicas")
+            each.problems.add_verbose_note(each.keys, "is not waited for, as it has no replicas")
         elif name in services:
             found[name] = CONDITIONS[condition]
         elif required is not False:
             why = "is not waited for: the file has no such service, or its profile is not chosen"
-            each.problems.note(each.keys, why)
+            each.problems.add_note(each.keys, why)
     return found
 
 
 def _is_idle(section: Section) -> bool:
     """Whether a service should have no tasks."""
-    deploy = section.raw("deploy")
+    deploy = section.get_raw("deploy")
     replicas = deploy.get("replicas") if isinstance(deploy, dict) else None
-    return str(section.raw("scale") if replicas is None else replicas) == "0"
+    return str(section.get_raw("scale") if replicas is None else replicas) == "0"
 
 
 def _closing_circles(order: Order) -> list[tuple[str, str]]:

@@ -5,10 +5,10 @@ Managers add subnets to a full network only if they have chosen its subnets them
 
 import ipaddress
 
-from common.compose.containers import Spec
+from common.compose.container_spec import Spec
 
 
-def shortage(network: Spec, services: list[Spec]) -> str:
+def subnet_size_error(network: Spec, services: list[Spec]) -> str:
     """Return why the IPv4 subnets of `network` are too small for `services`, or ""."""
     room = 0
     for config in network.get("IPAM", {}).get("Config", ()):

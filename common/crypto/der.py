@@ -39,7 +39,7 @@ def subject_and_key(certificate: bytes) -> tuple[bytes, bytes]:
         raise Invalid(f"not a certificate: {error}") from error
 
 
-def lifetime(certificate: bytes) -> tuple[dt.datetime, dt.datetime]:
+def validity_period(certificate: bytes) -> tuple[dt.datetime, dt.datetime]:
     """Return start and end of the first certificate in a PEM text. Raises Invalid."""
     try:
         times = _inside(_fields(certificate, _BEFORE_SUBJECT - 1))

@@ -37,15 +37,15 @@ class DataKey(msgspec.Struct, frozen=True, array_like=True):
         return f"DataKey({self.id})"
 
     @property
-    def is_sound(self) -> bool:
+    def is_valid(self) -> bool:
         return len(self.secret) == KEY_BYTES and self.id == _id_of(self.secret)
 
 
 def new_key() -> DataKey:
-    return key_of(os.urandom(KEY_BYTES))
+    return key_from_secret(os.urandom(KEY_BYTES))
 
 
-def key_of(secret: bytes) -> DataKey:
+def key_from_secret(secret: bytes) -> DataKey:
     return DataKey(_id_of(secret), secret)
 
 
@@ -53,13 +53,13 @@ def new_salt() -> bytes:
     return os.urandom(SALT_BYTES)
 
 
-def derive(secret: bytes, salt: bytes, purpose: str) -> bytes:
+def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
     """Return a key for one purpose (HKDF-SHA-256: extract, then the first block of expand)."""
     extracted = hmac.digest(salt, secret, "sha256")
     return hmac.digest(extracted, purpose.encode() + b"\x01", "sha256")
 
 
-class Sealer:
+class FileCipher:
     """Encrypts and decrypts the pieces of one file."""
 
     def __init__(self, key: bytes) -> None:
@@ -70,9 +70,9 @@ class Sealer:
         self._aead, self._invalid_tag = AESGCM(key), InvalidTag
 
     @classmethod
-    def of(cls, key: DataKey, salt: bytes, purpose: str) -> "Sealer":
-        """Return the Sealer for one file. `purpose` contains the file's name or kind."""
-        return cls(derive(key.secret, salt, purpose))
+    def for_file(cls, key: DataKey, salt: bytes, purpose: str) -> "FileCipher":
+        """Return the FileCipher for one file. `purpose` contains the file's name or kind."""
+        return cls(derive_key(key.secret, salt, purpose))
 
     def seal(self, plain: bytes, context: bytes) -> bytes:
         """Encrypt `plain`. To decrypt the result, `open` needs the same `context`."""

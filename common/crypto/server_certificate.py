@@ -13,7 +13,7 @@ from common.crypto import tls
 from common.errors import Invalid
 
 BYTES_MAX = 14_000  # a command on HAProxy's socket has to fit into its buffer of 16 kB
-STAND_IN = "No certificate yet (Shoal)"  # the subject of `stand_in`
+STAND_IN = "No certificate yet (Shoal)"  # the subject of `new_self_signed`
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z ]{1,30})-----([A-Za-z0-9+/=\s]++)-----END \1-----")
 
 
@@ -22,7 +22,7 @@ class ServerCertificate(NamedTuple):
     names: tuple[str, ...]
     not_after: dt.datetime
 
-    def covers(self, host: str) -> bool:
+    def matches_host(self, host: str) -> bool:
         return host in self.names or f"*.{host.partition('.')[2]}" in self.names
 
     def __repr__(self) -> str:
@@ -42,7 +42,7 @@ def read(data: bytes) -> ServerCertificate:
     if len(chain + keys[0]) > BYTES_MAX:
         raise Invalid(f"its certificates and key have more than {BYTES_MAX} bytes")
     try:
-        return _shown(tls.Credentials(root=chain, certificate=chain, key=keys[0]))
+        return _presented_certificate(tls.Credentials(root=chain, certificate=chain, key=keys[0]))
     except (ssl.SSLError, ValueError) as error:
         reason = str(getattr(error, "reason", None) or "damaged").lower().replace("_", " ")
         raise Invalid(
@@ -51,7 +51,7 @@ def read(data: bytes) -> ServerCertificate:
         ) from error
 
 
-def stand_in() -> bytes:
+def new_self_signed() -> bytes:
     """Return a new self-signed certificate that is valid for no host, and its key, as PEM."""
     # Loaded only here, because it costs a daemon 9 MB of memory.
     from cryptography import x509
@@ -77,10 +77,10 @@ def _block(kind: bytes, body: bytes) -> bytes:
     return b"-----BEGIN %s-----\n%s-----END %s-----\n" % (kind, lines, kind)
 
 
-def _shown(credentials: tls.Credentials) -> ServerCertificate:
+def _presented_certificate(credentials: tls.Credentials) -> ServerCertificate:
     """Return what a client sees in a handshake with a server that has `credentials`."""
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_chain(serving, credentials)
+    tls.load_credentials(serving, credentials)
     asking = tls.client_context(credentials.root)
     asking.check_hostname = False
     asking.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | tls.NO_CHECK_TIME

@@ -46,12 +46,12 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     key: bytes
 
 
-class Expired(Invalid):
+class CertificateExpired(Invalid):
     """This node's certificate has expired."""
 
 
-class Certificate(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a node's own certificate, as checked by `inspect`."""
+class CertificateInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a node's own certificate, as checked by `verify_credentials`."""
 
     identity: Identity
     not_before: dt.datetime
@@ -62,7 +62,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     """Return the TLS settings of a listener.
 
     Clients without a certificate, or with an expired one, can connect too. So the handler of each
-    request has to check the certificate (`peer_identity`, `outdated_fingerprint`).
+    request has to check the certificate (`peer_identity`, `fingerprint_if_expired`).
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -71,7 +71,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     # Send no session tickets, because clients could use them after their certificate has expired
     context.num_tickets = 0
     context.load_verify_locations(cadata=credentials.root.decode("ascii"))
-    load_chain(context, credentials)
+    load_credentials(context, credentials)
     return context
 
 
@@ -84,7 +84,7 @@ def client_context(root: bytes, credentials: Credentials | None = None) -> ssl.S
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(cadata=root.decode("ascii"))
     if credentials is not None:
-        load_chain(context, credentials)
+        load_credentials(context, credentials)
     return context
 
 
@@ -112,7 +112,7 @@ def public_client_context(authorities: str = "") -> ssl.SSLContext:
     return context
 
 
-def load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
+def load_credentials(context: ssl.SSLContext, credentials: Credentials) -> None:
     """Make `context` use `credentials` for new connections. Open connections do not change."""
     # The ssl module reads keys only from files. This file is in memory, not on the disk.
     descriptor = os.memfd_create("credentials", os.MFD_CLOEXEC)
@@ -124,41 +124,41 @@ def load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
         os.close(descriptor)
 
 
-def roots_of(bundle: bytes) -> list[bytes]:
+def split_ca_bundle(bundle: bytes) -> list[bytes]:
     """Split `bundle` into its certificates, and return each of them as PEM."""
     return [each + b"\n" for each in CERTIFICATE.findall(bundle)]
 
 
-def issuer_of(credentials: Credentials) -> bytes:
+def find_issuer(credentials: Credentials) -> bytes:
     """Return the root certificate in `credentials` that signed the node's certificate.
 
-    Call `inspect` first, to check that there is such a root certificate.
+    Call `verify_credentials` first, to check that there is such a root certificate.
     """
-    *others, last = roots_of(credentials.root)
+    *others, last = split_ca_bundle(credentials.root)
     for root in others:
         with contextlib.suppress(Invalid):
-            inspect(msgspec.structs.replace(credentials, root=root), timeless=True)
+            verify_credentials(msgspec.structs.replace(credentials, root=root), timeless=True)
             return root
     return last
 
 
-def inspect(credentials: Credentials, *, timeless: bool = False) -> Certificate:
+def verify_credentials(credentials: Credentials, *, timeless: bool = False) -> CertificateInfo:
     """Check that key, certificate and root fit together, and return the certificate's content.
 
-    The check is a TLS handshake of this node with itself. Raises Expired if the certificate has
-    expired, and Invalid if it is corrupt, not valid yet, or from another cluster. With `timeless`,
-    certificates that have expired or are not valid yet are accepted, too.
+    The check is a TLS handshake of this node with itself. Raises CertificateExpired if the
+    certificate has expired, and Invalid if it is corrupt, not valid yet, or from another cluster.
+    With `timeless`, certificates that have expired or are not valid yet are accepted, too.
     """
     try:
         return _contents(_handshake(credentials, timeless=timeless))
     except ssl.SSLCertVerificationError as error:
-        kind = Expired if error.verify_code == _EXPIRED else Invalid
-        raise kind(f"this node's certificate {_trouble(error)}") from error
+        kind = CertificateExpired if error.verify_code == _EXPIRED else Invalid
+        raise kind(f"this node's certificate {_describe_verify_error(error)}") from error
     except (ssl.SSLError, ValueError) as error:
         raise Invalid(f"this node's certificate or key is damaged: {error}") from error
 
 
-def try_both_ends(credentials: Credentials) -> None:
+def check_mutual_handshake(credentials: Credentials) -> None:
     """Raise SSLError unless two nodes with `credentials` accept each other. Ignores the time."""
     _handshake(credentials, timeless=True, mutual=True)
 
@@ -181,7 +181,7 @@ def _handshake(credentials: Credentials, *, timeless: bool, mutual: bool = False
     return cast(dict[str, Any], client.getpeercert() or {})
 
 
-def _trouble(error: ssl.SSLCertVerificationError) -> str:
+def _describe_verify_error(error: ssl.SSLCertVerificationError) -> str:
     match error.verify_code:
         case 10:  # X509_V_ERR_CERT_HAS_EXPIRED
             return "has expired: make the node leave the cluster and join it again"
@@ -191,11 +191,11 @@ def _trouble(error: ssl.SSLCertVerificationError) -> str:
             return f"does not belong to its cluster's root: {error.verify_message}"
 
 
-def _contents(peer: Mapping[str, Any]) -> Certificate:
+def _contents(peer: Mapping[str, Any]) -> CertificateInfo:
     identity = _identity(peer)
     if identity is None:
         raise ValueError("its subject does not name node, role and cluster")
-    return Certificate(
+    return CertificateInfo(
         identity=identity, not_before=_time(peer["notBefore"]), not_after=_time(peer["notAfter"])
     )
 
@@ -221,13 +221,13 @@ def peer_identity(connection: ssl.SSLObject | ssl.SSLSocket | None) -> Identity 
     return _identity(peer) if peer else None
 
 
-def start_of(connection: ssl.SSLObject | ssl.SSLSocket) -> float:
+def peer_not_before(connection: ssl.SSLObject | ssl.SSLSocket) -> float:
     """Return since when the other end's certificate is valid, in seconds since 1970, or 0."""
     peer = connection.getpeercert()
     return ssl.cert_time_to_seconds(str(peer["notBefore"])) if peer else 0.0
 
 
-def outdated_fingerprint(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
+def fingerprint_if_expired(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
     """Return the `fingerprint` of the other end's certificate if it is expired, or not valid yet.
 
     Return "" if the certificate is valid, or if there is none.
@@ -244,7 +244,7 @@ def fingerprint(certificate: str) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.strip())).hexdigest()
 
 
-def require(identity: Identity | None, cluster_id: str, *roles: str) -> Identity:
+def require_role(identity: Identity | None, cluster_id: str, *roles: str) -> Identity:
     """Return `identity` if it belongs to this cluster and has one of `roles`. Raises Forbidden."""
     if identity is None:
         raise Forbidden("this call needs a certificate of the cluster; join it first")
@@ -255,7 +255,7 @@ def require(identity: Identity | None, cluster_id: str, *roles: str) -> Identity
     return identity
 
 
-def root_digest(root: bytes) -> bytes:
+def root_ca_digest(root: bytes) -> bytes:
     """Return the SHA-256 digest of a root certificate (PEM). Raises Invalid for other text.
 
     The certificate can be corrupt. Check this with `is_certificate`.

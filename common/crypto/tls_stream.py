@@ -29,7 +29,7 @@ class TlsStream:
     def receive(self, data: bytes) -> bytes:
         """Return the decrypted content of `data`, which the other end sent.
 
-        Raises ssl.SSLError. After this error, `take` returns an alert for the other end.
+        Raises ssl.SSLError. After this error, `take_outgoing` returns an alert for the other end.
         """
         self._incoming.write(data)
         if not self.ready:
@@ -53,20 +53,20 @@ class TlsStream:
         return piece
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt `data`. Call `take` to get the bytes to send."""
+        """Encrypt `data`. Call `take_outgoing` to get the bytes to send."""
         left = memoryview(data).cast("B")
         while left:
             left = left[self._object.write(left[:_PIECE]) :]
             # A MemoryBIO never shrinks, so each connection would keep room for its largest message.
             self._records.append(self._outgoing.read())
 
-    def end(self) -> None:
+    def close_write(self) -> None:
         """Close this end's direction. Data from the other end can still be received."""
         # `unwrap` raises an error if the other end has not closed its direction yet.
         with contextlib.suppress(ssl.SSLError):
             self._object.unwrap()
 
-    def take(self) -> bytes:
+    def take_outgoing(self) -> bytes:
         """Return the encrypted bytes that have to be sent now."""
         records, self._records = self._records, []
         return b"".join((*records, self._outgoing.read()))

@@ -14,7 +14,7 @@ from typing import Any
 
 from common.asyncio_tasks import read_in_thread
 from common.csi.messages import METHODS
-from common.errors import NotFound, Unavailable, describe
+from common.errors import NotFound, Unavailable, describe_error
 from common.wire.protobuf import Codec
 
 CALL_S = 15.0  # time limit for fast operations
@@ -87,7 +87,7 @@ class Plugin:
                 self._time_limits.pop(work, None)
             raise PluginFailed(f"{what}: {text} ({status})", final=final) from error
         except Exception as error:  # grpclib can raise any exception after an unexpected answer
-            raise PluginFailed(f"{what}: {describe(error)}") from error
+            raise PluginFailed(f"{what}: {describe_error(error)}") from error
         if answer is None:
             raise PluginFailed(f"{what}: there was no answer")
         self._time_limits.pop(work, None)
@@ -110,7 +110,7 @@ class CSIPlugins:
         return sorted(name.removesuffix(_SOCKET) for name in found)
 
     @contextlib.asynccontextmanager
-    async def connected(self, name: str) -> AsyncIterator[Plugin]:
+    async def connect(self, name: str) -> AsyncIterator[Plugin]:
         """Yield an object that calls the plugin `name`. Raises NotFound if it has no socket."""
         path = self._directory / f"{name}{_SOCKET}"
         if not _NAME.fullmatch(name) or not path.exists():

@@ -6,7 +6,7 @@ specification's csi.proto.
 
 from typing import Any
 
-from common.model.volume import AccessMode, Scope, Sharing
+from common.model.volume import AccessMode, AccessScope, SharingMode
 from common.wire.protobuf import NUMBER, TEXT, TEXTS_BY_NAME, Field, Table
 
 _NONE: Table = {}
@@ -126,16 +126,16 @@ STAGES = 1  # NodeServiceCapability.RPC.STAGE_UNSTAGE_VOLUME
 
 # Access mode -> its number in VolumeCapability.AccessMode.Mode
 _MODES = {
-    (Scope.SINGLE, Sharing.READONLY): 2,  # SINGLE_NODE_READER_ONLY
-    (Scope.MULTI, Sharing.READONLY): 3,  # MULTI_NODE_READER_ONLY
-    (Scope.MULTI, Sharing.NONE): 4,  # MULTI_NODE_SINGLE_WRITER
-    (Scope.MULTI, Sharing.ONEWRITER): 4,
-    (Scope.MULTI, Sharing.ALL): 5,  # MULTI_NODE_MULTI_WRITER
+    (AccessScope.SINGLE, SharingMode.READONLY): 2,  # SINGLE_NODE_READER_ONLY
+    (AccessScope.MULTI, SharingMode.READONLY): 3,  # MULTI_NODE_READER_ONLY
+    (AccessScope.MULTI, SharingMode.NONE): 4,  # MULTI_NODE_SINGLE_WRITER
+    (AccessScope.MULTI, SharingMode.ONEWRITER): 4,
+    (AccessScope.MULTI, SharingMode.ALL): 5,  # MULTI_NODE_MULTI_WRITER
 }
 _SINGLE_NODE_WRITER = 1
 
 
-def capability(mode: AccessMode) -> dict[str, Any]:
+def volume_capability(mode: AccessMode) -> dict[str, Any]:
     """Return the CSI volume capability for an access mode."""
     found: dict[str, Any] = {
         "access_mode": {"mode": _MODES.get((mode.scope, mode.sharing), _SINGLE_NODE_WRITER)}
@@ -148,6 +148,6 @@ def capability(mode: AccessMode) -> dict[str, Any]:
     return found | {"mount": {"fs_type": mount.fs_type, "mount_flags": mount.mount_flags}}
 
 
-def types(answer: dict[str, Any], kind: str) -> set[int]:
+def capability_types(answer: dict[str, Any], kind: str) -> set[int]:
     """Return the numbers of the capabilities in a plugin's answer. `kind`: "service" or "rpc"."""
     return {item[kind]["type"] for item in answer["capabilities"] if item[kind] is not None}

@@ -12,8 +12,8 @@ OPEN_MAX = (
 )
 
 
-class Usage(NamedTuple):
-    """What `measure` has found."""
+class DirectoryUsage(NamedTuple):
+    """What `measure_directory` has found."""
 
     size: int  # in bytes
     changed_at: float  # newest modification time of a file, since 1970; 0: there is no file
@@ -26,10 +26,10 @@ def disk_usage(directory: Path, *, holes: bool = True) -> int:
     A file with several hard links counts once. If `holes` is false, the unallocated parts of sparse
     files do not count.
     """
-    return measure(directory, holes=holes).size
+    return measure_directory(directory, holes=holes).size
 
 
-def measure(directory: Path, *, holes: bool = True) -> Usage:
+def measure_directory(directory: Path, *, holes: bool = True) -> DirectoryUsage:
     """Return the size of `disk_usage`, and from the same walk the time of the last change."""
     total, allocated, changed_at, seen = 0, 0, 0.0, set[tuple[int, int]]()
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -39,7 +39,7 @@ def measure(directory: Path, *, holes: bool = True) -> Usage:
                 seen.add((info.st_dev, info.st_ino))
                 total += info.st_size if holes else min(info.st_size, info.st_blocks * 512)
                 allocated += info.st_blocks * 512
-    return Usage(total, changed_at, allocated)
+    return DirectoryUsage(total, changed_at, allocated)
 
 
 def _files(top: Path) -> Iterator[os.stat_result]:

@@ -18,7 +18,7 @@ _ON_THE_WAY = {"devtmpfs", "erofs", "overlay", "ramfs", "rootfs", "squashfs", "t
 _LINKS_MAX = 40  # as in the kernel
 
 
-def disks_of(paths: Iterable[str]) -> dict[int, Path]:
+def disks_for_paths(paths: Iterable[str]) -> dict[int, Path]:
     """Return a mount point of each writable local disk with one of `paths`, by device number."""
     kinds = {Path(mount.point): mount.kind for mount in read_mounts()}
     found: dict[int, Path] = {}

@@ -21,10 +21,10 @@ class MountEntry(NamedTuple):
 
 def read_mounts(table: Path = _TABLE) -> list[MountEntry]:
     """Return all mounts. A later mount hides earlier ones at the same path."""
-    return parse(table.read_bytes())
+    return parse_mountinfo(table.read_bytes())
 
 
-def parse(table: bytes) -> list[MountEntry]:
+def parse_mountinfo(table: bytes) -> list[MountEntry]:
     """Read the text of /proc/self/mountinfo. Does no I/O.
 
     Paths can contain any bytes. The kernel writes spaces, tabs, line feeds and backslashes as octal
@@ -43,7 +43,7 @@ def parse(table: bytes) -> list[MountEntry]:
     return found
 
 
-def mount_of(path: str, mounts: Iterable[MountEntry]) -> MountEntry | None:
+def find_containing_mount(path: str, mounts: Iterable[MountEntry]) -> MountEntry | None:
     """Return the mount that contains `path`, which must be absolute and without links."""
     best = None
     for entry in mounts:

@@ -19,7 +19,7 @@ def remove_tree(directory: Path) -> None:
             subprocess.run(["rm", "-rf", "--", directory], check=False, stderr=subprocess.DEVNULL)
 
 
-def put_away(directory: Path, gone: Path) -> Path:
+def rename_for_deletion(directory: Path, gone: Path) -> Path:
     """Rename a directory before it is deleted, so that a crash leaves no part of it under its name.
 
     Return its path afterwards. On a full disk, a new name may not fit. Then the directory stays

@@ -16,6 +16,6 @@ def reserve_of(total: int) -> int:
     return min(total // _SHARE, _MOST)
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full_error(error: OSError) -> bool:
     """Whether `error` says that a disk or a quota is full."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)

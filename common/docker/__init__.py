@@ -1,5 +1,5 @@
 """Docker's syntax and conventions: durations, sizes, image references, filters and Go templates.
 
-Start with `docker_values.py`. Each module follows the behaviour of Docker, because users' files and
+Start with `value_syntax.py`. Each module follows the behaviour of Docker, because users' files and
 scripts depend on it.
 """

@@ -9,7 +9,7 @@ DEFAULT = b"\x10\x11"  # Ctrl-P, Ctrl-Q
 _CONTROL = {"@": 0, "[": 27, "\\": 28, "]": 29, "^": 30, "_": 31}
 
 
-def keys(text: str) -> bytes:
+def parse_detach_keys(text: str) -> bytes:
     """Return the bytes that a terminal sends for keys such as `ctrl-p,ctrl-q` or `a,ctrl-x`.
 
     An empty `text` means the default keys. Raises Invalid.
@@ -31,7 +31,7 @@ def _key(word: str) -> int:
     raise Invalid(f"detach key {word[:20]!r} is not known: write a letter, or ctrl- and a letter")
 
 
-class DetachKeys:
+class DetachKeyScanner:
     """Finds the detach keys in the typed input, even if they arrive in several pieces."""
 
     def __init__(self, sequence: bytes) -> None:

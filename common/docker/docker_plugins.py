@@ -35,11 +35,11 @@ from aiohttp import (
 
 from common.asyncio_tasks import gather_or_cancel, read_in_thread
 from common.backoff import Backoff
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.crypto.tls import public_client_context
 from common.docker import go_json_reader
-from common.errors import Invalid, Unavailable, describe
-from common.wire.proxies import proxy_for
+from common.errors import Invalid, Unavailable, describe_error
+from common.wire.http_proxies import proxy_for
 
 VOLUME_DRIVER = "VolumeDriver"
 SECRET_PROVIDER = "secretprovider"
@@ -49,7 +49,7 @@ _KINDS = (".sock", ".spec", ".json")
 _SCHEMES = ("unix", "tcp", "http", "https")
 _FILE_MAX = 64 << 10  # maximum size of a .spec or .json file in bytes
 _ANSWER_MAX = 4 << 20  # maximum size of an answer in bytes
-_NO_PROXIES = Proxies()
+_NO_PROXIES = ProxyConfig()
 _WORDS_MAX = 500  # maximum length of a plugin's error message in characters
 # Time limit for the first answer; it is long, because some plugins start when they are called
 _FIRST_ANSWER_S = 10.0
@@ -81,7 +81,7 @@ class _Description(msgspec.Struct, frozen=True, rename="pascal"):
     tls: _TLS = msgspec.field(default=_TLS(), name="TLSConfig")
 
 
-class Place(msgspec.Struct, frozen=True):
+class PluginAddress(msgspec.Struct, frozen=True):
     """The address of a plugin.
 
     `mark` changes when `file` is edited, or created again, for example by a restart of the plugin.
@@ -105,13 +105,13 @@ class _Failure(msgspec.Struct, frozen=True, rename="pascal"):
 class DockerPlugins:
     """Finds and calls the plugins that files in `directories` describe."""
 
-    def __init__(self, directories: Sequence[Path], proxies: Proxies = _NO_PROXIES) -> None:
+    def __init__(self, directories: Sequence[Path], proxies: ProxyConfig = _NO_PROXIES) -> None:
         """Look for plugins in `directories`. Use `proxies` to reach plugins on other machines."""
         self._directories = directories
         self._proxies = proxies
-        self._known: dict[Place, tuple[str, ...]] = {}  # plugin -> kinds that it implements
+        self._known: dict[PluginAddress, tuple[str, ...]] = {}  # plugin -> kinds that it implements
         # Plugin -> time of its last request without an answer, on the event loop's clock
-        self._silent: dict[Place, float] = {}
+        self._silent: dict[PluginAddress, float] = {}
 
     async def names(self, kind: str, *, awake: bool = False) -> list[str]:
         """Return the names of the plugins that implement `kind`.
@@ -119,7 +119,7 @@ class DockerPlugins:
         A plugin that has said what it implements is not asked again, unless its file has changed.
         With `awake`, leave out plugins whose last request had no answer and is less than 30 s old.
         """
-        places = await read_in_thread(find, self._directories)
+        places = await read_in_thread(discover_plugins, self._directories)
         present = set(places.values())
         self._known = {place: kinds for place, kinds in self._known.items() if place in present}
         now = asyncio.get_running_loop().time()
@@ -136,7 +136,7 @@ class DockerPlugins:
             if kind in self._known.get(place, ()) and not (awake and place in self._silent)
         )
 
-    async def _try(self, name: str, place: Place) -> None:
+    async def _try(self, name: str, place: PluginAddress) -> None:
         with contextlib.suppress(Unavailable):
             await self._activate(name, place, _LIST_S)
 
@@ -166,13 +166,13 @@ class DockerPlugins:
                 await self._check_kind(name, place, kind, min(deadline_s, _FIRST_ANSWER_S))
                 return await self._ask(name, place, method, data, answer, deadline_s)
             except _NotReached:
-                wait_s = backoff.next_s()
+                wait_s = backoff.next_delay_s()
                 if now() + wait_s > give_up_at:
                     raise
             await asyncio.sleep(wait_s)
 
-    async def _find(self, name: str) -> Place:
-        places = await read_in_thread(find, self._directories)
+    async def _find(self, name: str) -> PluginAddress:
+        places = await read_in_thread(discover_plugins, self._directories)
         place = places.get(name.removesuffix(":latest"))
         if place is None:
             directories = ", ".join(map(str, self._directories))
@@ -182,7 +182,9 @@ class DockerPlugins:
             )
         return place
 
-    async def _check_kind(self, name: str, place: Place, kind: str, deadline_s: float) -> None:
+    async def _check_kind(
+        self, name: str, place: PluginAddress, kind: str, deadline_s: float
+    ) -> None:
         kinds = self._known.get(place)
         if kinds is None:
             kinds = await self._activate(name, place, deadline_s)
@@ -191,13 +193,21 @@ class DockerPlugins:
                 f"plugin {name!r} does not implement {kind}, but {', '.join(kinds) or 'nothing'}"
             )
 
-    async def _activate(self, name: str, place: Place, deadline_s: float) -> tuple[str, ...]:
+    async def _activate(
+        self, name: str, place: PluginAddress, deadline_s: float
+    ) -> tuple[str, ...]:
         found = await self._ask(name, place, "Plugin.Activate", b"", _Manifest, deadline_s)
         kinds = self._known[place] = found.implements or ()
         return kinds
 
     async def _ask(
-        self, name: str, place: Place, method: str, data: bytes, answer: type[T], deadline_s: float
+        self,
+        name: str,
+        place: PluginAddress,
+        method: str,
+        data: bytes,
+        answer: type[T],
+        deadline_s: float,
     ) -> T:
         if place.problem:
             raise Unavailable(f"plugin {name!r}: {place.file}: {place.problem}")
@@ -213,7 +223,7 @@ class DockerPlugins:
             self._silent[place] = asyncio.get_running_loop().time()
             problem = _NotReached if isinstance(error, ClientConnectorError) else Unavailable
             raise problem(
-                f"plugin {name!r} cannot be reached at {place.address}: {describe(error)}; "
+                f"plugin {name!r} cannot be reached at {place.address}: {describe_error(error)}; "
                 "is it running?"
             ) from error
         self._silent.pop(place, None)
@@ -229,9 +239,9 @@ class DockerPlugins:
             ) from error
 
 
-def find(directories: Sequence[Path]) -> dict[str, Place]:
+def discover_plugins(directories: Sequence[Path]) -> dict[str, PluginAddress]:
     """Return the addresses of all plugins by their names. Call it in a thread: it reads files."""
-    found: dict[str, Place] = {}
+    found: dict[str, PluginAddress] = {}
     for directory in directories:
         for name, path in sorted(_files(directory), key=lambda each: _KINDS.index(each[1].suffix)):
             if name not in found:
@@ -257,14 +267,14 @@ def _files(directory: Path) -> Iterator[tuple[str, Path]]:
                     yield entry, inner
 
 
-def _place(path: Path) -> Place:
+def _place(path: Path) -> PluginAddress:
     info = path.stat()
     file, mark = str(path), (info.st_ino, info.st_mtime_ns)
     if path.suffix == ".sock":
         problem = "" if stat.S_ISSOCK(info.st_mode) else "is not a socket"
-        return Place(file, mark, f"unix://{path}", problem=problem)
+        return PluginAddress(file, mark, f"unix://{path}", problem=problem)
     if not stat.S_ISREG(info.st_mode):  # opening a named pipe can block forever
-        return Place(file, mark, problem="is not a file")
+        return PluginAddress(file, mark, problem="is not a file")
     try:
         with path.open("rb") as opened:
             text = opened.read(_FILE_MAX)
@@ -275,12 +285,14 @@ def _place(path: Path) -> Place:
         parts = urlsplit(said.addr)
         wrong = parts.scheme not in _SCHEMES or not (parts.netloc or parts.path)
     except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
-        return Place(file, mark, problem=str(error))
+        return PluginAddress(file, mark, problem=str(error))
     problem = "its address must be unix://PATH, tcp://HOST:PORT or https://HOST" if wrong else ""
-    return Place(file, mark, said.addr, said.tls, problem)
+    return PluginAddress(file, mark, said.addr, said.tls, problem)
 
 
-async def _post(place: Place, method: str, data: bytes, proxies: Proxies) -> tuple[int, bytes]:
+async def _post(
+    place: PluginAddress, method: str, data: bytes, proxies: ProxyConfig
+) -> tuple[int, bytes]:
     """Send a POST request, and return status and body.
 
     Raises ClientError or OSError, or ValueError if the answer is too long.

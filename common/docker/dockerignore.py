@@ -22,7 +22,7 @@ _IN_CLASS = re.compile(r"(\\.)|[\[&|~]|(?<=-)-|-(?=-)")
 _CLASS = re.compile(r"\^?(?:\\.|[^\]\\])+\]")
 
 
-def names(dockerfile: str) -> tuple[str, str]:
+def ignore_file_names(dockerfile: str) -> tuple[str, str]:
     """Return the two possible names of the ignore file for a Dockerfile.
 
     If both files exist, the first one counts.
@@ -30,7 +30,7 @@ def names(dockerfile: str) -> tuple[str, str]:
     return f"{dockerfile}{FILE}", FILE
 
 
-def patterns(text: str) -> list[str]:
+def parse_patterns(text: str) -> list[str]:
     """Return the normalized patterns in `text`. Raises ValueError for a `!` without a pattern."""
     return [f"!{pattern}" if is_exception else pattern for is_exception, pattern in _lines(text)]
 
@@ -40,7 +40,9 @@ class DockerIgnore:
 
     def __init__(self, text: str) -> None:
         """Read the patterns in `text`. Raises ValueError for an invalid pattern."""
-        self._patterns = [(is_exception, deep_glob(line)) for is_exception, line in _lines(text)]
+        self._patterns = [
+            (is_exception, compile_recursive_glob(line)) for is_exception, line in _lines(text)
+        ]
         # The text of each exception before its first wildcard
         self._starts = [
             re.split(r"[*?[\\]", line)[0] for is_exception, line in _lines(text) if is_exception
@@ -89,7 +91,7 @@ def _lines(text: str) -> Iterator[tuple[bool, str]]:
         yield is_exception, posixpath.normpath(pattern).lstrip("/") or "."
 
 
-def glob(pattern: str) -> re.Pattern[str]:
+def compile_glob(pattern: str) -> re.Pattern[str]:
     """Return the regular expression for a pattern without `**`, as in Go's filepath.Match.
 
     Raises ValueError.
@@ -97,7 +99,7 @@ def glob(pattern: str) -> re.Pattern[str]:
     return _compiled(pattern, "".join(_pieces(pattern)))
 
 
-def deep_glob(pattern: str) -> re.Pattern[str]:
+def compile_recursive_glob(pattern: str) -> re.Pattern[str]:
     """Return the regular expression for a pattern in which `**` is any number of directories.
 
     Raises ValueError.

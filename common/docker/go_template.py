@@ -35,7 +35,7 @@ class BadTemplate(Exception):
     """The template has an error, or exceeds the limits of `Template.render`."""
 
 
-class Fields(dict[str, Any]):
+class TemplateFields(dict[str, Any]):
     """Values by name. A template that uses a missing name gets an error."""
 
     def __init__(self, values: Mapping[str, Any], path: str = "") -> None:
@@ -48,14 +48,14 @@ class Fields(dict[str, Any]):
         raise BadTemplate(f"there is no field {self._path}.{name}; there are {known}")
 
 
-class Budget:
+class RenderBudget:
     """The work that some templates may do together, from parsing to their results.
 
     A step is a word that is read or evaluated. Characters count whenever they are read or made.
     """
 
     def __init__(
-        self, steps: int, characters: int, of: str = "", outer: "Budget | None" = None
+        self, steps: int, characters: int, of: str = "", outer: "RenderBudget | None" = None
     ) -> None:
         """`of` names the templates in errors. What is spent here is also taken from `outer`."""
         self._steps_max, self._characters_max = steps, characters
@@ -73,13 +73,13 @@ class Budget:
         if self._outer is not None:
             self._outer.spend(steps, characters)
 
-    def spend_on(self, value: Any) -> None:
+    def spend_on_value(self, value: Any) -> None:
         """Pay for reading or making `value`. Maps and lists also take steps, for their items."""
         if isinstance(value, str):
             self.spend(0, len(value))
         else:
             self.spend(len(value) if isinstance(value, list | dict) else 0)
-            size = len(shown(value))
+            size = len(format_go_value(value))
             self.spend(size // 4, size)
 
 
@@ -87,7 +87,7 @@ class Template:
     """A parsed template."""
 
     def __init__(
-        self, text: str, functions: Functions | None = None, budget: Budget | None = None
+        self, text: str, functions: Functions | None = None, budget: RenderBudget | None = None
     ) -> None:
         """Parse a template that may use `functions`. Raises BadTemplate.
 
@@ -147,7 +147,7 @@ class _Scope(NamedTuple):
 
     variables: ChainMap[str, Any]  # variables of the innermost block come first
     functions: Functions
-    budget: Budget | None
+    budget: RenderBudget | None
     size_max: float  # maximum length of the result, and of each text that a function returns
 
     def inner(self, variables: Mapping[str, Any]) -> "_Scope":
@@ -163,7 +163,9 @@ class _Scope(NamedTuple):
         owner[name] = value
 
 
-def _split(text: str, functions: Functions, budget: Budget | None) -> Iterator[str | list[_Token]]:
+def _split(
+    text: str, functions: Functions, budget: RenderBudget | None
+) -> Iterator[str | list[_Token]]:
     """Yield the texts and the actions of a template, in their order."""
     place, trim = 0, False
     while (start := text.find("{{", place)) >= 0:
@@ -180,7 +182,7 @@ def _split(text: str, functions: Functions, budget: Budget | None) -> Iterator[s
 
 
 def _action(
-    text: str, place: int, functions: Functions, budget: Budget | None
+    text: str, place: int, functions: Functions, budget: RenderBudget | None
 ) -> tuple[list[_Token] | None, int, bool]:
     """Return the tokens of the action at `place`, and the position after the action.
 
@@ -275,8 +277,8 @@ def _run(nodes: list[_Node], dot: Any, scope: _Scope) -> Iterator[str]:
                     scope.assign(names[0], value, is_new)
                 else:
                     if scope.budget is not None:
-                        scope.budget.spend_on(value)
-                    yield shown(value)
+                        scope.budget.spend_on_value(value)
+                    yield format_go_value(value)
             case _Block():
                 yield from _run_block(node, dot, scope)
 
@@ -356,7 +358,7 @@ class _Expression:
             if len(arguments) > ARGUMENTS_MAX:
                 raise BadTemplate(f"{name} has more than {ARGUMENTS_MAX} arguments")
             for argument in arguments:
-                budget.spend_on(argument)
+                budget.spend_on_value(argument)
             if name == "printf":
                 budget.spend(arguments[0].count("%"))
         if growth := _GROWTH.get(function):
@@ -365,7 +367,7 @@ class _Expression:
         if isinstance(result, str):
             _check_size(len(result), size_max)
         if budget is not None and isinstance(result, str | list):
-            budget.spend_on(result)
+            budget.spend_on_value(result)
         return result
 
     def _arguments(self, function: str = "") -> list[Any]:
@@ -428,16 +430,16 @@ class _Expression:
 
     def _fields(self, found: Any, names: list[str]) -> Any:
         for name in filter(None, names):
-            if isinstance(found, Fields):
+            if isinstance(found, TemplateFields):
                 found = found[name]
             elif isinstance(found, dict):
                 found = found.get(name)
             elif found is not None:
-                raise BadTemplate(f"there is no field .{name} in {shown(found)[:40]!r}")
+                raise BadTemplate(f"there is no field .{name} in {format_go_value(found)[:40]!r}")
         return found
 
 
-def shown(value: Any) -> str:
+def format_go_value(value: Any) -> str:
     """Return a value as text, as Go prints it."""
     match value:
         case None:
@@ -447,9 +449,13 @@ def shown(value: Any) -> str:
         case float():
             return _float(value)
         case dict():
-            return "map[" + " ".join(f"{key}:{shown(value[key])}" for key in sorted(value)) + "]"
+            return (
+                "map["
+                + " ".join(f"{key}:{format_go_value(value[key])}" for key in sorted(value))
+                + "]"
+            )
         case list() | tuple():
-            return "[" + " ".join(map(shown, value)) + "]"
+            return "[" + " ".join(map(format_go_value, value)) + "]"
         case _:
             return str(value)
 
@@ -475,7 +481,7 @@ def _slice(value: Any, first: int, end: int | None = None) -> Any:
     return value[first:end]
 
 
-def join_texts(by: str, *texts: str) -> str:
+def join_strings(by: str, *texts: str) -> str:
     """The function `join` of services. That of `--format` takes a list."""
     return by.join(texts)
 
@@ -485,7 +491,7 @@ def _print(*values: Any) -> str:
     text = ""
     for place, value in enumerate(values):
         apart = place and not any(isinstance(each, str) for each in values[place - 1 : place + 1])
-        text += " " * bool(apart) + shown(value)
+        text += " " * bool(apart) + format_go_value(value)
     return text
 
 
@@ -511,9 +517,9 @@ def _for_verb(verb: str, value: Any) -> Any:
     if verb.endswith("q") and isinstance(value, str):
         return json.dumps(value, ensure_ascii=False)
     if zeros := _ZEROS.fullmatch(verb):  # Python fills texts only with spaces
-        text, width = format(shown(value), zeros[2] or ""), int(zeros[1])
+        text, width = format(format_go_value(value), zeros[2] or ""), int(zeros[1])
         return text.zfill(width) if is_number else text.rjust(width, "0")
-    return shown(value)
+    return format_go_value(value)
 
 
 _ZEROS = re.compile(r"%0++(\d++)(\.\d+)?[sv]")
@@ -526,14 +532,16 @@ _WORDS = (*_BLOCKS, "else", "end")
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 FUNCTIONS: dict[str, Callable[..., Any]] = {
     "json": lambda value: json.dumps(value, ensure_ascii=False, separators=(",", ":")),
-    "join": lambda values, by: by.join(map(shown, values or ())),
+    "join": lambda values, by: by.join(map(format_go_value, values or ())),
     "split": lambda text, by: text.split(by),
-    "upper": lambda text: shown(text).upper(),
-    "lower": lambda text: shown(text).lower(),
-    "title": lambda text: re.sub(r"\b\w", lambda first: first[0].title(), shown(text)),
-    "pad": lambda text, before, after: shown(text) and " " * before + shown(text) + " " * after,
-    "truncate": lambda text, most: shown(text)[:most],
-    "println": lambda *values: " ".join(map(shown, values)) + "\n",
+    "upper": lambda text: format_go_value(text).upper(),
+    "lower": lambda text: format_go_value(text).lower(),
+    "title": lambda text: re.sub(r"\b\w", lambda first: first[0].title(), format_go_value(text)),
+    "pad": lambda text, before, after: (
+        format_go_value(text) and " " * before + format_go_value(text) + " " * after
+    ),
+    "truncate": lambda text, most: format_go_value(text)[:most],
+    "println": lambda *values: " ".join(map(format_go_value, values)) + "\n",
     "print": _print,
     "printf": _printf,
     "len": lambda value: len(value or ()),
@@ -553,5 +561,5 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
 _GROWTH: dict[Callable[..., Any], Callable[..., int]] = {
     FUNCTIONS["pad"]: lambda _, before, after: max(before, 0) + max(after, 0),
     FUNCTIONS["join"]: lambda values, by: len(by) * (len(values or ()) - 1),
-    join_texts: lambda by, *texts: len(by) * (len(texts) - 1),
+    join_strings: lambda by, *texts: len(by) * (len(texts) - 1),
 }

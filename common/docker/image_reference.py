@@ -51,17 +51,17 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True):
         return self.path.removeprefix(f"{_LIBRARY}/") if self.path.count("/") == 1 else self.path
 
     @property
-    def key(self) -> str:
+    def full_name(self) -> str:
         """Return the full name with tag or digest: `docker.io/library/web:latest`."""
         return f"{self.repository}{self._ending}"
 
     @property
-    def familiar(self) -> str:
+    def familiar_name(self) -> str:
         """Return the short name with tag or digest: `web:latest`."""
         return f"{self.familiar_repository}{self._ending}"
 
     @property
-    def target(self) -> str:
+    def digest_or_tag(self) -> str:
         """Return what to request from a registry: the digest, or the tag if there is no digest."""
         return self.digest or self.tag
 
@@ -93,7 +93,7 @@ def parse(text: str) -> Reference:
     return Reference(host=host, path=path, tag=tag or ("" if digest else "latest"), digest=digest)
 
 
-def is_shared(text: str) -> bool:
+def is_shared_image(text: str) -> bool:
     """Whether `text` is the name of a shared image, for which no registry is asked."""
     return text.startswith(f"{SHARED_HOST}/")
 
@@ -103,7 +103,7 @@ def has_tag_or_digest(text: str) -> bool:
     return "@" in text or ":" in _split_host(text)[1]
 
 
-def retagged(name: str, tag: str) -> str:
+def replace_tag(name: str, tag: str) -> str:
     """Return `name` with `tag`. If `name` already has a tag, `tag` replaces it.
 
     `tag` can also be a digest. If `tag` is "", return `name` unchanged.
@@ -123,15 +123,17 @@ def with_tag(repository: str, tag: str = "") -> Reference:
     """
     if "@" in repository:
         raise Invalid(f"image {repository!r}: a digest cannot be given to an image")
-    reference = parse(retagged(repository, tag))
+    reference = parse(replace_tag(repository, tag))
     if is_digest(f"sha256:{reference.familiar_repository}"):
         raise Invalid(f"image {repository!r}: 64 hexadecimal digits are an id, not a name")
     if reference.familiar_repository == "sha256":
-        raise Invalid(f"image {reference.familiar}: that may be an id, too; choose another name")
+        raise Invalid(
+            f"image {reference.familiar_name}: that may be an id, too; choose another name"
+        )
     return reference
 
 
-def registry_of(address: str) -> str:
+def registry_host(address: str) -> str:
     """Return the host in the address of a registry. For Docker Hub, this is docker.io.
 
     `address` can also be a URL, or "" for Docker Hub. The result is used to find the credentials to
@@ -143,20 +145,20 @@ def registry_of(address: str) -> str:
     return DEFAULT_HOST if host in hub else host
 
 
-def server_key(host: str) -> str:
+def auth_config_key(host: str) -> str:
     """Return the key under which the docker command stores and sends the credentials to `host`."""
     return "https://index.docker.io/v1/" if host == DEFAULT_HOST else host
 
 
-def login_keys(keys: Iterable[str], host: str) -> list[str]:
+def matching_auth_keys(keys: Iterable[str], host: str) -> list[str]:
     """Return those `keys` of credentials that name the registry `host`, the preferred key first.
 
     Older docker commands also stored credentials under https://HOST/v1/. A login by browser stores
     tokens, which are no passwords, under further paths of Docker Hub.
     """
-    host = registry_of(host)
-    found = [key for key in keys if registry_of(key) == host]
-    return sorted(found, key=lambda key: key != server_key(host))
+    host = registry_host(host)
+    found = [key for key in keys if registry_host(key) == host]
+    return sorted(found, key=lambda key: key != auth_config_key(host))
 
 
 def is_digest(text: str) -> bool:

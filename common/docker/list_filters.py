@@ -9,7 +9,7 @@ from common.errors import Invalid
 _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
 
 
-def check_names(wanted: Collection[str], known: Collection[str]) -> None:
+def check_filter_names(wanted: Collection[str], known: Collection[str]) -> None:
     """Raise Invalid if a filter in `wanted` is not in `known`."""
     if unknown := set(wanted) - set(known):
         names = ", ".join(sorted(known))

@@ -9,7 +9,7 @@ import struct
 SUPPORTED = ("x86_64", "aarch64")
 
 
-def problem(machine: str = "", bits: int = 0) -> str:
+def unsupported_reason(machine: str = "", bits: int = 0) -> str:
     """Return the reason why Shoal cannot run on a machine, or "" if it can.
 
     `machine` is its architecture. `bits` is 64 for a 64-bit Python program, and 32 for a 32-bit

@@ -8,7 +8,7 @@ _LINKS = ("shoal", "br-")
 _NONE: Mapping[str, bool] = {}
 
 
-def commands(place: str, chain: str, bridges: Mapping[str, bool] = _NONE) -> tuple[str, ...]:
+def nft_commands(place: str, chain: str, bridges: Mapping[str, bool] = _NONE) -> tuple[str, ...]:
     """Return the commands that add missing rules to a chain which drops forwarded packets.
 
     `place`: the chain's address family, table and name. `chain`: the chain as `nft` lists it.

@@ -6,6 +6,6 @@ INSTALL = "install restic 0.14 or later: apt install restic openssh-client"
 PATH = "/usr/local/bin:/usr/bin"  # restic's container sees only what is under /usr
 
 
-def find(program: str = "restic") -> str:
+def find_binary(program: str = "restic") -> str:
     """Return the program's path, or ""."""
     return shutil.which(program, path=PATH) or ""

@@ -43,50 +43,50 @@ class Caller(Model, frozen=True, kw_only=True):
     via: str
     role: AccessRole
     stacks: tuple[str, ...]
-    proven_images: tuple[str, ...] = ()  # see `UnprovenImages`
+    proven_images: tuple[str, ...] = ()  # see `ImageAccessUnverified`
     task: str = ""  # for a service: the id of the task that sends
 
     @property
     def is_admin(self) -> bool:
         return self.role is AccessRole.ADMIN
 
-    def has_stack(self, stack: str) -> bool:
+    def can_access_stack(self, stack: str) -> bool:
         """Whether the role holds for `stack`. "" stands for objects outside of stacks."""
         return ALL_STACKS in self.stacks or (stack != "" and stack in self.stacks)
 
     @property
-    def signature(self) -> str:
+    def audit_name(self) -> str:
         """Return the name for records. Whoever may deploy could call a service "root"."""
         return f"service:{self.name}" if self.via == "service" else self.name
 
     @property
-    def tenant(self) -> str:
+    def tenant_key(self) -> str:
         """Return a name that is equal for all callers with the same stacks."""
         return hashlib.sha256(",".join(sorted(self.stacks)).encode()).hexdigest()[:16]
 
     @property
-    def limit(self) -> str:
+    def permission_summary(self) -> str:
         """Say what this caller may do, such as "ci may only view stack shop"."""
         which = f"stack{'s' if len(self.stacks) > 1 else ''} {', '.join(self.stacks)}"
         which = "all stacks" if ALL_STACKS in self.stacks else which
         return f"{self.name} may only {self.role.value} {which}"
 
-    def lacks(self, role: AccessRole) -> Forbidden:
-        return Forbidden(f"{self.limit}; this needs the role {role.value}")
+    def missing_role_error(self, role: AccessRole) -> Forbidden:
+        return Forbidden(f"{self.permission_summary}; this needs the role {role.value}")
 
 
-class ImageClaim(NamedTuple):
+class ImageWithAuth(NamedTuple):
     image: str
     auth: RegistryAuth | None
 
 
-class UnprovenImages(Forbidden):
+class ImageAccessUnverified(Forbidden):
     """Nodes may have these images from another stack's credentials.
 
     The change is possible once their registries have accepted the caller's own credentials.
     """
 
-    def __init__(self, caller: Caller, claims: Sequence[ImageClaim]) -> None:
+    def __init__(self, caller: Caller, claims: Sequence[ImageWithAuth]) -> None:
         super().__init__(
             f"{caller.name} may use image {claims[0].image} only if its registry allows that; log "
             "in, and add --with-registry-auth",
@@ -96,7 +96,7 @@ class UnprovenImages(Forbidden):
         self.claims = claims
 
 
-class NewAccess(Model, frozen=True, kw_only=True):
+class AccessCreate(Model, frozen=True, kw_only=True):
     """The body of `POST /shoal/access`. Without stacks, discover and view hold for all."""
 
     name: str

@@ -6,7 +6,7 @@ import enum
 from common.model.base import Model, Object
 
 
-class Told(Model, frozen=True, kw_only=True):
+class NotifiedError(Model, frozen=True, kw_only=True):
     """An error that a receiver has heard of, and not yet of its end."""
 
     kind: str
@@ -20,11 +20,11 @@ class Alert(Object, frozen=True, kw_only=True):
     name: str
     url: str
     is_heartbeat: bool = False  # True: it gets no messages, but a call each minute without errors
-    told: tuple[Told, ...] = ()  # stored, so that a new leader repeats and forgets nothing
+    told: tuple[NotifiedError, ...] = ()  # stored, so that a new leader repeats and forgets nothing
     error: str = ""  # why the last call has failed
 
 
-class NewAlert(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AlertCreate(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The body of `POST /shoal/alerts`."""
 
     url: str

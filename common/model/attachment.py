@@ -27,6 +27,6 @@ class ContainerAttachment(Object, frozen=True, kw_only=True):
     on_node: bool = False
 
     @property
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether the container can be connected to the network."""
         return bool(self.address) or self.on_node

@@ -3,7 +3,7 @@
 import datetime as dt
 
 from common.model.base import Model, Object
-from common.printable import printable
+from common.redaction import redact_credentials
 
 PATH = "/audit"  # at the cluster's port of a manager; takes a list of records
 TEXT_MAX = 300  # characters of each text in a record
@@ -13,7 +13,7 @@ class AuditRecord(Model, frozen=True, kw_only=True, omit_defaults=False):
     """One act of a client. It never contains a secret value."""
 
     time: dt.datetime
-    who: str  # `Caller.signature`
+    who: str  # `Caller.audit_name`
     via: str  # `Caller.via`
     action: str  # such as create, update, remove, exec or start
     kind: str  # of the object, such as service or container
@@ -40,7 +40,7 @@ class AuditPage(Object, frozen=True, kw_only=True):
     size: int = 0  # bytes of memory that the full pages take
 
 
-def clipped(text: str) -> str:
+def sanitize_audit_text(text: str) -> str:
     """Return `text` as a record may have it: short, valid UTF-8, and without logins in URLs."""
-    text = printable(text[: 4 * TEXT_MAX]).encode(errors="replace").decode()
+    text = redact_credentials(text[: 4 * TEXT_MAX]).encode(errors="replace").decode()
     return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"

@@ -31,7 +31,7 @@ class Repository(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return f"Repository({self.address!r})"
 
 
-class Kit(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RecoveryKit(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """All that a user needs besides the repository to get a cluster back."""
 
     repository: Repository
@@ -74,7 +74,7 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     notice if they write to one repository.
     """
 
-    kit: Kit
+    kit: RecoveryKit
     schedule: str  # as in crontab
     keep: str  # see `manager/backups/retention.py`
     # New machines do not have the restored cluster's volumes yet, so no task starts, and no
@@ -89,7 +89,7 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     def is_drill(self) -> bool:
         return self.recovery is not None and self.recovery.is_drill
 
-    def lineage(self, end: dt.datetime) -> dict[str, dt.datetime]:
+    def next_ancestors(self, end: dt.datetime) -> dict[str, dt.datetime]:
         """Return the `ancestors` of a plan that continues this one from `end` on."""
         return (self.ancestors or {"": self.created_at}) | {self.id: end}
 
@@ -111,7 +111,7 @@ class DataLoss(Model, frozen=True, kw_only=True):
 class BackupStatus(Object, frozen=True, kw_only=True):
     """The last results for the volume `id`, for CLUSTER or for REPOSITORY."""
 
-    made_at: dt.datetime | None = None  # of the last good backup; see `version_of`
+    made_at: dt.datetime | None = None  # of the last good backup; see `backup_version`
     size: int = 0  # of its files, in bytes
     warning: str = ""  # about it
     failed_at: dt.datetime | None = None  # of the last attempt, unless that has succeeded
@@ -129,20 +129,20 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     layer_data: dict[str, tuple[str, ...]] = {}
 
 
-def version_of(made_at: dt.datetime) -> str:
+def backup_version(made_at: dt.datetime) -> str:
     """Return the name by which users choose a backup, such as 2026-03-01T03:00:00Z."""
     return made_at.astimezone(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-class NewBackupPlan(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class BackupPlanCreate(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The body of `POST /shoal/backups`. An empty setting keeps its value, or gets its default."""
 
-    kit: Kit
+    kit: RecoveryKit
     schedule: str = ""
     keep: str = ""
 
 
-class Covered(Model, frozen=True, kw_only=True):
+class BackedUpVolume(Model, frozen=True, kw_only=True):
     """A volume that backups cover, or CLUSTER, as the API shows it."""
 
     name: str
@@ -152,7 +152,7 @@ class Covered(Model, frozen=True, kw_only=True):
     status: BackupStatus | None = None
 
 
-class Uncovered(Model, frozen=True, kw_only=True):
+class MountWithoutBackup(Model, frozen=True, kw_only=True):
     """A volume, the directory of a bind mount, or SERVICE:PATH, that has no backup."""
 
     name: str
@@ -170,6 +170,6 @@ class BackupOverview(Model, frozen=True, kw_only=True):
     next_at: dt.datetime | None = None
     is_recovering: bool = False
     is_drill: bool = False
-    covered: tuple[Covered, ...] = msgspec.field(default_factory=lambda: ())
-    uncovered: tuple[Uncovered, ...] = msgspec.field(default_factory=lambda: ())
+    covered: tuple[BackedUpVolume, ...] = msgspec.field(default_factory=lambda: ())
+    uncovered: tuple[MountWithoutBackup, ...] = msgspec.field(default_factory=lambda: ())
     note: str = ""  # one line about data without any backup, for `shoal why`; "": there is none

@@ -19,7 +19,7 @@ _WORDS |= {word.lower(): word for word in ("PID", "TLS", "TTY", "UID", "URL", "V
 _WORDS |= {"cas": "CAs", "cpus": "CPUs", "ids": "IDs", "ips": "IPs"}
 
 
-def docker_name(field: str) -> str:
+def docker_field_name(field: str) -> str:
     """Return Docker's name of a field: `node_id` becomes `NodeID`.
 
     A field whose name in Docker differs from this form sets `name` itself.
@@ -31,7 +31,7 @@ class Model(
     msgspec.Struct,
     frozen=True,
     kw_only=True,
-    rename=docker_name,
+    rename=docker_field_name,
     omit_defaults=True,
     gc=False,
 ):

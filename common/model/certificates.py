@@ -1,6 +1,6 @@
 """Certificates for the host names of routes, and the account that orders them by ACME (RFC 8555).
 
-Both contain private keys, which the API never returns. Only `manager/certificates` writes them.
+Both contain private keys, which the API never returns. Only `manager/acme` writes them.
 """
 
 import datetime as dt
@@ -46,7 +46,7 @@ class AcmeAccount(Object, frozen=True, kw_only=True):
         return f"AcmeAccount(directory={self.directory!r})"
 
 
-class Order(Model, frozen=True, kw_only=True):
+class AcmeOrder(Model, frozen=True, kw_only=True):
     """An order that the authority has accepted. A new leader continues it."""
 
     url: str
@@ -57,7 +57,7 @@ class Order(Model, frozen=True, kw_only=True):
         return f"Order(url={self.url!r})"
 
 
-class Attempts(Model, frozen=True, kw_only=True):
+class IssuanceAttempts(Model, frozen=True, kw_only=True):
     """The attempts to get a certificate since the last success."""
 
     directory: str = ""  # the authority that they went to
@@ -65,7 +65,7 @@ class Attempts(Model, frozen=True, kw_only=True):
     count: int = 0
     retry_at: dt.datetime = ZERO_TIME
     limited_until: dt.datetime = ZERO_TIME  # the authority's own pause, which no user can end
-    order: Order | None = None
+    order: AcmeOrder | None = None
 
 
 class Certificate(Object, frozen=True, kw_only=True):
@@ -82,11 +82,11 @@ class Certificate(Object, frozen=True, kw_only=True):
     directory: str = ""  # the authority that issued `chain`
     renew_at: dt.datetime = ZERO_TIME
     ask_at: dt.datetime = ZERO_TIME  # when to ask the authority if it wants an earlier renewal
-    attempts: Attempts = Attempts()
+    attempts: IssuanceAttempts = IssuanceAttempts()
     reason_code: str = ""  # of `status`, unless that is empty; earlier releases do not keep it
 
     @property
-    def cause(self) -> Cause:
+    def failure_cause(self) -> Cause:
         known = reasons.parse(self.reason_code)
         return Cause(known or legacy_messages.certificate_reason(self.status), self.status)
 

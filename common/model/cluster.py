@@ -113,7 +113,7 @@ class RootCA(Model, frozen=True, kw_only=True):
     former: tuple[str, ...] = ()  # former root certificates (PEM)
 
     @property
-    def trusted(self) -> str:
+    def trust_bundle(self) -> str:
         """Return all root certificates that nodes should trust, as one text.
 
         The current root certificate is first.
@@ -121,7 +121,7 @@ class RootCA(Model, frozen=True, kw_only=True):
         return "".join((self.certificate, self.next_certificate, *self.former))
 
     @property
-    def wanted(self) -> str:
+    def target_root(self) -> str:
         """Return the root certificate that the cluster has at the end of a replacement."""
         return self.next_certificate or self.certificate
 
@@ -144,7 +144,7 @@ def ingress_address(node_pool: str) -> IPv4Interface:
     return IPv4Interface((pool.network_address + 2, pool.prefixlen))
 
 
-def node_numbers(node_pool: str, subnet: IPv4Network | IPv6Network) -> range:
+def overlapping_node_subnets(node_pool: str, subnet: IPv4Network | IPv6Network) -> range:
     """Return the numbers of the nodes' subnets in `node_pool` that overlap with `subnet`."""
     pool = IPv4Network(node_pool)
     if not pool.overlaps(subnet):
@@ -155,7 +155,7 @@ def node_numbers(node_pool: str, subnet: IPv4Network | IPv6Network) -> range:
     return range(first >> bits, (last >> bits) + 1)
 
 
-def node_room(node_pool: str) -> int:
+def max_node_count(node_pool: str) -> int:
     """Return the maximum number of nodes in a cluster.
 
     Each node has a subnet of `node_pool`. The first and the last subnet are not for nodes.

@@ -7,12 +7,12 @@ import msgspec
 from common.model.base import Model, Object
 from common.model.image import RegistryAuth
 from common.model.stack import StackSpec
-from common.verdict import State
+from common.verdict import VerdictState
 
 RUNNING, SUCCEEDED, FAILED, OVERTAKEN = "running", "succeeded", "failed", "overtaken"
 
 
-class Step(Model, frozen=True, kw_only=True):
+class DeploymentStep(Model, frozen=True, kw_only=True):
     """What a deployment does with one service.
 
     The service gets its spec when the steps that it `awaits` are ready; until then it is held.
@@ -35,7 +35,7 @@ class Step(Model, frozen=True, kw_only=True):
     is_ready: bool = False
 
     @property
-    def is_held(self) -> bool:
+    def is_pending(self) -> bool:
         return self.applied_at is None
 
 
@@ -52,7 +52,7 @@ class Deployment(Object, frozen=True, kw_only=True):
     packed: bytes = b""
     files: tuple[str, ...] = ()  # ids of the versions of its secrets and configs
     images: tuple[str, ...] = ()
-    steps: tuple[Step, ...] = ()
+    steps: tuple[DeploymentStep, ...] = ()
     by: str = ""
     via: str = ""  # as in `Caller`
     limited_to: tuple[str, ...] | None = None  # the stacks of the sender's role; None: an admin
@@ -67,14 +67,14 @@ class Deployment(Object, frozen=True, kw_only=True):
     failed_task: str = ""  # id of the task whose log may have the cause
 
     @property
-    def verdict(self) -> State:
+    def verdict(self) -> VerdictState:
         """An unverified deployment is SUCCEEDED with an `error`, which release 0.4.0 can read."""
         if self.state == SUCCEEDED:
-            return State.UNVERIFIED if self.error else State.READY
-        return State.WAITING if self.state == RUNNING else State.FAILED
+            return VerdictState.UNVERIFIED if self.error else VerdictState.READY
+        return VerdictState.WAITING if self.state == RUNNING else VerdictState.FAILED
 
 
-class Request(Model, frozen=True, kw_only=True):
+class DeploymentOptions(Model, frozen=True, kw_only=True):
     """What a client says with a deployment or a rollback.
 
     The request is refused unless `after` is the number of the stack's last deployment; 0 means that
@@ -87,7 +87,7 @@ class Request(Model, frozen=True, kw_only=True):
     author: str = ""  # the user's name in git, as many share one login; nobody checks it
 
 
-class DeploymentRequest(Request, frozen=True, kw_only=True):
+class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     """`notes` are digests of what the client has printed, so that the next one can be shorter."""
 
     stack: StackSpec = msgspec.field(default_factory=StackSpec)
@@ -96,5 +96,5 @@ class DeploymentRequest(Request, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()
 
 
-class RollbackRequest(Request, frozen=True, kw_only=True):
+class RollbackRequest(DeploymentOptions, frozen=True, kw_only=True):
     to: int = 0  # 0: the last good deployment before the current one

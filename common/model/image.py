@@ -40,7 +40,7 @@ class RegistryAuth(msgspec.Struct, frozen=True, kw_only=True):
         return f"RegistryAuth(username={self.username!r}, …)"
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether this object has no credentials.
 
         Some clients send the header even if the user is not logged in.

@@ -42,7 +42,7 @@ class NetworkSpec(Model, frozen=True, kw_only=True):
     check_duplicate: bool = False
 
     @property
-    def encrypted(self) -> bool:
+    def is_encrypted(self) -> bool:
         """Whether nodes encrypt the traffic of this network between them (`--opt encrypted`)."""
         return ENCRYPTED in (self.options or {})
 
@@ -54,7 +54,7 @@ INGRESS = "ingress"
 
 
 class Network(Object, frozen=True, kw_only=True):
-    """An overlay network, or a network that each node creates itself (`on_nodes`).
+    """An overlay network, or a network that each node creates itself (`is_node_local`).
 
     The allocator sets `vni` and `ipam` of overlay networks. Before that, `vni` is 0.
     """
@@ -66,12 +66,12 @@ class Network(Object, frozen=True, kw_only=True):
     allocation_error: str = ""
 
     @property
-    def on_nodes(self) -> bool:
+    def is_node_local(self) -> bool:
         """Whether each node creates the network itself, for its own tasks."""
         return self.spec.driver not in ("", OVERLAY)
 
 
-def ingress(
+def build_ingress_network(
     cluster_id: str,
     node_pool: str,
     name: str = INGRESS,

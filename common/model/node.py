@@ -91,7 +91,7 @@ class NodeDescription(Model, frozen=True, kw_only=True):
     tunnel_key: str = ""
     csi_info: tuple[NodeCSIInfo, ...] = ()
 
-    def warnings_of(self, *wanted: Reason) -> list[str]:
+    def warnings_with_reason(self, *wanted: Reason) -> list[str]:
         """Return the warnings with one of these reasons. Nodes send only their texts."""
         return [text for text in self.warnings if legacy_messages.node_reason(text) in wanted]
 
@@ -107,7 +107,7 @@ class VolumeInventory(Model, frozen=True, kw_only=True):
     stacks: dict[str, str] = {}  # of the plain volumes with a stack's label: volume -> stack
 
 
-class LostPath(Model, frozen=True, kw_only=True):
+class UnreachablePeer(Model, frozen=True, kw_only=True):
     """Another node that does not answer full-size probes through the overlay data path."""
 
     node_id: str
@@ -117,11 +117,11 @@ class LostPath(Model, frozen=True, kw_only=True):
     refused_there: tuple[str, ...] = ()
 
 
-class NodeChecks(Model, frozen=True, kw_only=True):
+class NodeCheckResults(Model, frozen=True, kw_only=True):
     """The results of the leader's regular checks of a node."""
 
     mtu: int = 0  # that of the node's interface, or its setting
-    lost: tuple[LostPath, ...] = ()
+    lost: tuple[UnreachablePeer, ...] = ()
     lossy: tuple[str, ...] = ()  # ids of the nodes that answer only some of its probes
     clock_s: int = 0  # seconds that its clock is ahead of the leader's; 0 if they about agree
     conntrack_full: int = 0  # the size of its conntrack table if that is nearly full, else 0
@@ -190,4 +190,4 @@ class Node(Object, frozen=True, kw_only=True):
     spec_version: Version | None = None  # changes only when `spec` changes
     # None: unknown, because the node has a release before 0.3.0, or too many volumes to report
     volumes: VolumeInventory | None = None
-    checks: NodeChecks | None = None  # None: not checked yet, or a release before 0.3.0
+    checks: NodeCheckResults | None = None  # None: not checked yet, or a release before 0.3.0

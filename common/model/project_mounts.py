@@ -61,7 +61,7 @@ def from_label(text: str) -> tuple[ProjectMount, ...]:
         raise Invalid(f"container label {LABEL}: {error}; deploy the stack again") from error
 
 
-def of(spec: ContainerSpec | None) -> tuple[ProjectMount, ...]:
+def from_spec(spec: ContainerSpec | None) -> tuple[ProjectMount, ...]:
     """Return the project mounts of a container whose spec has passed `check`."""
     try:
         return from_label(spec.labels[LABEL]) if spec is not None and LABEL in spec.labels else ()
@@ -121,7 +121,7 @@ def _is_name(name: str) -> bool:
     return is_short and name not in ("", ".", "..") and "\0" not in name
 
 
-def clean_target(target: str) -> str:
+def normalize_target(target: str) -> str:
     """Return the target of a mount as the engine stores it."""
     return posixpath.normpath("/" + target.lstrip("/"))
 
@@ -135,10 +135,10 @@ def check(spec: ContainerSpec) -> None:
     if len(mounts) > MOUNTS_MAX:
         raise Invalid(f"{len(mounts)} paths of the project are mounted; use at most {MOUNTS_MAX}")
     given = {secret.file.name for secret in spec.secrets if secret.file}
-    taken = {clean_target(mount.target) for mount in spec.mounts}
+    taken = {normalize_target(mount.target) for mount in spec.mounts}
     seen = set()
     for mount in mounts:
-        target = clean_target(mount.target)
+        target = normalize_target(mount.target)
         if not mount.target.startswith("/") or target == "/" or "\0" in target:
             raise Invalid(f"mount target {mount.target[:200]!r} is not an absolute path below /")
         if target in seen or (mount.kind == "copy" and target in taken):

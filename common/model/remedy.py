@@ -1,7 +1,7 @@
 """Defines a remedy: text for people, with commands that are lists of arguments.
 
-Only `program` and `command` make a command. Every string is text, whatever it looks like, so a
-label or an error cannot become a button. Build a remedy with `+`:
+Only `shell_command` and `command` make a command. Every string is text, whatever it looks like, so
+a label or an error cannot become a button. Build a remedy with `+`:
 
     "go back: " + command("service", "rollback", name) + OR + "correct the cause"
 """
@@ -14,7 +14,7 @@ from typing import NoReturn, TypeAlias
 from common.model.base import Model
 
 
-class Part(Model, frozen=True):
+class RemedyPart(Model, frozen=True):
     """A piece of a remedy. The `text` of a command is its arguments, quoted for a shell."""
 
     text: str
@@ -25,13 +25,13 @@ class Part(Model, frozen=True):
 class Remedy(Model, frozen=True):
     """What to do about a problem. `str` returns it as prose."""
 
-    parts: tuple[Part, ...] = ()
+    parts: tuple[RemedyPart, ...] = ()
 
     def __add__(self, other: "Words") -> "Remedy":
-        return Remedy(self.parts + parts_of(other))
+        return Remedy(self.parts + to_remedy_parts(other))
 
     def __radd__(self, other: str) -> "Remedy":
-        return Remedy(parts_of(other) + self.parts)
+        return Remedy(to_remedy_parts(other) + self.parts)
 
     def __str__(self) -> str:
         return "".join(part.text for part in self.parts)
@@ -41,33 +41,35 @@ class Remedy(Model, frozen=True):
 
 
 Words: TypeAlias = str | Remedy
-OR = Remedy((Part("; or ", separates=True),))
+OR = Remedy((RemedyPart("; or ", separates=True),))
 
 
-def program(*words: object) -> Remedy:
+def shell_command(*words: object) -> Remedy:
     """Return the command with the arguments `words`."""
     arguments = tuple(map(str, words))
-    return Remedy((Part(shlex.join(arguments), arguments),))
+    return Remedy((RemedyPart(shlex.join(arguments), arguments),))
 
 
 def command(*words: object) -> Remedy:
     """Return a `shoal` command."""
-    return program("shoal", *words)
+    return shell_command("shoal", *words)
 
 
-def parts_of(words: Words) -> tuple[Part, ...]:
+def to_remedy_parts(words: Words) -> tuple[RemedyPart, ...]:
     if isinstance(words, Remedy):
         return words.parts
-    return (Part(words),) if words else ()
+    return (RemedyPart(words),) if words else ()
 
 
-def joined(between: Words, pieces: Iterable[Words]) -> Remedy:
+def join_remedies(between: Words, pieces: Iterable[Words]) -> Remedy:
     """Return `pieces` with `between` between them, like `str.join`."""
-    parts = [part for piece in pieces for part in (*parts_of(between), *parts_of(piece))]
-    return Remedy(tuple(parts[len(parts_of(between)) :]))
+    parts = [
+        part for piece in pieces for part in (*to_remedy_parts(between), *to_remedy_parts(piece))
+    ]
+    return Remedy(tuple(parts[len(to_remedy_parts(between)) :]))
 
 
-def alternatives(words: Words) -> tuple[Remedy, ...]:
+def split_alternatives(words: Words) -> tuple[Remedy, ...]:
     """Return the ways that `OR` separates in `words`."""
-    groups = groupby(parts_of(words), lambda part: part.separates)
+    groups = groupby(to_remedy_parts(words), lambda part: part.separates)
     return tuple(Remedy(tuple(parts)) for separates, parts in groups if not separates)

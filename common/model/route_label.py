@@ -50,7 +50,7 @@ def parse(label: str, text: str) -> tuple[Route, ...]:
     return tuple(found.values())
 
 
-def ports(labels: Mapping[str, str]) -> frozenset[int]:
+def target_ports(labels: Mapping[str, str]) -> frozenset[int]:
     """Return the target ports of a service's routes; none if its label is missing or invalid."""
     try:
         return frozenset(route.port for route in parse(ROUTE, labels.get(ROUTE, "")))
@@ -58,7 +58,7 @@ def ports(labels: Mapping[str, str]) -> frozenset[int]:
         return frozenset()
 
 
-def hosts(label: str, text: str) -> tuple[str, ...]:
+def parse_hosts(label: str, text: str) -> tuple[str, ...]:
     """Return the hosts in `text`, such as www.example.com,example.org. Raises Invalid."""
     found: dict[str, None] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
@@ -75,7 +75,7 @@ def hosts(label: str, text: str) -> tuple[str, ...]:
     return tuple(found)
 
 
-def check(label: str, text: str) -> str:
+def parse_check_path(label: str, text: str) -> str:
     """Return `text` if it is a path, with or without a query, or "off". Raises Invalid."""
     is_path = len(text) <= _PATH_MAX and re.fullmatch(r"/[A-Za-z0-9._~%/?&=+,:@-]*", text)
     if not is_path and text != CHECK_OFF:

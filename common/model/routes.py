@@ -21,20 +21,20 @@ CHECK_OFF = "off"  # as the label shoal.route.check: any status is right
 WILDCARD = "*."  # a host that begins like this stands for all names with one more label
 
 
-def wildcard_of(host: str) -> str:
+def wildcard_for_host(host: str) -> str:
     """Return the wildcard that stands for `host`, such as *.example.com for a.example.com."""
     return WILDCARD + host.partition(".")[2]
 
 
-def check_path(prefix: str, check: str) -> str:
+def health_check_path(prefix: str, check: str) -> str:
     """Return the page that shows whether the route with the path `prefix` works."""
     if check in ("", CHECK_OFF):
         return prefix or "/"
     return check if f"{check.partition('?')[0]}/".startswith(f"{prefix}/") else prefix + check
 
 
-def is_proxy(task: "Task") -> bool:
+def is_proxy_task(task: "Task") -> bool:
     """Whether `task` is a proxy. The name is not enough: it was free in earlier releases."""
     return task.service_annotations.name == PROXY and any(
-        wish.target == NETWORK_ID for wish in task.spec.networks
+        attachment.target == NETWORK_ID for attachment in task.spec.networks
     )

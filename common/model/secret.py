@@ -25,7 +25,7 @@ class SecretSpec(Annotations, frozen=True, kw_only=True):
     templating: Driver | None = None
 
     @property
-    def kept_by(self) -> str:
+    def driver_name(self) -> str:
         """Return the name of the plugin that provides the data, or "" if the cluster stores it."""
         return self.driver.name if self.driver is not None else ""
 

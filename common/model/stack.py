@@ -42,7 +42,7 @@ class Stack(Object, frozen=True, kw_only=True):
     inputs: StackInputs | None = None
 
 
-class StackPart(Model, frozen=True, kw_only=True):
+class StackObjectChange(Model, frozen=True, kw_only=True):
     """One object of a stack, and what a deployment does to it.
 
     `kind` is service, network, secret, config or variables. `action` is create, update, keep or

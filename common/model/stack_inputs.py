@@ -6,7 +6,7 @@ PROJECT = ""  # stands for the path of .env or --env-file, whose variables the c
 Scope = tuple[tuple[str, ...], ...]  # the env files of each `include`, from the outermost
 
 
-class Variable(Model, frozen=True, kw_only=True):
+class EnvVariable(Model, frozen=True, kw_only=True):
     """One line of an env file.
 
     `text` can refer to other variables, so $$ is a dollar sign. Without it, the value is that of
@@ -23,7 +23,7 @@ class Variable(Model, frozen=True, kw_only=True):
 
 class EnvFile(Model, frozen=True, kw_only=True):
     path: str  # relative to the project's directory, or PROJECT
-    variables: tuple[Variable, ...] = ()
+    variables: tuple[EnvVariable, ...] = ()
 
 
 class StackInputs(Model, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
         return f"StackInputs({len(self.files)} files)"
 
 
-def changed_names(old: StackInputs, new: StackInputs) -> list[str]:
+def changed_variable_names(old: StackInputs, new: StackInputs) -> list[str]:
     """Return the names of the variables that differ."""
     before, after = (
         {(file.path, one) for file in inputs.files for one in file.variables}

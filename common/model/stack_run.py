@@ -7,7 +7,7 @@ from common.model.base import Model
 from common.model.extension_labels import RUN_OF
 from common.model.service import Service
 
-END = 3  # the stream of a run's last piece of output, which is a `RunEnd` as JSON
+END = 3  # the stream of a run's last piece of output, which is a `RunResult` as JSON
 
 
 class RunConfig(Model, frozen=True, kw_only=True):
@@ -23,13 +23,13 @@ class RunConfig(Model, frozen=True, kw_only=True):
     console_size: tuple[int, int] | None = None  # rows and columns
 
 
-class RunEnd(Model, frozen=True, kw_only=True):
+class RunResult(Model, frozen=True, kw_only=True):
     """How a run has ended. With `error`, the command has not run to its end."""
 
     exit_code: int | None = None
     error: str = ""
 
 
-def is_run(service: Service) -> bool:
+def is_one_off_run(service: Service) -> bool:
     """Whether `service` is a run. It has its stack's label, but is no part of a deployment."""
     return RUN_OF in service.spec.labels

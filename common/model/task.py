@@ -162,7 +162,7 @@ class ContainerSpec(Model, frozen=True, kw_only=True):
     restricted_image: bool = False
 
     @property
-    def rights(self) -> frozenset[str]:
+    def required_privileges(self) -> frozenset[str]:
         """Return the privileges that the task's node must grant (its `service_rights`)."""
         wanted = {"devices": bool(self.devices), "privileged": self.privileged}
         return frozenset(right for right, is_wanted in wanted.items() if is_wanted)
@@ -311,7 +311,8 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_volumes: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
-    # Read these through `reason` and `subject`: earlier releases neither set nor keep them.
+    # Read these through `reason` and `blocking_resource`: earlier releases neither set nor keep
+    # them.
     reason_code: str = ""
     reason_subject: str = ""
 
@@ -326,9 +327,13 @@ class TaskStatus(Model, frozen=True, kw_only=True):
         return self.state is TaskState.RUNNING and self.reason_code != Reason.RESTARTING.value
 
     @property
-    def subject(self) -> str:
+    def blocking_resource(self) -> str:
         """Return the name of the volume or network that keeps the task from a node, or ""."""
-        return self.reason_subject if self.reason_code else legacy_messages.task_subject(self.err)
+        return (
+            self.reason_subject
+            if self.reason_code
+            else legacy_messages.task_blocking_resource(self.err)
+        )
 
     def with_cause(self, cause: Cause) -> "TaskStatus":
         """Return this status with another `err`, and the code that belongs to it."""
@@ -397,10 +402,10 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def stack(self) -> str:
-        return stack_of(self.service_annotations.labels, self.spec)
+        return stack_from_labels(self.service_annotations.labels, self.spec)
 
 
-def stack_of(labels: Mapping[str, str], spec: TaskSpec) -> str:
+def stack_from_labels(labels: Mapping[str, str], spec: TaskSpec) -> str:
     """Return the stack of a service that has `labels` and tasks like `spec`, or "".
 
     A job for backups has the stack's label only on its containers, so that no deployment prunes it.

@@ -20,11 +20,11 @@ import msgspec
 from common.docker.go_template import (
     FUNCTIONS,
     BadTemplate,
-    Budget,
-    Fields,
     Functions,
+    RenderBudget,
     Template,
-    join_texts,
+    TemplateFields,
+    join_strings,
 )
 from common.errors import Invalid
 from common.model.node import NodeDescription
@@ -32,7 +32,7 @@ from common.model.task import Task
 
 _GO = ("and", "eq", "ge", "gt", "index", "le", "len", "lt", "ne", "not", "or", "print", "printf")
 _FUNCTIONS: Functions = {name: FUNCTIONS[name] for name in (*_GO, "println", "slice")} | {
-    "join": join_texts
+    "join": join_strings
 }
 _CALLS = ("env", "secret", "config")
 SIZE_MAX = 2 << 20  # maximum length of a result, about twice the maximum size of a config
@@ -55,7 +55,7 @@ _FIELDS = (
 )
 
 
-class Limit(NamedTuple):
+class TemplateLimit(NamedTuple):
     """How much work the templates of one thing may do together. A step takes some microseconds."""
 
     steps: int
@@ -64,17 +64,17 @@ class Limit(NamedTuple):
 
 
 # The leader's loops fill in the source of a mount for each task, so it has to be quick.
-SOURCE = Limit(500, 64 << 10, " for the source of a mount")
-SERVICE = Limit(20_000, 4 << 20, " for all templates of the service")
-FILES = Limit(250_000, 32 << 20, " for all secrets and configs of a task")
-STACK = Limit(500_000, 64 << 20, " for all templates of the stack")
-_budget: ContextVar[Budget | None] = ContextVar("budget", default=None)
+SOURCE = TemplateLimit(500, 64 << 10, " for the source of a mount")
+SERVICE = TemplateLimit(20_000, 4 << 20, " for all templates of the service")
+FILES = TemplateLimit(250_000, 32 << 20, " for all secrets and configs of a task")
+STACK = TemplateLimit(500_000, 64 << 20, " for all templates of the stack")
+_budget: ContextVar[RenderBudget | None] = ContextVar("budget", default=None)
 
 
 @contextlib.contextmanager
-def within(limit: Limit) -> Iterator[Budget]:
+def shared_budget(limit: TemplateLimit) -> Iterator[RenderBudget]:
     """Let all templates in this context share one budget. Outer budgets hold, too."""
-    budget = Budget(*limit, outer=_budget.get())
+    budget = RenderBudget(*limit, outer=_budget.get())
     token = _budget.set(budget)
     try:
         yield budget
@@ -82,15 +82,15 @@ def within(limit: Limit) -> Iterator[Budget]:
         _budget.reset(token)
 
 
-def effort(*specs: object) -> int:
-    """Estimate the work of checking or filling in `specs`, in the steps of `apart.calculate`."""
+def estimate_render_cost(*specs: object) -> int:
+    """Estimate the work of checking or filling in `specs`, in the steps of `run_cpu_bound`."""
     data = msgspec.msgpack.encode(specs)
     if b"{{" not in data:
         return len(data) // 20
     return sys.maxsize if b"range" in data else len(data)  # a short loop can take long
 
 
-class Context(msgspec.Struct, frozen=True):
+class TemplateContext(msgspec.Struct, frozen=True):
     """The values that templates can use."""
 
     fields: Mapping[str, str]
@@ -99,7 +99,7 @@ class Context(msgspec.Struct, frozen=True):
     calls: Mapping[str, Mapping[str, str]] = {}
 
 
-def context(task: Task, node: NodeDescription) -> Context:
+def build_template_context(task: Task, node: NodeDescription) -> TemplateContext:
     """Return the values that the templates of `task` can use on `node`.
 
     If the service is global, the slot is the node's id.
@@ -115,7 +115,7 @@ def context(task: Task, node: NodeDescription) -> Context:
         node.platform.os,
         node.platform.architecture,
     )
-    return Context(
+    return TemplateContext(
         fields=dict(zip(_FIELDS, values, strict=True)),
         labels={
             "Service": task.service_annotations.labels,
@@ -140,7 +140,7 @@ def check(text: str, *, calls: bool = False, is_secret: bool = False) -> None:
         given = dict.fromkeys(_CALLS if calls else (), _Any())
         # Only the check is strict, so that the tasks of stored services still start.
         strict = {name: _refusing_mixed_types(FUNCTIONS[name]) for name in ("eq", "ne")}
-        known = Context(dict.fromkeys(_FIELDS, "1"), {}, given)
+        known = TemplateContext(dict.fromkeys(_FIELDS, "1"), {}, given)
         _render(text, known, is_secret, {**_FUNCTIONS, **strict})
 
 
@@ -162,7 +162,7 @@ def _refusing_mixed_types(compare: Callable[..., bool]) -> Callable[..., bool]:
 def check_labels(text: str, labels: Mapping[str, str]) -> None:
     """Raise Invalid if a template would print "<no value>" for a label that the service lacks."""
     missing = [name for name in re.findall(r"\.Service\.Labels\.(\w+)", text) if name not in labels]
-    known = Context(dict.fromkeys(_FIELDS, "1"), {"Service": labels})
+    known = TemplateContext(dict.fromkeys(_FIELDS, "1"), {"Service": labels})
     if missing and "<no value>" in expand(text, known):
         raise Invalid(
             f"template {text[:80]!r} cannot be expanded: map has no entry for key "
@@ -170,7 +170,7 @@ def check_labels(text: str, labels: Mapping[str, str]) -> None:
         )
 
 
-def expand(text: str, context: Context, *, is_secret: bool = False) -> str:
+def expand(text: str, context: TemplateContext, *, is_secret: bool = False) -> str:
     """Return `text` with its templates filled in. Raises Invalid, as `check` does."""
     if "{{" not in text:
         return text
@@ -181,11 +181,11 @@ def expand(text: str, context: Context, *, is_secret: bool = False) -> str:
     return _render(text[:end], context, is_secret) + text[end:]
 
 
-def expand_source(text: str, context: Context) -> str:
+def expand_mount_source(text: str, context: TemplateContext) -> str:
     """Return the source of a mount with its templates filled in. Raises Invalid."""
     if "{{" not in text:
         return text
-    with within(SOURCE):
+    with shared_budget(SOURCE):
         return expand(text, context)
 
 
@@ -204,13 +204,15 @@ class _Missing(BadTemplate):
         self.name = name
 
 
-def _render(text: str, context: Context, is_secret: bool, basic: Functions = _FUNCTIONS) -> str:
+def _render(
+    text: str, context: TemplateContext, is_secret: bool, basic: Functions = _FUNCTIONS
+) -> str:
     functions = dict(basic)
     kinds_read: set[str] = set()
     for kind, texts in context.calls.items():
         functions[kind] = _reader(kind, texts, kinds_read)
     try:
-        budget = _budget.get() or Budget(*FILES)
+        budget = _budget.get() or RenderBudget(*FILES)
         budget.spend(_STEPS_A_TEMPLATE, len(text))
         return Template(text, functions, budget).render(_values(context), SIZE_MAX)
     except BadTemplate as error:
@@ -243,7 +245,7 @@ def _reader(kind: str, texts: Mapping[str, str], kinds_read: set[str]) -> Callab
     return read
 
 
-def _values(context: Context) -> Fields:
+def _values(context: TemplateContext) -> TemplateFields:
     """Return the values of `context` by the names that templates use."""
     found: dict[str, Any] = {}
     for path, value in context.fields.items():
@@ -257,9 +259,9 @@ def _values(context: Context) -> Fields:
     return _named(found, "")
 
 
-def _named(values: Mapping[str, Any], path: str) -> Fields:
-    """Return `values` as Fields. Error messages show `path` before a field's name."""
-    return Fields(
+def _named(values: Mapping[str, Any], path: str) -> TemplateFields:
+    """Return `values` as TemplateFields. Error messages show `path` before a field's name."""
+    return TemplateFields(
         {
             name: _named(value, f"{path}.{name}")
             if isinstance(value, dict) and name != "Labels"

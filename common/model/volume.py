@@ -15,14 +15,14 @@ from common.model.base import Model, Object
 from common.model.node import Availability, Topology
 
 
-class Scope(enum.Enum):
+class AccessScope(enum.Enum):
     """The number of nodes that can use a volume at the same time."""
 
     SINGLE = "single"
     MULTI = "multi"
 
 
-class Sharing(enum.Enum):
+class SharingMode(enum.Enum):
     """How many tasks can use a volume at the same time."""
 
     NONE = "none"  # only one task can use the volume
@@ -50,8 +50,8 @@ class AccessMode(Model, frozen=True, kw_only=True):
     they get it as a mounted file system, with the options in `mount_volume`.
     """
 
-    scope: Scope = msgspec.field(default_factory=lambda: Scope.SINGLE)
-    sharing: Sharing = msgspec.field(default_factory=lambda: Sharing.NONE)
+    scope: AccessScope = msgspec.field(default_factory=lambda: AccessScope.SINGLE)
+    sharing: SharingMode = msgspec.field(default_factory=lambda: SharingMode.NONE)
     mount_volume: MountVolume | None = None
     block_volume: BlockVolume | None = None
 
@@ -142,14 +142,14 @@ class ClusterVolume(Object, frozen=True, kw_only=True):
     error: str = ""
 
     @property
-    def access(self) -> AccessMode:
+    def access_mode(self) -> AccessMode:
         return self.spec.access_mode or AccessMode()
 
 
 class VolumeHome(Object, frozen=True, kw_only=True):
     """The node that has the files of a service's local volume, as release 0.3.0 stores it.
 
-    `manager/volume_rules/earlier_homes.py` turns it into a `VolumeRecord`.
+    `manager/volume_rules/legacy_format.py` turns it into a `VolumeRecord`.
     """
 
     volume: str
@@ -196,7 +196,7 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     """All that the cluster knows of a local volume, whose name is `id`.
 
     It outlives its services, as the files do. `manager/volume_rules/` has the rules. A directory
-    that a service writes to by a bind mount has a record, too: see `path_name`.
+    that a service writes to by a bind mount has a record, too: see `bind_record_name`.
     """
 
     copies: tuple[VolumeCopy, ...] = ()  # at most one for each node
@@ -215,16 +215,16 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     # the file has since called it external, which changes no label. None: only the labels can say.
     owner: str | None = None
 
-    def on(self, node_id: str) -> VolumeCopy | None:
+    def find_copy(self, node_id: str) -> VolumeCopy | None:
         return next((copy for copy in self.copies if copy.node_id == node_id), None)
 
-    def having(self, *states: CopyState) -> list[VolumeCopy]:
+    def copies_in_state(self, *states: CopyState) -> list[VolumeCopy]:
         return [copy for copy in self.copies if copy.state in states]
 
     @property
-    def is_path(self) -> bool:
+    def is_bind_mount(self) -> bool:
         """Whether this is the record of a bind mount, of which nodes report nothing."""
-        return is_path(self.id)
+        return is_bind_record_name(self.id)
 
     @property
     def is_outdated(self) -> bool:
@@ -232,13 +232,13 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
         return self.latest > self.generation
 
 
-def path_name(owner: str, path: str) -> str:
+def bind_record_name(owner: str, path: str) -> str:
     """Return the name under which the bind mounts of a stack or service at `path` have a record."""
     return f"{owner}:{path}"
 
 
-def is_path(name: str) -> bool:
-    """Whether `name` is a result of `path_name`. No volume has a colon in its name."""
+def is_bind_record_name(name: str) -> bool:
+    """Whether `name` is a result of `bind_record_name`. No volume has a colon in its name."""
     return ":" in name
 
 
@@ -249,7 +249,7 @@ _SET_ASIDE = re.compile(
 )
 
 
-def origin_of(name: str) -> str:
+def original_volume_name(name: str) -> str:
     """Return the volume of which a move or a restore has made the copy `name`, or ""."""
     found = _SET_ASIDE.fullmatch(name)
     return found[1] if found else ""

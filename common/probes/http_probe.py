@@ -23,7 +23,7 @@ _STATUS = re.compile(r"HTTP/1\.[01] ([1-9][0-9][0-9])\s")
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Response(NamedTuple):
+class ProbeResponse(NamedTuple):
     status: int = 0  # 0: no valid response in time
     mark: str = ""  # see `routes.MARK`
     is_maintenance: bool = False  # 503 with Retry-After
@@ -33,11 +33,11 @@ class Response(NamedTuple):
     is_loop: bool = False  # a redirect that a browser would follow endlessly
 
     @property
-    def is_good(self) -> bool:
+    def is_healthy(self) -> bool:
         return 0 < self.status < 500 and not self.is_loop
 
 
-def parse(head: bytes) -> Response:
+def parse_response(head: bytes) -> ProbeResponse:
     text = head.decode("latin-1")
 
     def header(name: str, value: str) -> str:
@@ -45,9 +45,9 @@ def parse(head: bytes) -> Response:
         return found[1] if found else ""
 
     if not (line := _STATUS.match(text)):
-        return Response()
+        return ProbeResponse()
     status = int(line[1])
-    return Response(
+    return ProbeResponse(
         status=status,
         mark=header(routes.MARK, "[a-z-]{1,20}"),
         is_maintenance=status == 503 and bool(header("Retry-After", "[!-~][ -~]{0,40}")),
@@ -57,12 +57,12 @@ def parse(head: bytes) -> Response:
     )
 
 
-def describe(path: str, status: int, *, is_loop: bool) -> str:
+def describe_status(path: str, status: int, *, is_loop: bool) -> str:
     got = f"status {status}" if status else f"no HTTP response within {RESPONSE_S:g} s"
     return f"GET {path} got {got}" + " in a redirect loop" * is_loop
 
 
-def host_for(route_host: str) -> str:
+def hostname_to_probe(route_host: str) -> str:
     return route_host.replace("*", "shoal-probe")
 
 
@@ -74,12 +74,12 @@ async def get(
     headers: str = "",
     *,
     strips: bool = False,
-) -> Response:
+) -> ProbeResponse:
     """Request a route's page, and follow redirects within the route. Raises errors of `connect`.
 
     `origin` is SCHEME://HOST, `prefix` the route's path, and `check` the label shoal.route.check.
     """
-    path = routes.check_path(prefix, check)
+    path = routes.health_check_path(prefix, check)
     headers += f"User-Agent: {routes.PROBE_AGENT}\r\nAccept: */*\r\nConnection: close\r\n"
     deadline = asyncio.get_running_loop().time() + RESPONSE_S
     visited, has_cookie = set[str](), False
@@ -100,8 +100,8 @@ async def get(
     return response._replace(is_loop=path in visited and not has_cookie)
 
 
-async def _exchange(connection: Connection, request: str, deadline: float) -> Response:
-    (reader, writer), response = connection, Response()
+async def _exchange(connection: Connection, request: str, deadline: float) -> ProbeResponse:
+    (reader, writer), response = connection, ProbeResponse()
     try:
         with contextlib.suppress(OSError, EOFError, ValueError):
             transports.write(writer, request.encode())
@@ -114,14 +114,14 @@ async def _exchange(connection: Connection, request: str, deadline: float) -> Re
     return response
 
 
-async def _read_final_head(reader: asyncio.StreamReader) -> Response:
+async def _read_final_head(reader: asyncio.StreamReader) -> ProbeResponse:
     """Skip interim responses, such as 103 Early Hints."""
     head, size = bytearray(), 0
     while size < HEAD_MAX and (line := await reader.readline()):
         head += line
         size += len(line)
         if not line.strip():
-            if (response := parse(bytes(head))).status // 100 != 1:
+            if (response := parse_response(bytes(head))).status // 100 != 1:
                 return response
             head.clear()
-    return Response()
+    return ProbeResponse()

@@ -33,7 +33,7 @@ LAYER_PATHS_MAX, LAYER_PATH_LENGTH_MAX = 3, 200  # for one task or service
 LOCKED, DAMAGED, PAUSE_TOO_SHORT = "locked", "damaged", "pause-too-short"
 
 
-class TaskVolume(msgspec.Struct, frozen=True, kw_only=True):
+class BackupVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A volume to save, to create or to check."""
 
     name: str
@@ -50,7 +50,7 @@ class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str = ""
     plan_id: str = ""
     made_at: dt.datetime | None = None  # for the new snapshots
-    volumes: tuple[TaskVolume, ...] = ()
+    volumes: tuple[BackupVolume, ...] = ()
     pause_s: float = 0.0  # SAVE: the longest pause of the volumes' writers; 0: they keep running
     task_ids: tuple[str, ...] = ()
     snapshot_ids: tuple[str, ...] = ()

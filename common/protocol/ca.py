@@ -4,16 +4,18 @@ They are JSON bodies of HTTP requests to a manager's cluster listener. Managers 
 forward the requests to the leader. But they answer /ca/root themselves, and refuse
 /raft/read-index.
 
-    GET  /ca/root                                   the root certificate, PEM; no certificate needed
-    POST /ca/issue    IssueRequest    -> Issued     a new node, by join token; no certificate needed
-    POST /ca/renew    RenewRequest    -> Issued     any node of the cluster
-    POST /ca/confirm  (empty)                       a node that uses its new certificate
-    POST /ca/abandon  (empty)                       a node that could not complete its join
-    POST /raft/join   RaftJoin        -> RaftJoined a manager joins Raft, or has a new address
-    POST /raft/leave  (empty)                       a manager leaves the cluster
-    POST /node/leave  Leaving                       a node leaves the cluster, or shuts down
-    POST /node/pause  (empty)                       a node's daemon ends, and may start again
-    POST /raft/read-index  (empty) -> ReadIndex     a manager wants to read the latest state
+    GET  /ca/root                                           the root certificate, PEM (*)
+    POST /ca/issue    IssueCertRequest -> IssuedCertificate a new node, by join token (*)
+    POST /ca/renew    RenewCertRequest -> IssuedCertificate any node of the cluster
+    POST /ca/confirm  (empty)                               a node that uses its new certificate
+    POST /ca/abandon  (empty)                               a node that could not complete its join
+    POST /raft/join   RaftJoin         -> RaftJoined        a manager joins Raft, or has moved
+    POST /raft/leave  (empty)                               a manager leaves the cluster
+    POST /node/leave  LeaveRequest                          a node leaves the cluster, or shuts down
+    POST /node/pause  (empty)                               a node's daemon ends, and may restart
+    POST /raft/read-index  (empty) -> ReadIndex            a manager wants to read the latest state
+
+(*) The caller needs no certificate.
 """
 
 import msgspec
@@ -22,17 +24,17 @@ from common.model.node import Availability
 from common.releases import FIRST
 
 
-class IssueRequest(msgspec.Struct, frozen=True, kw_only=True):
+class IssueCertRequest(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     request: str  # certificate request (PEM); only the key in it is used
     availability: Availability = Availability.ACTIVE
 
 
-class RenewRequest(msgspec.Struct, frozen=True, kw_only=True):
+class RenewCertRequest(msgspec.Struct, frozen=True, kw_only=True):
     request: str
 
 
-class Issued(msgspec.Struct, frozen=True, kw_only=True):
+class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """The answer with a new certificate. Only the key in it comes from the node's request."""
 
     node_id: str
@@ -54,7 +56,7 @@ class RaftJoin(msgspec.Struct, frozen=True, kw_only=True):
     release: str = FIRST  # release of the manager that sends the request
 
 
-class Leaving(msgspec.Struct, frozen=True, kw_only=True):
+class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Releases before 0.4.0 send no body, and ignore this one."""
 
     for_good: bool = False  # False if the machine only shuts down

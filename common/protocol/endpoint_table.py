@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from common.model.network import NetworkSpec
-from common.wire.messagepack import array
+from common.wire.messagepack import encode_array
 
 # Fields for IPv6 are UNSET if they have no value, and messages do not contain them then. So older
 # daemons, which do not know these fields, calculate the same digests if nothing uses IPv6.
@@ -50,7 +50,7 @@ class OverlayNetwork(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="n
     encrypted: bool = False
 
 
-class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True, tag="node-network"):
+class NodeLocalNetwork(msgspec.Struct, frozen=True, kw_only=True, tag="node-network"):
     """A network of the cluster that each node creates itself, if the node has tasks on it."""
 
     id: str
@@ -115,7 +115,7 @@ class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="ser
     ports: tuple[PublishedPort, ...] = ()  # only ports of mode ingress
     vips6: dict[str, str] | UnsetType = UNSET
 
-    def addresses(self, network_id: str) -> tuple[str, ...]:
+    def virtual_ips(self, network_id: str) -> tuple[str, ...]:
         """Return the VIPs of the service on one network."""
         vip = self.vips.get(network_id)
         vip6 = self.vips6.get(network_id) if self.vips6 else None
@@ -139,15 +139,17 @@ class IngressBackend(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="i
     ports: tuple[PublishedPort, ...] | UnsetType = UNSET
 
 
-NetworkItem = Peer | OverlayNetwork | NodeNetwork | OverlayEndpoint | ServiceEntry | IngressBackend
+NetworkItem = (
+    Peer | OverlayNetwork | NodeLocalNetwork | OverlayEndpoint | ServiceEntry | IngressBackend
+)
 
 
-def key(item: NetworkItem) -> tuple[str, ...]:
+def entry_key(item: NetworkItem) -> tuple[str, ...]:
     """Return the key of `item` in the endpoint table. The table has one item for each key."""
     match item:
         case Peer():
             return ("peer", item.node_id)
-        case OverlayNetwork() | NodeNetwork():
+        case OverlayNetwork() | NodeLocalNetwork():
             return ("network", item.id)
         case OverlayEndpoint():
             return ("endpoint", item.network_id, item.task_id)
@@ -161,7 +163,7 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _MODULUS = 1 << 128
 
 
-class Digest:
+class SetDigest:
     """A fingerprint of a set of items. Their order does not matter.
 
     The digest is the sum of the items' hashes. So after a change, only the changed items have to be
@@ -179,22 +181,22 @@ class Digest:
         """Remove `item`. It must have been added before."""
         self._sum = (self._sum - _fingerprint(item)) % _MODULUS
 
-    def add_all(self, other: "Digest") -> None:
+    def merge(self, other: "SetDigest") -> None:
         """Add all items of the digest `other`."""
         self._sum = (self._sum + other._sum) % _MODULUS
 
     @property
-    def text(self) -> str:
+    def hex(self) -> str:
         """Return the digest as 32 hexadecimal digits."""
         return f"{self._sum:032x}"
 
 
-def digest(items: Iterable[NetworkItem]) -> str:
+def table_digest(items: Iterable[NetworkItem]) -> str:
     """Return the digest of a whole endpoint table."""
-    total = Digest()
+    total = SetDigest()
     for item in items:
         total.add(item)
-    return total.text
+    return total.hex
 
 
 def _fingerprint(item: object) -> int:
@@ -234,5 +236,5 @@ def encode_change(
     `puts` has `count` items, encoded by `encode_items`.
     """
     return EncodedChange(
-        complete=complete, puts=msgspec.Raw(array(puts, count)), removes=tuple(removes)
+        complete=complete, puts=msgspec.Raw(encode_array(puts, count)), removes=tuple(removes)
     )

@@ -75,7 +75,7 @@ class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
     transfer: Transfer | BackupDownload | None = None
 
     @property
-    def piece(self) -> int:
+    def max_chunk_size(self) -> int:
         """The maximum number of bytes in one message."""
         return PIECE if isinstance(self.transfer, Tunnel | None) else COPY_PIECE
 

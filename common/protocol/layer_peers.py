@@ -43,7 +43,7 @@ class ImagePeers(msgspec.Struct, frozen=True, kw_only=True, tag="holders-are"):
     nodes: tuple[ImagePeer, ...] = ()
 
 
-def source(digest: str, nodes: Sequence[ImagePeer], own_id: str) -> ImagePeer | None:
+def choose_layer_source(digest: str, nodes: Sequence[ImagePeer], own_id: str) -> ImagePeer | None:
     """Return the node from which the node `own_id` gets a layer, or None for the registry.
 
     For each layer, the node with the highest `weight` is responsible. It gets the layer from a node

@@ -40,7 +40,7 @@ FIND_PATHS = "find-paths"  # say which of `paths` the node has
 CANCEL = "cancel"  # stop working on the request with this id
 
 
-class VolumeMark(msgspec.Struct, frozen=True, kw_only=True):
+class VolumeCopyMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """What the cluster knows of one copy of a volume. Its node stores this next to the files.
 
     So a node can protect the copy without a manager, and a restored cluster can tell newer files
@@ -65,7 +65,7 @@ class ReportedVolume(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     is_plain: bool = True  # False: it has options or a driver, so its files may be anywhere
     stack: str = ""  # value of its label com.docker.stack.namespace
-    mark: VolumeMark | None = None
+    mark: VolumeCopyMetadata | None = None
     backup: str = ""  # value of its label shoal.backup
 
 
@@ -98,7 +98,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     address: str = ""  # HOST:PORT of the cluster listener of `peer`
     new_name: str = ""
     old_name: str = ""
-    marks: dict[str, VolumeMark] = {}  # by the name of the volume
+    marks: dict[str, VolumeCopyMetadata] = {}  # by the name of the volume
     backup: BackupTask | None = None
     image: ImagePull | None = None
     paths: tuple[str, ...] = ()
@@ -145,7 +145,7 @@ class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-cha
     copies: tuple[str, ...] = ()
 
 
-def is_reportable(inventory: VolumeInventory) -> bool:
+def fits_size_limit(inventory: VolumeInventory) -> bool:
     """Whether `inventory` is small enough to be stored with its node."""
     names = (*inventory.plain, *inventory.mounted)
     return sum(len(name) + 2 for name in names) <= INVENTORY_BYTES_MAX

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from common.model.base import Model
-from common.model.remedy import Part, Words, parts_of
+from common.model.remedy import RemedyPart, Words, to_remedy_parts
 from common.model.service import Service
 
 
@@ -24,13 +24,13 @@ class Problem(Model, frozen=True, kw_only=True):
     tried: str = msgspec.field(default_factory=str)
     # A `Remedy` becomes prose here. Clients find its commands only in `remedy_parts`.
     remedy: Words = msgspec.field(default_factory=str)
-    remedy_parts: tuple[Part, ...] = ()
+    remedy_parts: tuple[RemedyPart, ...] = ()
     waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
     reason_code: str = ""  # only where a decision depends on it
 
     def __post_init__(self) -> None:
         if not self.remedy_parts:
-            msgspec.structs.force_setattr(self, "remedy_parts", parts_of(self.remedy))
+            msgspec.structs.force_setattr(self, "remedy_parts", to_remedy_parts(self.remedy))
             msgspec.structs.force_setattr(self, "remedy", str(self.remedy))
 
     @staticmethod

@@ -37,7 +37,7 @@ class UsageReport(msgspec.Struct, frozen=True, kw_only=True, tag="usage-is"):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Used:
+class MeasuredUsage:
     """The resource use of a task, as the manager calculates it from two reports.
 
     `cpus` is the average between the two reports, or None if it is unknown. `at` is the time of the

@@ -50,7 +50,7 @@ _SETTINGS = ("-D", "--pgdata", "--datadir", "--data-dir", "--dbpath", "--dir", "
 _STARTED = re.compile(r"(?:^|[;&\n]|\bexec |-c |\.sh |-- )(?=[ \t]*([\w./-]+)(?!\S))")
 
 
-class Data(NamedTuple):
+class DataDirectory(NamedTuple):
     """A data directory: its mount, and its path within the mount's source."""
 
     mount: Mount
@@ -62,28 +62,30 @@ def _named(container: ContainerSpec) -> Database | None:
     return next(filter(None, map(_BY_PROGRAM.get, programs)), None)
 
 
-def is_named(container: ContainerSpec) -> bool:
+def is_server_command(container: ContainerSpec) -> bool:
     """Whether the command of `container` names a server."""
     return _named(container) is not None
 
 
-def is_default(container: ContainerSpec) -> bool:
+def uses_default_command(container: ContainerSpec) -> bool:
     """Whether `container` has no arguments but options, which most entrypoints pass on."""
     return not container.args or container.args[0].startswith("-")
 
 
-def served_by(container: ContainerSpec, same_image: ContainerSpec | None = None) -> Database | None:
+def detect_database(
+    container: ContainerSpec, same_image: ContainerSpec | None = None
+) -> Database | None:
     """Return the database whose server `container` runs.
 
     The command of `same_image`, another container, can show what an unknown image is.
     """
-    if is_named(container) or container.command or not is_default(container):
+    if is_server_command(container) or container.command or not uses_default_command(container):
         return _named(container)
     image = posixpath.basename(container.image.partition("@")[0]).partition(":")[0]
     return _BY_IMAGE.get(image) or (_named(same_image) if same_image is not None else None)
 
 
-def chosen_directory(container: ContainerSpec) -> str:
+def configured_data_directory(container: ContainerSpec) -> str:
     """Return the data directory that an option or a variable gives to a server, or ""."""
     words = (*container.command, *container.args)
     settings = (*itertools.pairwise(words), *(w.split("=", 1) for w in (*words, *container.env)))
@@ -92,12 +94,14 @@ def chosen_directory(container: ContainerSpec) -> str:
 
 def data_directories(container: ContainerSpec, database: Database) -> list[str]:
     """Return where the server in `container` may have its data, the likeliest place first."""
-    chosen = chosen_directory(container)
+    chosen = configured_data_directory(container)
     # Many images have their data in /data, or are configured to.
     return [chosen] if chosen else [*database.directories.split(), "/data"]
 
 
-def data_of(container: ContainerSpec, database: Database | None) -> Data | None:
+def find_data_directory(
+    container: ContainerSpec, database: Database | None
+) -> DataDirectory | None:
     """Return where the server of `database` in `container` has its data, if the spec shows it."""
     if database is None:
         return None
@@ -106,21 +110,22 @@ def data_of(container: ContainerSpec, database: Database | None) -> Data | None:
         mount = max(above, key=lambda one: len(one.target), default=None)
         if mount is not None and mount.source and not mount.read_only:
             subpath = mount.volume_options.subpath if mount.volume_options else ""
-            return Data(mount, subpath / directory.relative_to(mount.target))
+            return DataDirectory(mount, subpath / directory.relative_to(mount.target))
     return None
 
 
 def possible_data_mounts(container: ContainerSpec) -> list[Mount]:
     """Return the mounts in which a database server in `container` may have its data.
 
-    Unlike `data_of`, this includes guesses: servers that a script starts or whose configuration
-    file names the directory, and unknown images with a mount at a database's usual directory.
+    Unlike `find_data_directory`, this includes guesses: servers that a script starts or whose
+    configuration file names the directory, and unknown images with a mount at a database's usual
+    directory.
     """
     writable = [mount for mount in container.mounts if mount.source and not mount.read_only]
     programs = _STARTED.findall(" ".join((*container.command, *container.args)))
     started = (_BY_PROGRAM.get(posixpath.basename(program)) for program in programs)
-    database = served_by(container) or next(filter(None, started), None)
-    if (data := data_of(container, database)) is not None:
+    database = detect_database(container) or next(filter(None, started), None)
+    if (data := find_data_directory(container, database)) is not None:
         return [data.mount]
     if database is not None:
         return [m for m in writable if m.type != "bind" or not PurePosixPath(m.target).suffix]

@@ -6,7 +6,7 @@ from common.model.task import ContainerSpec, Task
 from common.volumes import databases
 
 
-def may_overlap(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
+def may_run_concurrently(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
     """Whether `stopping` is only being replaced, so that `task` runs beside its program anyway.
 
     `staying` are the node's tasks that mount the volume and should run.
@@ -14,7 +14,7 @@ def may_overlap(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
     own, old = _container(task), _container(stopping)
     if task.service_id == stopping.service_id:
         return False
-    if databases.served_by(own) and databases.served_by(old):
+    if databases.detect_database(own) and databases.detect_database(old):
         return False
     # If the program passes from one service to the other, it must not run twice.
     return any(

@@ -17,7 +17,7 @@ ID_HEADER = "X-Docker-Expose-Session-Uuid"
 METHOD_HEADER = "X-Docker-Expose-Session-Grpc-Method"
 
 
-class Method(NamedTuple):
+class GrpcMethod(NamedTuple):
     """A call: its path, and the types of request and answer. `many`: there can be many answers."""
 
     path: str
@@ -26,8 +26,8 @@ class Method(NamedTuple):
     many: bool = False
 
 
-SECRET = Method(
+SECRET = GrpcMethod(
     "/moby.buildkit.secrets.v1.Secrets/GetSecret", {"id": Field(1, TEXT)}, {"data": Field(1, DATA)}
 )
-CHECK_AGENT = Method("/moby.sshforward.v1.SSH/CheckAgent", {"id": Field(1, TEXT)}, {})
-AGENT = Method("/moby.sshforward.v1.SSH/ForwardAgent", BYTES, BYTES, many=True)
+CHECK_AGENT = GrpcMethod("/moby.sshforward.v1.SSH/CheckAgent", {"id": Field(1, TEXT)}, {})
+AGENT = GrpcMethod("/moby.sshforward.v1.SSH/ForwardAgent", BYTES, BYTES, many=True)

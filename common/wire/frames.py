@@ -50,24 +50,25 @@ class FrameSender(asyncio.Protocol):
         self._lost = asyncio.Event()
         self._transport: Transport | None = None
 
-    def about(self, name: str) -> Any:
+    def get_extra_info(self, name: str) -> Any:
         """Return a detail of the connection, such as "ssl_object", or None without a connection."""
         return self._transport.get_extra_info(name) if self._transport is not None else None
 
     def send(self, message: bytes) -> None:
         """Send a message without waiting.
 
-        If the connection is broken, the message is lost, and no error is raised. See `lost`.
+        If the connection is broken, the message is lost, and no error is raised. See
+        `wait_disconnected`.
         """
         if self._transport is not None:
             self._transport.write(_LENGTH.pack(len(message)) + message)
 
     @property
-    def waiting_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return how many bytes of sent messages still wait to be passed to the kernel."""
         return self._transport.get_write_buffer_size() if self._transport is not None else 0
 
-    async def lost(self) -> None:
+    async def wait_disconnected(self) -> None:
         """Wait until the connection is broken or closed."""
         await self._lost.wait()
 

@@ -8,7 +8,7 @@ import msgspec
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-def array(parts: Iterable[bytes], count: int) -> bytes:
+def encode_array(parts: Iterable[bytes], count: int) -> bytes:
     """Return an array with `count` items. `parts` contain the encoded items."""
     head = b"\xdd" + count.to_bytes(4, "big")  # "array 32", the form for the longest arrays
     return b"".join((head, *parts))

@@ -19,7 +19,7 @@ from yarl import URL
 
 from common import errors
 from common.crypto.tls import MANAGER, Identity, peer_identity
-from common.errors import Forbidden, NotFound, ShoalError, Unavailable, describe
+from common.errors import Forbidden, NotFound, ShoalError, Unavailable, describe_error
 from common.reasons import Reason
 from common.wire.frames import FrameSender
 from common.wire.message_stream import StreamClosed
@@ -47,7 +47,7 @@ class WebSocketStream:
         """Return the node at the other end, or None without a node's certificate."""
         return peer_identity(self._socket.get_extra_info("ssl_object"))
 
-    def allow_pauses(self, from_size: int = 0) -> None:
+    def allow_slow_reader(self, from_size: int = 0) -> None:
         """Let the reader pause for longer than SILENCE_MS, once a message has `from_size` bytes.
 
         The price: if its machine fails while data is under way, the kernel needs minutes to say so.
@@ -93,11 +93,11 @@ async def accept_stream(request: web.Request, limit: int = MESSAGE_LIMIT) -> Web
     if not answer.can_prepare(request):
         raise errors.Invalid("this address speaks WebSocket only")
     await answer.prepare(request)
-    detect_failed_peer(request.get_extra_info("socket"))
+    enable_keepalive(request.get_extra_info("socket"))
     return WebSocketStream(answer)
 
 
-def detect_failed_peer(connection: Any) -> None:
+def enable_keepalive(connection: Any) -> None:
     """Let the kernel end `connection` soon after the other machine has failed.
 
     This also makes the kernel send small messages at once (TCP_NODELAY).
@@ -113,7 +113,7 @@ def detect_failed_peer(connection: Any) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
-class Attempt:
+class RequestAttempt:
     """Records whether one request was sent."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class Attempt:
 
 
 async def _note_sent(session: aiohttp.ClientSession, context: Any, parameters: Any) -> None:
-    if isinstance(context.trace_request_ctx, Attempt):
+    if isinstance(context.trace_request_ctx, RequestAttempt):
         context.trace_request_ctx.sent = True
 
 
@@ -136,7 +136,7 @@ class Client:
         self._calls = _session(keep=False)
         self._requests = _session(keep=True, tracing=tracing)
 
-    def use(self, context: ssl.SSLContext) -> None:
+    def set_ssl_context(self, context: ssl.SSLContext) -> None:
         """Use the credentials of `context` for new connections."""
         self._context = context
 
@@ -178,14 +178,14 @@ class Client:
             ):
                 content = await _bounded(answer.content, limit)
                 if answer.status >= 400:
-                    raise error_of(answer.status, content)
+                    raise error_from_response(answer.status, content)
                 if answer.status >= 300:
                     raise Unavailable(f"{address} answered with a redirect, which is not followed")
                 return content
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unreachable(address, error) from error
+            raise unreachable_error(address, error) from error
 
-    async def ask(self, kind: type[T], address: str, path: str, body: object = None) -> T:
+    async def post(self, kind: type[T], address: str, path: str, body: object = None) -> T:
         """Send `body` with POST, and return the answer, decoded as `kind`."""
         content = await self.call(address, "POST", path, body)
         try:
@@ -193,7 +193,7 @@ class Client:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise Unavailable(f"{address} gave an invalid answer to {path}: {error}") from error
 
-    async def stream(
+    async def open_stream(
         self,
         address: str,
         path: str,
@@ -214,12 +214,14 @@ class Client:
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
                 )
         except aiohttp.WSServerHandshakeError as error:
-            raise error_of(error.status, b"", f"{address} refused the connection") from error
+            raise error_from_response(
+                error.status, b"", f"{address} refused the connection"
+            ) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unreachable(address, error) from error
+            raise unreachable_error(address, error) from error
         return WebSocketStream(connection)
 
-    async def frames(self, address: str, path: str, *, host: str) -> FrameSender:
+    async def open_frame_sender(self, address: str, path: str, *, host: str) -> FrameSender:
         """Open a one-way connection for messages to `path` at `address`.
 
         `host` is the role or the id of the node that must answer. The caller must set a time limit.
@@ -234,7 +236,7 @@ class Client:
             server_hostname=host,
         )
         try:
-            detect_failed_peer(sender.about("socket"))
+            enable_keepalive(sender.get_extra_info("socket"))
             await sender.opened
         except BaseException:
             sender.close()
@@ -250,7 +252,7 @@ class Client:
         *,
         host: str,
         headers: Mapping[str, str],
-        attempt: Attempt,
+        attempt: RequestAttempt,
     ) -> aiohttp.ClientResponse:
         """Send a request, and return the answer when its header has arrived.
 
@@ -270,7 +272,7 @@ class Client:
                 trace_request_ctx=attempt,
             )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unreachable(address, error) from error
+            raise unreachable_error(address, error) from error
 
     @contextlib.asynccontextmanager
     async def download(
@@ -293,14 +295,14 @@ class Client:
                 headers={"Connection": "keep-alive"},
             )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise unreachable(address, error) from error
+            raise unreachable_error(address, error) from error
         async with answer:
             if answer.status >= 400:
                 try:
                     reason = await _bounded(answer.content, REPLY_LIMIT)
                 except (aiohttp.ClientError, OSError, ValueError) as error:
-                    raise unreachable(address, error) from error
-                raise error_of(answer.status, reason)
+                    raise unreachable_error(address, error) from error
+                raise error_from_response(answer.status, reason)
             yield answer
 
     async def close(self) -> None:
@@ -333,11 +335,11 @@ def _socket(address: Any) -> socket.socket:
     family, kind, protocol, *_ = address
     connection = socket.socket(family, kind, protocol)
     connection.setblocking(False)
-    detect_failed_peer(connection)
+    enable_keepalive(connection)
     return connection
 
 
-def unreachable(address: str, error: Exception) -> ShoalError:
+def unreachable_error(address: str, error: Exception) -> ShoalError:
     """Return the error to show to users after a failed connection to `address`."""
     if isinstance(error, TimeoutError):
         return Unavailable(
@@ -354,7 +356,7 @@ def unreachable(address: str, error: Exception) -> ShoalError:
         return Unavailable(f"{address} ended the TLS handshake: {reason}")
     if isinstance(error, aiohttp.ClientConnectorError):
         return Unavailable(f"cannot reach {address}: {error.os_error.strerror or error.os_error}")
-    return Unavailable(f"the connection to {address} broke: {describe(error)}")
+    return Unavailable(f"the connection to {address} broke: {describe_error(error)}")
 
 
 def _mistrust(error: ssl.SSLCertVerificationError) -> str:
@@ -371,7 +373,7 @@ def _mistrust(error: ssl.SSLCertVerificationError) -> str:
             return "belongs to another cluster: its certificate is not from this cluster's root"
 
 
-def error_of(status: int, content: bytes, message: str = "") -> ShoalError:
+def error_from_response(status: int, content: bytes, message: str = "") -> ShoalError:
     """Return the error for an answer with `status` and the body `content`."""
     with contextlib.suppress(ValueError, msgspec.DecodeError, KeyError, TypeError, RecursionError):
         message = str(msgspec.json.decode(content)["message"])

@@ -1,5 +1,5 @@
 // Says what the user's role allows, so that the page offers nothing else. The daemon enforces it:
-// `node/api/access/roles.py` has the least role of each route.
+// `node/api/access/required_roles.py` has the least role of each route.
 
 import { useCluster } from "./cluster";
 import type { Caller, Role } from "./daemon/types";

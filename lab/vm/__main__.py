@@ -128,7 +128,7 @@ def _running(argv: list[str]) -> Iterator[subprocess.Popen[bytes]]:
     try:
         machine = subprocess.Popen(argv, stdout=subprocess.PIPE)
     except FileNotFoundError as error:
-        raise LabError(f"{argv[0]} is missing: run tests/support/packages.sh vm") from error
+        raise LabError(f"{argv[0]} is missing: run tests/support/install/packages.sh vm") from error
     try:
         yield machine
     finally:

@@ -291,6 +291,6 @@ def _run(*argv: str) -> None:
     try:
         subprocess.run(argv, check=True, stdin=subprocess.DEVNULL)
     except FileNotFoundError as error:
-        raise LabError(f"{argv[0]} is missing: run tests/support/packages.sh vm") from error
+        raise LabError(f"{argv[0]} is missing: run tests/support/install/packages.sh vm") from error
     except subprocess.CalledProcessError as error:
         raise LabError(f"{argv[0]} failed with code {error.returncode}") from error

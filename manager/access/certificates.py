@@ -16,7 +16,7 @@ ROOT_LIFE = dt.timedelta(days=20 * 365)
 BACK_DATE = dt.timedelta(hours=1)  # because clocks differ
 
 
-class Issued(msgspec.Struct, frozen=True):
+class IssuedCertificate(msgspec.Struct, frozen=True):
     """A certificate and its key as PEM, and the certificate's SHA-256 in hex."""
 
     certificate: bytes
@@ -24,14 +24,16 @@ class Issued(msgspec.Struct, frozen=True):
     fingerprint: str
 
 
-def new_root(now: dt.datetime) -> Issued:
+def create_root_ca(now: dt.datetime) -> IssuedCertificate:
     from cryptography import x509
 
     ca = x509.BasicConstraints(ca=True, path_length=0)
     return _issue(ROOT_NAME, None, now, now + ROOT_LIFE, [ca])
 
 
-def for_client(root: bytes, key: bytes, name: str, now: dt.datetime, end: dt.datetime) -> Issued:
+def issue_client_cert(
+    root: bytes, key: bytes, name: str, now: dt.datetime, end: dt.datetime
+) -> IssuedCertificate:
     """Return a certificate that cannot be used by a server."""
     from cryptography import x509
 
@@ -39,9 +41,9 @@ def for_client(root: bytes, key: bytes, name: str, now: dt.datetime, end: dt.dat
     return _issue(name, (root, key), now, end, [usage])
 
 
-def for_server(
+def issue_server_cert(
     root: bytes, key: bytes, hosts: list[str], now: dt.datetime, end: dt.datetime
-) -> Issued:
+) -> IssuedCertificate:
     """Return a certificate for these host names and IP addresses."""
     from cryptography import x509
 
@@ -63,7 +65,7 @@ def _issue(
     now: dt.datetime,
     end: dt.datetime,
     extensions: "list[x509.ExtensionType]",
-) -> Issued:
+) -> IssuedCertificate:
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -93,7 +95,7 @@ def _issue(
     for extension in extensions:
         builder = builder.add_extension(extension, critical=signs)
     made, pem = builder.sign(signer, hashes.SHA256()), serialization.Encoding.PEM
-    return Issued(
+    return IssuedCertificate(
         made.public_bytes(pem),
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
         made.fingerprint(hashes.SHA256()).hex(),

@@ -11,18 +11,18 @@ from msgspec.structs import replace
 
 from common.clock import Clock
 from common.errors import Conflict
-from common.model.alert import Alert, Told
-from common.model.caller import acting_as
+from common.model.alert import Alert, NotifiedError
+from common.model.caller_context import acting_as
 from common.model.node import Node
 from common.protocol.problem import Problem
-from manager.alerts import news
-from manager.alerts.webhook import Delivery
+from manager.alerts import notifications
+from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import find_alert
 from manager.api.manager_status import Managers
 from manager.diagnosis.checks import diagnose
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.history.timeline import TimelineEntry
-from manager.routes.traffic import Traffic
+from manager.routes.traffic_history import TrafficHistory
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -32,15 +32,15 @@ LOOKS_PER_HEARTBEAT = 4
 DIAGNOSIS_S = 120.0
 RETRY_MAX_S = 300.0  # a receiver that answers too late shows each attempt
 
-Call = Callable[[Alert, str], Awaitable[Delivery]]  # see `webhook.call`
+Call = Callable[[Alert, str], Awaitable[DeliveryResult]]  # see `webhook.call`
 History = Callable[[], Iterable[TimelineEntry]]
 
 
 class _Receiver(msgspec.Struct):
     """What this leader knows about an alert's receiver. Only the start of `told` is stored."""
 
-    told: tuple[Told, ...]
-    missed: dict[Told, Problem] = {}
+    told: tuple[NotifiedError, ...]
+    missed: dict[NotifiedError, Problem] = {}
     pause_s: float = 0.0
     retry_at: float = 0.0
 
@@ -55,7 +55,7 @@ class Notifier:
         clock: Clock,
         managers: Managers,
         call: Call,
-        traffic: Traffic | None = None,
+        traffic: TrafficHistory | None = None,
     ) -> None:
         self._traffic = traffic
         self._store = store
@@ -64,7 +64,7 @@ class Notifier:
         self._call = call
         self._receivers: dict[str, _Receiver] = {}  # by the ids of the alerts
 
-    async def test(self, name: str) -> None:
+    async def send_test(self, name: str) -> None:
         """Call the URL of an alert now. Raises Conflict if that fails, and NotFound."""
         alert = find_alert(self._store.view(), name)
         with acting_as(None):  # keep the delivery status out of the audit log
@@ -84,12 +84,12 @@ class Notifier:
                 problems = await self._problems(history)
                 if errors is None:
                     told = (one for alert in alerts for one in alert.told)
-                    errors, looks = news.Errors(loop.time(), told), 0
+                    errors, looks = notifications.ErrorTracker(loop.time(), told), 0
                 if problems is None:
-                    errors.see_nothing(loop.time())
+                    errors.record_failed_diagnosis(loop.time())
                 else:
-                    errors.see(problems, loop.time())
-                await self._tell(errors, is_minute=looks % LOOKS_PER_HEARTBEAT == 0)
+                    errors.record_problems(problems, loop.time())
+                await self._notify(errors, is_minute=looks % LOOKS_PER_HEARTBEAT == 0)
                 looks += 1
             await asyncio.sleep(max(pause - loop.time(), 1.0))
 
@@ -106,7 +106,7 @@ class Notifier:
     def _own_id(self) -> str:
         return next((one.node_id for one in self._managers() if one.leader), "")
 
-    async def _tell(self, errors: news.Errors, *, is_minute: bool) -> None:
+    async def _notify(self, errors: notifications.ErrorTracker, *, is_minute: bool) -> None:
         alerts = self._store.view().find(Alert)
         self._receivers = {
             one.id: self._receivers.get(one.id) or _Receiver(one.told) for one in alerts
@@ -115,14 +115,16 @@ class Notifier:
             for alert in alerts:
                 if not alert.is_heartbeat:
                     group.create_task(self._post(alert, self._receivers[alert.id], errors))
-                elif is_minute and errors.is_well:
+                elif is_minute and errors.is_healthy:
                     group.create_task(self._send(alert, (), None))
 
-    async def _post(self, alert: Alert, receiver: _Receiver, errors: news.Errors) -> None:
-        found = errors.news(receiver.told, receiver.missed)
-        stored, now = found.told[: news.TOLD_MAX], asyncio.get_running_loop().time()
+    async def _post(
+        self, alert: Alert, receiver: _Receiver, errors: notifications.ErrorTracker
+    ) -> None:
+        found = errors.build_notification(receiver.told, receiver.missed)
+        stored, now = found.told[: notifications.TOLD_MAX], asyncio.get_running_loop().time()
         if found.lines:
-            receiver.missed = dict(islice(found.errors.items(), news.TOLD_MAX))
+            receiver.missed = dict(islice(found.errors.items(), notifications.TOLD_MAX))
             if alert.error and now < receiver.retry_at:
                 return
             delivery = await self._send(alert, found.lines, stored)
@@ -138,11 +140,11 @@ class Notifier:
         self._receivers[alert.id] = _Receiver(found.told)
 
     async def _send(
-        self, alert: Alert, lines: Sequence[str], told: tuple[Told, ...] | None
-    ) -> Delivery:
+        self, alert: Alert, lines: Sequence[str], told: tuple[NotifiedError, ...] | None
+    ) -> DeliveryResult:
         node = self._store.view().get(Node, self._own_id())
         sender = node.description.hostname if node is not None else "a manager"
-        error, _ = delivery = await self._call(alert, news.message(sender, lines))
+        error, _ = delivery = await self._call(alert, notifications.format_message(sender, lines))
         if error and error != alert.error:
             log.warning("alert %s cannot be delivered: %s", alert.name, error)
         if error != alert.error or (told is not None and not error):
@@ -150,7 +152,7 @@ class Notifier:
         return delivery
 
 
-def _note(alert: Alert, error: str | None, told: tuple[Told, ...] | None, tx: Tx) -> None:
+def _note(alert: Alert, error: str | None, told: tuple[NotifiedError, ...] | None, tx: Tx) -> None:
     """Store the fields that are not None, unless the alert was removed meanwhile."""
     if (now := tx.get(Alert, alert.id)) is not None:
         error = now.error if error is None else error

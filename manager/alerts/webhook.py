@@ -14,9 +14,9 @@ from urllib.parse import urlsplit
 import aiohttp
 from yarl import URL
 
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.model.alert import Alert
-from common.wire.proxies import proxy_for
+from common.wire.http_proxies import proxy_for
 
 TIMEOUT_S = 10.0
 # ntfy, since its version 2.10, then shows this field instead of the whole body
@@ -25,12 +25,12 @@ _TEAMS = (".logic.azure.com", ".api.powerplatform.com")
 _RETRY_AFTER_MAX_S = 3600.0
 
 
-class Delivery(NamedTuple):
+class DeliveryResult(NamedTuple):
     error: str = ""
     retry_after_s: float = 0.0  # the pause that the receiver has asked for
 
 
-def body(text: str, host: str = "") -> dict[str, object]:
+def build_payload(text: str, host: str = "") -> dict[str, object]:
     """Return one body for Slack and Mattermost (`text`), Discord (`content`) and ntfy."""
     # In a block of code, names become no links or mentions, except by Slack's <…>.
     block = "```\n" + text.replace("`", "'").replace("<", "\N{FULLWIDTH LESS-THAN SIGN}") + "\n```"
@@ -50,7 +50,7 @@ def body(text: str, host: str = "") -> dict[str, object]:
     return fields | {"type": "message", "attachments": [attachment]}
 
 
-async def call(proxies: Proxies, alert: Alert, text: str) -> Delivery:
+async def call(proxies: ProxyConfig, alert: Alert, text: str) -> DeliveryResult:
     """Post `text`, or get the URL of a heartbeat."""
     try:
         async with (
@@ -59,19 +59,21 @@ async def call(proxies: Proxies, alert: Alert, text: str) -> Delivery:
             session.request(
                 "GET" if alert.is_heartbeat else "POST",
                 URL(alert.url, encoded=True),
-                json=None if alert.is_heartbeat else body(text, urlsplit(alert.url).hostname or ""),
+                json=None
+                if alert.is_heartbeat
+                else build_payload(text, urlsplit(alert.url).hostname or ""),
                 headers=None if alert.is_heartbeat else _FOR_NTFY,
                 allow_redirects=False,
                 proxy=proxy_for(urlsplit(alert.url), proxies),
             ) as answer,
         ):
-            return Delivery(_refusal(answer.status), _retry_after_s(answer.headers))
+            return DeliveryResult(_refusal(answer.status), _retry_after_s(answer.headers))
     except TimeoutError:
-        return Delivery(f"no answer within {TIMEOUT_S:g} seconds")
+        return DeliveryResult(f"no answer within {TIMEOUT_S:g} seconds")
     except aiohttp.ClientConnectorError as error:
-        return Delivery(f"cannot connect: {_cause(error.os_error)}")
+        return DeliveryResult(f"cannot connect: {_cause(error.os_error)}")
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        return Delivery(f"no valid answer ({type(error).__name__})")
+        return DeliveryResult(f"no valid answer ({type(error).__name__})")
 
 
 def _retry_after_s(headers: Mapping[str, str]) -> float:

@@ -1,8 +1,8 @@
 """Records which VNIs, subnets, addresses, ports and node indexes are in use, and assigns new ones.
 
-A new leader calculates these records from the store, with `AllocationState.restored`. A task keeps
-its addresses until its state is final, or until it is deleted. Before that, a process could still
-answer at these addresses.
+A new leader calculates these records from the store, with `AllocationState.from_store`. A task
+keeps its addresses until its state is final, or until it is deleted. Before that, a process could
+still answer at these addresses.
 """
 
 import contextlib
@@ -14,43 +14,44 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from common.log import limited_logger
+from common.log import rate_limited_logger
 from common.model import routes
 from common.model.attachment import ContainerAttachment
-from common.model.cluster import NODE_POOL, Cluster, node_numbers
+from common.model.cluster import NODE_POOL, Cluster, overlapping_node_subnets
 from common.model.network import IPAM, ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
 from common.releases import is_older
-from manager.allocator.host_networks import HostRange, widest
+from manager.allocator.host_networks import HostSubnet, describe_widest_range
 from manager.allocator.ipam import (
     SIZE6,
-    Addresses,
+    AddressPool,
     BadSubnet,
+    DualStackPools,
     PoolFull,
-    Pools,
     SubnetPool,
-    added_subnet,
-    by_family,
-    mac,
-    parse,
-    plan_ipam,
-    unique_local,
-    wishes,
+    address_pools_by_family,
+    allocate_extra_subnet,
+    allocate_subnets,
+    ipv6_ula_prefix,
+    mac_for_ip,
+    parse_subnet,
+    requested_subnets,
 )
-from manager.allocator.port_allocator import Ports, PortTaken
-from manager.allocator.vni import node_indexes, requested_vni, vnis
-from manager.control.chunked import for_each_in_chunks
+from manager.allocator.port_allocator import PortAllocator, PortTaken
+from manager.allocator.vni import new_node_index_pool, new_vni_pool, requested_vni
+from manager.control.chunked_iteration import for_each_in_chunks
 from manager.specs.defaults import endpoint_ports
-from manager.specs.node_release import INTERNAL_MARKS
+from manager.store.node_version_checks import INTERNAL_MARKS
 from manager.store.view import View
 
-log = limited_logger(__name__)
+log = rate_limited_logger(__name__)
 
 T = TypeVar("T")
 
-# Values of `Blocked.cause`. The cause can also be ("network", id or name) or ("service", id).
+# Values of `AllocationBlocked.cause`. The cause can also be ("network", id or name) or ("service",
+# id).
 SUBNETS = "subnets"
 PORTS = "ports"
 INDEXES = "indexes"
@@ -60,7 +61,7 @@ PENDING_MESSAGE = "pending task scheduling"  # message of a task that waits for 
 SUBNETS_MAX = 64
 
 
-class Blocked(Exception):
+class AllocationBlocked(Exception):
     """An object, such as a service or a task, cannot get its addresses or ports now.
 
     `cause` says what is missing. When this changes, try again. `reason` is a text for the user.
@@ -74,7 +75,7 @@ class Blocked(Exception):
         self.full_network = full_network
 
 
-class NetworkFull(Blocked):
+class NetworkFull(AllocationBlocked):
     """A network has no free IPv4 address."""
 
     def __init__(self, network: Network, reason: str) -> None:
@@ -88,7 +89,7 @@ def holds_addresses(task: Task) -> bool:
 
 
 def is_allocated(network: Network) -> bool:
-    return network.on_nodes or bool(network.vni and network.ipam.config)
+    return network.is_node_local or bool(network.vni and network.ipam.config)
 
 
 class AllocationState:
@@ -96,15 +97,15 @@ class AllocationState:
 
     def __init__(self, cluster: Cluster | None) -> None:
         self.subnets = _pools(cluster)
-        self.vnis = vnis()
-        self.indexes = node_indexes(cluster)
+        self.vnis = new_vni_pool()
+        self.indexes = new_node_index_pool(cluster)
         self.node_pool = cluster.node_pool if cluster else NODE_POOL
-        self.ports = Ports()
+        self.ports = PortAllocator()
         # network id -> its addresses: one item for IPv4, and one for IPv6 if the network uses it
-        self._networks: dict[str, tuple[Addresses, ...]] = {}
+        self._networks: dict[str, tuple[AddressPool, ...]] = {}
 
     @classmethod
-    def restored(cls, view: View) -> Generator[None, None, "AllocationState"]:
+    def from_store(cls, view: View) -> Generator[None, None, "AllocationState"]:
         """Build the records from the objects in the store, and return them.
 
         This is a generator that yields between small steps.
@@ -120,10 +121,10 @@ class AllocationState:
 
     def _claim_node(self, node: Node) -> None:
         if node.index:
-            self.indexes.claim(node.index)
+            self.indexes.mark_used(node.index)
 
     def _claim_service(self, service: Service) -> None:
-        self.ports.claim(service.id, service.endpoint.ports)
+        self.ports.mark_used(service.id, service.endpoint.ports)
         for vip in service.endpoint.virtual_ips:
             self._claim_address(service.id, vip.network_id, vip.addr)
 
@@ -133,30 +134,30 @@ class AllocationState:
 
     def _resume(self) -> None:
         for rotation in (self.vnis, self.indexes, self.ports, self.subnets):
-            rotation.resume()
+            rotation.resume_after_highest()
         for families in self._networks.values():
             for addresses in families:
-                addresses.resume()
+                addresses.resume_after_highest()
 
-    def use_pools(self, cluster: Cluster) -> None:
+    def set_address_pools(self, cluster: Cluster) -> None:
         """Use the address pools in the settings of `cluster`, which was just created."""
         pools = _pools(cluster)
         for pool, before in zip(pools, self.subnets, strict=True):
-            pool.adopt(before)
+            pool.copy_used_from(before)
         self.subnets = pools
         self.node_pool = cluster.node_pool
-        indexes, self.indexes = self.indexes, node_indexes(cluster)
-        self.indexes.adopt(indexes)
+        indexes, self.indexes = self.indexes, new_node_index_pool(cluster)
+        self.indexes.copy_used_from(indexes)
 
     def claim_network(self, network: Network) -> None:
         """Record the VNI and subnets of a network, as far as it already has them."""
         if network.vni:
-            self.vnis.claim(network.vni)
+            self.vnis.mark_used(network.vni)
         if network.ipam.config:
-            self._networks[network.id] = by_family(network.ipam.config)
+            self._networks[network.id] = address_pools_by_family(network.ipam.config)
             for config in network.ipam.config:
-                subnet = parse(config.subnet)
-                self.subnets.of(subnet).claim(subnet, network.spec.name)
+                subnet = parse_subnet(config.subnet)
+                self.subnets.pool_for(subnet).mark_used(subnet, network.spec.name)
 
     def claim_task(self, task: Task) -> None:
         if holds_addresses(task):
@@ -166,43 +167,48 @@ class AllocationState:
 
     def _claim_address(self, owner: str, network_id: str, cidr: str) -> None:
         for addresses in self._networks.get(network_id, ()):
-            addresses.claim(owner, cidr)
+            addresses.mark_used(owner, cidr)
 
     # Networks
 
-    def allocate_network(self, network: Network, near: Collection[HostRange] = ()) -> Network:
-        """Assign a VNI and subnets to `network`, and return it. Raises Blocked if this fails.
+    def allocate_network(self, network: Network, near: Collection[HostSubnet] = ()) -> Network:
+        """Assign a VNI and subnets to `network`, and return it. Raises AllocationBlocked.
 
         `near` has the nodes' own networks, and their routes. A subnet from the pool does not
         overlap with these networks. The subnet lies within the range of a route only if no other
         subnet is free.
         """
-        wish = requested_vni(network.spec)
-        if not network.vni and wish in self.vnis:
-            raise Blocked(SUBNETS, f"VXLAN identifier {wish} is in use by another network")
+        requested = requested_vni(network.spec)
+        if not network.vni and requested in self.vnis:
+            raise AllocationBlocked(
+                SUBNETS, f"VXLAN identifier {requested} is in use by another network"
+            )
         if not network.ipam.config:
             try:
                 ipam = self._plan(network, near)
             except BadSubnet as error:
-                raise Blocked(SUBNETS, str(error)) from error
+                raise AllocationBlocked(SUBNETS, str(error)) from error
             network = replace(network, ipam=ipam)
-            self._networks[network.id] = by_family(ipam.config)
+            self._networks[network.id] = address_pools_by_family(ipam.config)
         if not network.vni:
-            vni = wish or self.vnis.take()
+            vni = requested or self.vnis.allocate()
             if vni is None:
-                raise Blocked(SUBNETS, "all VXLAN network identifiers are in use")
-            if wish:
-                self.vnis.claim(wish)
+                raise AllocationBlocked(SUBNETS, "all VXLAN network identifiers are in use")
+            if requested:
+                self.vnis.mark_used(requested)
             network = replace(network, vni=vni)
         return replace(network, allocation_error="")
 
-    def _plan(self, network: Network, near: Collection[HostRange]) -> IPAM:
-        for subnet in wishes(network.spec):
-            if any(number in self.indexes for number in node_numbers(self.node_pool, subnet)):
+    def _plan(self, network: Network, near: Collection[HostSubnet]) -> IPAM:
+        for subnet in requested_subnets(network.spec):
+            if any(
+                number in self.indexes
+                for number in overlapping_node_subnets(self.node_pool, subnet)
+            ):
                 raise BadSubnet(f"subnet {subnet} overlaps with addresses of the nodes' containers")
-        return self._beside(near, partial(plan_ipam, network, self.subnets))
+        return self._beside(near, partial(allocate_subnets, network, self.subnets))
 
-    def _beside(self, near: Collection[HostRange], take: Callable[[set[str]], T]) -> T:
+    def _beside(self, near: Collection[HostSubnet], take: Callable[[set[str]], T]) -> T:
         """Call `take` with the ranges to avoid. If it finds no subnet, allow large routes.
 
         If that is not enough, allow what a single worker reports: it must not stop the others.
@@ -219,11 +225,13 @@ class AllocationState:
         try:
             taken = take({str(item.range) for item in hard})
         except PoolFull as error:
-            raise BadSubnet(f"{error}{widest(hard, self.subnets.ipv4.ranges)}") from error
+            raise BadSubnet(
+                f"{error}{describe_widest_range(hard, self.subnets.ipv4.ranges)}"
+            ) from error
         log.warning("the address pool is full, so an overlay network overlaps with a worker's own")
         return taken
 
-    def grow(self, network: Network, near: Collection[HostRange]) -> Network:
+    def add_subnet(self, network: Network, near: Collection[HostSubnet]) -> Network:
         """Return `network` with one more IPv4 subnet from the pool. Raises BadSubnet.
 
         For `near`, see `allocate_network`.
@@ -231,8 +239,8 @@ class AllocationState:
         addresses = self._networks[network.id][0]
         if len(addresses.ranges) >= SUBNETS_MAX:
             raise BadSubnet(f"it has {SUBNETS_MAX} subnets; use a network with a larger --subnet")
-        config = self._beside(near, partial(added_subnet, network, self.subnets.ipv4))
-        addresses.add(config)
+        config = self._beside(near, partial(allocate_extra_subnet, network, self.subnets.ipv4))
+        addresses.add_subnet(config)
         return replace(network, ipam=replace(network.ipam, config=(*network.ipam.config, config)))
 
     def release_network(self, network: Network) -> None:
@@ -240,7 +248,7 @@ class AllocationState:
             self.vnis.release(network.vni)
         for addresses in self._networks.pop(network.id, ()):
             for range in addresses.ranges:
-                self.subnets.of(range).release(range)
+                self.subnets.pool_for(range).release(range)
 
     # Services
 
@@ -249,8 +257,8 @@ class AllocationState:
 
         With endpoint mode `vip`, the service gets one VIP for each overlay, or two if the overlay
         uses IPv6. Ports and VIPs that the service already has and still needs do not change.
-        `release_leftover` frees those that it no longer needs. Raises Blocked if a port, network or
-        VIP is not available.
+        `release_unused` frees those that it no longer needs. Raises AllocationBlocked if a port,
+        network or VIP is not available.
         """
         wanted = endpoint_spec(service)
         networks = list(_networks(service, view)) if wanted.mode == "vip" else []
@@ -261,11 +269,11 @@ class AllocationState:
             for port in endpoint_ports(other.spec)
         }
         try:
-            ports = self.ports.assign(service.id, wanted.ports, service.endpoint, named)
+            ports = self.ports.allocate(service.id, wanted.ports, service.endpoint, named)
         except PortTaken as error:
             owner = view.get(Service, error.owner)
             by = f" by service {owner.spec.name}" if owner is not None else ""
-            raise Blocked(PORTS, f"{error}{by}") from error
+            raise AllocationBlocked(PORTS, f"{error}{by}") from error
         try:
             vips = tuple(
                 VirtualIP(network_id=network.id, addr=address)
@@ -273,7 +281,7 @@ class AllocationState:
                 for address in self._take(service.id, network)
             )
         # Free the new ports and VIPs, because the service did not get all that it needs.
-        except Blocked:
+        except AllocationBlocked:
             self.ports.release(service.id, keep=service.endpoint.ports)
             had = {vip.network_id for vip in service.endpoint.virtual_ips}
             for network in networks:
@@ -282,10 +290,11 @@ class AllocationState:
             raise
         return Endpoint(spec=wanted, ports=ports, virtual_ips=vips)
 
-    def release_leftover(self, service: Service, endpoint: Endpoint) -> Iterator[Hashable]:
+    def release_unused(self, service: Service, endpoint: Endpoint) -> Iterator[Hashable]:
         """Free the ports and VIPs of `service` that `endpoint` no longer has.
 
-        Yield each `Blocked.cause` that has changed: objects that wait for it can be tried again.
+        Yield each `AllocationBlocked.cause` that has changed: objects that wait for it can be tried
+        again.
         """
         if self.ports.release(service.id, keep=endpoint.ports):
             yield PORTS
@@ -296,32 +305,37 @@ class AllocationState:
 
     # Tasks
 
-    def attach(self, task: Task, view: View) -> tuple[NetworkAttachment, ...]:
+    def attach_task(self, task: Task, view: View) -> tuple[NetworkAttachment, ...]:
         """Assign addresses to the task on its overlays, and return its connections to networks.
 
-        Raises Blocked if a network is missing, is not ready or has no free address. In this case,
-        the task gets no addresses at all.
+        Raises AllocationBlocked if a network is missing, is not ready or has no free address. In
+        this case, the task gets no addresses at all.
         """
-        wishes = list(_wishes(task, view))
+        attachments = list(_requested_networks(task, view))
         try:
             found = tuple(
-                _attachment(network, wish, () if network.on_nodes else self._take(task.id, network))
-                for network, wish in wishes
+                _attachment(
+                    network,
+                    attachment,
+                    () if network.is_node_local else self._take(task.id, network),
+                )
+                for network, attachment in attachments
             )
-        except Blocked:
-            for network, _ in wishes:
+        except AllocationBlocked:
+            for network, _ in attachments:
                 self._release(task.id, network.id)
             raise
         if any(one.internal for one in found) and any(
             is_older(cluster.release, INTERNAL_MARKS) for cluster in view.find(Cluster)
         ):
             found = tuple(replace(one, internal=False) for one in found)
-        return tuple(map(_as_proxy, found)) if routes.is_proxy(task) else found
+        return tuple(map(_as_proxy, found)) if routes.is_proxy_task(task) else found
 
     def release_task(self, task: Task) -> Iterator[Hashable]:
         """Free the addresses of a task that has ended or was deleted.
 
-        Yield each `Blocked.cause` that has changed: objects that wait for it can be tried again.
+        Yield each `AllocationBlocked.cause` that has changed: objects that wait for it can be tried
+        again.
         """
         for attachment in task.networks_attachments:
             if self._release(task.id, attachment.network_id):
@@ -330,45 +344,54 @@ class AllocationState:
     # Containers that are not tasks
 
     def attach_container(self, item: ContainerAttachment, view: View) -> ContainerAttachment:
-        """Assign addresses to `item`, and return it. Raises Blocked if this fails."""
+        """Assign addresses to `item`, and return it. Raises AllocationBlocked if this fails."""
         network = view.get(Network, item.network_id)
         if network is None or not is_allocated(network):
             problem = network.allocation_error if network is not None else "it was removed"
-            raise Blocked(SUBNETS, f"the network is not ready: {problem or 'it has no addresses'}")
+            raise AllocationBlocked(
+                SUBNETS, f"the network is not ready: {problem or 'it has no addresses'}"
+            )
         try:
             found = self._take(item.id, network, item.wish, item.wish6)
-        except Blocked:
+        except AllocationBlocked:
             self._release(item.id, network.id)
             raise
-        return replace(item, address=found[0], address6="".join(found[1:]), mac=mac(found[0]))
+        return replace(
+            item, address=found[0], address6="".join(found[1:]), mac=mac_for_ip(found[0])
+        )
 
     def release_container(self, item: ContainerAttachment) -> Iterator[Hashable]:
         """Free the addresses of `item`.
 
-        Yield each `Blocked.cause` that has changed: objects that wait for it can be tried again.
+        Yield each `AllocationBlocked.cause` that has changed: objects that wait for it can be tried
+        again.
         """
         if self._release(item.id, item.network_id):
             yield ("network", item.network_id)
 
-    def _take(self, owner: str, network: Network, *wishes: str) -> tuple[str, ...]:
+    def _take(self, owner: str, network: Network, *requested: str) -> tuple[str, ...]:
         """Return an IPv4 address for `owner`, and an IPv6 address if the network uses IPv6.
 
-        `wishes` are the addresses that `owner` asks for. Without a wish, `owner` keeps its address,
-        or gets the next free one. Raises Blocked if an address is not available.
+        `requested` are the addresses that `owner` asks for. Without one, `owner` keeps its address,
+        or gets the next free one. Raises AllocationBlocked if an address is not available.
         """
         families, found, cause = self._networks[network.id], [], ("network", network.id)
-        if any(wishes[len(families) :]):
-            raise Blocked(cause, f"network {network.spec.name} has no IPv6; create it with --ipv6")
-        for addresses, wish in zip_longest(families, wishes[: len(families)]):
+        if any(requested[len(families) :]):
+            raise AllocationBlocked(
+                cause, f"network {network.spec.name} has no IPv6; create it with --ipv6"
+            )
+        for addresses, fixed in zip_longest(families, requested[: len(families)]):
             try:
-                address = addresses.reserve(owner, wish) if wish else addresses.take(owner)
+                address = addresses.reserve(owner, fixed) if fixed else addresses.allocate(owner)
             except BadSubnet as error:
-                raise Blocked(cause, str(error)) from error
+                raise AllocationBlocked(cause, str(error)) from error
             if address is None:
-                why = f"no free address in network {network.spec.name}: {addresses.usage} in use"
+                why = (
+                    f"no free address in network {network.spec.name}: {addresses.usage_text} in use"
+                )
                 if addresses is families[0]:
                     raise NetworkFull(network, why)
-                raise Blocked(cause, why, network.spec.name)
+                raise AllocationBlocked(cause, why, network.spec.name)
             found.append(address)
         return tuple(found)
 
@@ -378,11 +401,11 @@ class AllocationState:
         return any(freed)
 
 
-def _pools(cluster: Cluster | None) -> Pools:
+def _pools(cluster: Cluster | None) -> DualStackPools:
     if cluster is None:
-        return Pools(SubnetPool((), 24), SubnetPool((unique_local(""),), SIZE6))
+        return DualStackPools(SubnetPool((), 24), SubnetPool((ipv6_ula_prefix(""),), SIZE6))
     ipv4 = SubnetPool(cluster.default_addr_pool, cluster.subnet_size, (cluster.node_pool,))
-    return Pools(ipv4, SubnetPool((unique_local(cluster.id),), SIZE6))
+    return DualStackPools(ipv4, SubnetPool((ipv6_ula_prefix(cluster.id),), SIZE6))
 
 
 def endpoint_spec(service: Service) -> EndpointSpec:
@@ -398,7 +421,7 @@ def needs_no_allocation(service: Service) -> bool:
     return not (wanted or endpoint.virtual_ips) and endpoint.spec == endpoint_spec(service)
 
 
-def is_current(service: Service, view: View) -> bool:
+def is_endpoint_current(service: Service, view: View) -> bool:
     """Whether the service's ports and VIPs match its current spec."""
     wanted = endpoint_spec(service)
     if service.endpoint.spec != wanted:
@@ -408,46 +431,48 @@ def is_current(service: Service, view: View) -> bool:
         return not have
     try:
         return have == {network.id for network in _networks(service, view)}
-    except Blocked:
+    except AllocationBlocked:
         return False
 
 
 def _networks(service: Service, view: View) -> Iterator[Network]:
-    wishes = service.spec.task_template.networks or service.spec.networks
-    for network, _ in _resolved(wishes, view):
-        if not network.on_nodes:
+    attachments = service.spec.task_template.networks or service.spec.networks
+    for network, _ in _resolved(attachments, view):
+        if not network.is_node_local:
             yield network
 
 
-def _wishes(task: Task, view: View) -> Iterator[tuple[Network, NetworkAttachmentConfig]]:
-    wishes = task.spec.networks
-    service = view.get(Service, task.service_id) if task.service_id and not wishes else None
-    return _resolved(wishes or (service.spec.networks if service is not None else ()), view)
+def _requested_networks(
+    task: Task, view: View
+) -> Iterator[tuple[Network, NetworkAttachmentConfig]]:
+    attachments = task.spec.networks
+    service = view.get(Service, task.service_id) if task.service_id and not attachments else None
+    return _resolved(attachments or (service.spec.networks if service is not None else ()), view)
 
 
 def _resolved(
-    wishes: tuple[NetworkAttachmentConfig, ...], view: View
+    attachments: tuple[NetworkAttachmentConfig, ...], view: View
 ) -> Iterator[tuple[Network, NetworkAttachmentConfig]]:
-    """Yield each network that `wishes` ask for, only once, and with the first wish for it.
+    """Yield each network that `attachments` ask for, once, with its first attachment.
 
-    Networks in ON_EVERY_NODE are left out. Raises Blocked if a network is missing or has no subnet
-    yet.
+    Networks in ON_EVERY_NODE are left out. Raises AllocationBlocked if a network is missing or has
+    no subnet yet.
     """
     seen = set()
-    for wish in wishes:
-        if wish.target in ON_EVERY_NODE:
+    for attachment in attachments:
+        if attachment.target in ON_EVERY_NODE:
             continue
-        network = find_network(wish.target, view)
+        network = find_network(attachment.target, view)
         if network is None:
-            cause = ("network", wish.target)
-            raise Blocked(cause, f"network {wish.target} does not exist; create it")
+            cause = ("network", attachment.target)
+            raise AllocationBlocked(cause, f"network {attachment.target} does not exist; create it")
         if not is_allocated(network):
             problem = network.allocation_error or "it has no addresses yet"
             reason = f"network {network.spec.name} is not ready: {problem}"
-            raise Blocked(("network", network.id), reason)
+            raise AllocationBlocked(("network", network.id), reason)
         if network.id not in seen:
             seen.add(network.id)
-            yield network, wish
+            yield network, attachment
 
 
 def find_network(target: str, view: View) -> Network | None:
@@ -463,16 +488,16 @@ def _as_proxy(attachment: NetworkAttachment) -> NetworkAttachment:
 
 
 def _attachment(
-    network: Network, wish: NetworkAttachmentConfig, addresses: tuple[str, ...]
+    network: Network, attachment: NetworkAttachmentConfig, addresses: tuple[str, ...]
 ) -> NetworkAttachment:
     return NetworkAttachment(
         network_id=network.id,
         network_name=network.spec.name,
         addresses=addresses,
-        mac=mac(addresses[0]) if addresses else "",
-        aliases=wish.aliases,
-        options=wish.driver_opts,
+        mac=mac_for_ip(addresses[0]) if addresses else "",
+        aliases=attachment.aliases,
+        options=attachment.driver_opts,
         config=(network.spec.config_from or {}).get("Network", ""),
-        encrypted=network.spec.encrypted,
+        encrypted=network.spec.is_encrypted,
         internal=network.spec.internal,
     )

@@ -37,22 +37,26 @@ from manager.allocator.allocations import (
     INDEXES,
     PENDING_MESSAGE,
     SUBNETS,
+    AllocationBlocked,
     AllocationState,
-    Blocked,
     NetworkFull,
     endpoint_spec,
     holds_addresses,
     is_allocated,
-    is_current,
+    is_endpoint_current,
 )
-from manager.allocator.host_networks import host_networks, numbers_in_use, ranges_changed
-from manager.allocator.ipam import BadSubnet, wishes
-from manager.allocator.pending import PendingObjects
-from manager.allocator.port_allocator import without
-from manager.control.chunked import for_each_in_chunks, sorted_by_age
+from manager.allocator.host_networks import (
+    host_networks,
+    host_subnets_changed,
+    reserved_subnet_indexes,
+)
+from manager.allocator.ipam import BadSubnet, requested_subnets
+from manager.allocator.pending_allocations import PendingAllocations
+from manager.allocator.port_allocator import without_requested_ports
+from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
-from manager.specs.node_release import check_release
 from manager.store.change import Event
+from manager.store.node_version_checks import check_release
 from manager.store.view import Tx, View
 
 T = TypeVar("T")
@@ -82,7 +86,7 @@ class Allocator:
     def __init__(self, placing: PlaceTasks = leave_to_scheduler) -> None:
         self._placing = placing
         self._books = AllocationState(None)
-        self._pending = PendingObjects()
+        self._pending = PendingAllocations()
         # Tasks that have got their addresses. These changes are not written to the store yet.
         self._served: list[Task] = []
         self._room = 1  # number of tasks in `_served` that fit into the current transaction
@@ -96,15 +100,15 @@ class Allocator:
         self._clear()
 
     def _clear(self) -> None:
-        self._pending = PendingObjects()
+        self._pending = PendingAllocations()
         self._reasons = {}
         self._unplaced = {}
         self._cannot_grow = {}
         self._dirty = {kind: {} for kind in _ORDER}
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._clear()
-        self._books = yield from AllocationState.restored(view)
+        self._books = yield from AllocationState.from_store(view)
         new_nodes = yield from sorted_by_age(view.all(Node), lambda node: not node.index)
         yield from for_each_in_chunks(new_nodes, self._note_node)
         yield from for_each_in_chunks(
@@ -120,7 +124,7 @@ class Allocator:
         containers = yield from sorted_by_age(view.all(ContainerAttachment))
         yield from for_each_in_chunks(containers, self._note_container)
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         gone = event.action == "remove"
         match event.object:
             case Task() as task:  # checked first, because most events are about tasks
@@ -131,10 +135,10 @@ class Allocator:
                 elif _NEW in (task.status.state, _state(event.old)):
                     self._note_task(task)
             case Cluster() if event.old is None:
-                self._books.use_pools(event.object)
+                self._books.set_address_pools(event.object)
             case Node() as node:
                 self._forget_node(node) if gone else self._note_node(node)
-                if gone or ranges_changed(event.old, node):
+                if gone or host_subnets_changed(event.old, node):
                     self._wake(SUBNETS)
                 if self._cannot_grow and (gone or _is_described_anew(event.old, node)):
                     self._retry_growth()
@@ -146,7 +150,7 @@ class Allocator:
                 self._forget_container(item) if gone else self._note_container(item)
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return any(self._dirty.values())
 
     @property
@@ -205,7 +209,7 @@ class Allocator:
         self._drop(service)
         self._reasons.pop(service.id, None)
         self._wake(("service", service.id))
-        self._wake_all(self._books.release_leftover(service, Endpoint()))
+        self._wake_all(self._books.release_unused(service, Endpoint()))
 
     def _note_task(self, task: Task) -> None:
         if _wants_addresses(task):
@@ -230,7 +234,7 @@ class Allocator:
                 del self._unplaced[task.service_id]
 
     def _note_container(self, item: ContainerAttachment) -> None:
-        if not item.ready and not item.error:
+        if not item.is_ready and not item.error:
             self._dirty[ContainerAttachment][item.id] = None
 
     def _forget_container(self, item: ContainerAttachment) -> None:
@@ -242,7 +246,7 @@ class Allocator:
         self._pending.discard((type(object), object.id))
 
     def _wake(self, cause: Hashable) -> None:
-        for kind, id in self._pending.wake(cause):
+        for kind, id in self._pending.pop_waiting_for(cause):
             self._dirty[kind][id] = None
 
     def _retry_growth(self) -> None:
@@ -277,9 +281,9 @@ class Allocator:
         if node.index or node.status == NodeStatus():
             return  # a node without a status has not reported its networks yet
         if self._avoided is None:
-            self._avoided = numbers_in_use(tx, self._books.node_pool)
+            self._avoided = reserved_subnet_indexes(tx, self._books.node_pool)
         # If every free subnet overlaps with another network, use one of them anyway.
-        index = self._books.indexes.take(self._avoided) or self._books.indexes.take()
+        index = self._books.indexes.allocate(self._avoided) or self._books.indexes.allocate()
         if index is None:
             self._pending.add((Node, node.id), INDEXES)
         else:
@@ -290,7 +294,7 @@ class Allocator:
             return
         try:
             allocated = self._books.allocate_network(network, list(host_networks(tx)))
-        except Blocked as blocked:
+        except AllocationBlocked as blocked:
             self._pending.add((Network, network.id), blocked.cause)
             allocated = replace(network, allocation_error=blocked.reason)
         if allocated != network:
@@ -304,18 +308,18 @@ class Allocator:
         """
         if service.pending_delete:
             return
-        if not is_current(service, tx):
+        if not is_endpoint_current(service, tx):
             self._take_over(tx, service)
             try:
                 endpoint = self._growing(tx, self._books.allocate_endpoint, service)
-            except Blocked as blocked:
+            except AllocationBlocked as blocked:
                 self._pending.add((Service, service.id), blocked.cause)
                 self._reasons[service.id] = blocked.reason, blocked.full_network
                 # Wake the service's tasks, so that their status shows why they wait
                 self._wake(("service", service.id))
                 return
             tx.put(replace(service, endpoint=endpoint))
-            self._wake_all(self._books.release_leftover(service, endpoint))
+            self._wake_all(self._books.release_unused(service, endpoint))
         self._reasons.pop(service.id, None)
         self._wake(("service", service.id))
 
@@ -326,14 +330,14 @@ class Allocator:
         their ports, each would wait for the other.
         """
         asked = endpoint_spec(service).ports
-        for id in self._books.ports.others(service.id, asked):
+        for id in self._books.ports.conflicting_services(service.id, asked):
             other = tx.get(Service, id)
             if other is None or other.pending_delete:
                 continue
-            endpoint = without(other.endpoint, asked, endpoint_spec(other).ports)
+            endpoint = without_requested_ports(other.endpoint, asked, endpoint_spec(other).ports)
             if endpoint != other.endpoint:
                 tx.put(replace(other, endpoint=endpoint))
-                self._wake_all(self._books.release_leftover(other, endpoint))
+                self._wake_all(self._books.release_unused(other, endpoint))
 
     def _allocate_task(self, tx: Tx, task: Task, now: dt.datetime) -> None:
         if not _wants_addresses(task):
@@ -342,9 +346,9 @@ class Allocator:
             service = self._ready_service(tx, task)
             if len(self._unplaced.get(task.service_id, ())) >= UNPLACED_MAX:
                 reason = f"{UNPLACED_MAX} other tasks of the service still wait for a node"
-                raise Blocked(("unplaced", task.service_id), reason)
-            attachments = self._growing(tx, self._books.attach, task)
-        except Blocked as blocked:
+                raise AllocationBlocked(("unplaced", task.service_id), reason)
+            attachments = self._growing(tx, self._books.attach_task, task)
+        except AllocationBlocked as blocked:
             self._pending.add((Task, task.id), blocked.cause)
             _show_reason(tx, task, blocked, now)
             return
@@ -362,7 +366,7 @@ class Allocator:
         if _is_unplaced(served):
             self._count(served)
         if not self._served:
-            self._room = tx.room_for(served)
+            self._room = tx.capacity_for(served)
         self._served.append(served)
 
     def _write(self, tx: Tx, now: dt.datetime) -> None:
@@ -376,15 +380,15 @@ class Allocator:
             tx.put(placed.get(task.id, task))
 
     def _allocate_container(self, tx: Tx, item: ContainerAttachment) -> None:
-        if item.ready or item.error:
+        if item.is_ready or item.error:
             return
         try:
             tx.put(self._growing(tx, self._books.attach_container, item))
-        except Blocked as blocked:
+        except AllocationBlocked as blocked:
             tx.put(replace(item, error=blocked.reason))
 
     def _growing(self, tx: Tx, allocate: Callable[[Owner, View], T], object: Owner) -> T:
-        """Return the result of `allocate`. Add subnets to full networks. Raises Blocked."""
+        """Call `allocate`, and add subnets to full networks. Raises AllocationBlocked."""
         while True:
             try:
                 return allocate(object, tx)
@@ -392,37 +396,37 @@ class Allocator:
                 self._grow(tx, full)
 
     def _grow(self, tx: Tx, full: NetworkFull) -> None:
-        """Add a subnet to a full network. Raises Blocked if that is not possible."""
+        """Add a subnet to a full network. Raises AllocationBlocked if that is not possible."""
         network = full.network
-        if any(subnet.version == 4 for subnet in wishes(network.spec)):
+        if any(subnet.version == 4 for subnet in requested_subnets(network.spec)):
             raise full
         if network.id not in self._cannot_grow:
             try:
                 for node in tx.all(Node):
                     if node.description.engine.engine_version:
                         check_release(node, _GROWS_SINCE)
-                tx.put(self._books.grow(network, list(host_networks(tx))))
+                tx.put(self._books.add_subnet(network, list(host_networks(tx))))
             except (BadSubnet, Conflict) as error:
                 self._cannot_grow[network.id] = str(error)
             else:
                 self._wake_network(network)
                 return
         text = f"{full}, and it cannot grow: {self._cannot_grow[network.id]}"
-        raise Blocked(full.cause, text, full.full_network)
+        raise AllocationBlocked(full.cause, text, full.full_network)
 
     def _ready_service(self, tx: Tx, task: Task) -> Service | None:
         """Return the service of `task`, or None. If it lacks ports or VIPs, assign them first.
 
-        Raises Blocked if the service has to wait for ports or VIPs.
+        Raises AllocationBlocked if the service has to wait for ports or VIPs.
         """
         service = tx.get(Service, task.service_id) if task.service_id else None
-        if service is None or service.pending_delete or is_current(service, tx):
+        if service is None or service.pending_delete or is_endpoint_current(service, tx):
             return service
         if service.id not in self._reasons:
             self._allocate_service(tx, service)
             service = tx.get(Service, service.id)
         if service is not None and service.id in self._reasons:
-            raise Blocked(("service", service.id), *self._reasons[service.id])
+            raise AllocationBlocked(("service", service.id), *self._reasons[service.id])
         return service
 
 
@@ -455,7 +459,7 @@ def _wants_addresses(task: Task) -> bool:
     return new and task.desired_state.to_run
 
 
-def _show_reason(tx: Tx, task: Task, blocked: Blocked, now: dt.datetime) -> None:
+def _show_reason(tx: Tx, task: Task, blocked: AllocationBlocked, now: dt.datetime) -> None:
     """Write the reason why `task` waits into its status, unless it is already there."""
     if task.status.err != blocked.reason:
         code = Reason.NETWORK_FULL if blocked.full_network else Reason.OTHER

@@ -13,21 +13,21 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from common.log import limited_logger
+from common.log import rate_limited_logger
 from common.model.base import Object
-from common.model.cluster import node_numbers
+from common.model.cluster import overlapping_node_subnets
 from common.model.network import Network
 from common.model.node import Node, Role
 from manager.store.view import View
 
-log = limited_logger(__name__)
+log = rate_limited_logger(__name__)
 
 RANGES_MAX = 128  # maximum number of networks that are read from one node, and of routes
 PREFIX_MIN = 8  # wider ranges are ignored: they are a VPN's default routes, or nonsense
 WORKER_ADDRESSES_MAX = 1 << 21  # an eighth of the default pool, and twice Docker's bridge networks
 
 
-class HostRange(NamedTuple):
+class HostSubnet(NamedTuple):
     range: ipaddress.IPv4Network
     node: str  # hostname of the node, or its id if it has none
     routed: bool = False  # True: the node reaches the range through a gateway or a tunnel
@@ -47,19 +47,19 @@ class HostRange(NamedTuple):
         return f"{self.range}, {kind} of node {self.node}"
 
 
-def host_networks(view: View) -> Iterator[HostRange]:
+def host_networks(view: View) -> Iterator[HostSubnet]:
     """Yield the networks and routes of all nodes. Invalid ranges are skipped."""
     for node in view.find(Node):
         name = node.description.hostname or node.id
         yield from _networks(node)
         for range in _ranges((node.status.addr,)):
-            yield HostRange(range, name)
+            yield HostSubnet(range, name)
         for range in _ranges(node.description.routes):
             if range.prefixlen >= PREFIX_MIN:
-                yield HostRange(range, name, routed=True, of_worker=node.role is Role.WORKER)
+                yield HostSubnet(range, name, routed=True, of_worker=node.role is Role.WORKER)
 
 
-def _networks(node: Node) -> Iterator[HostRange]:
+def _networks(node: Node) -> Iterator[HostSubnet]:
     """Yield the networks that `node` has reported, the smallest first."""
     name, addresses = node.description.hostname or node.id, 0
     for range in sorted(_ranges(node.description.networks), key=lambda one: -one.prefixlen):
@@ -71,18 +71,18 @@ def _networks(node: Node) -> Iterator[HostRange]:
                 extra={"reported_by": name, "network": range},
             )
         if range.prefixlen >= PREFIX_MIN:
-            yield HostRange(range, name, routed=is_too_much, of_worker=node.role is Role.WORKER)
+            yield HostSubnet(range, name, routed=is_too_much, of_worker=node.role is Role.WORKER)
 
 
-def widest(
-    ranges: Iterable[HostRange], pools: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
+def describe_widest_range(
+    ranges: Iterable[HostSubnet], pools: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
 ) -> str:
     """Return the end of an error message that names the widest of `ranges` in `pools`, or ""."""
     found = [item for item in ranges if any(map(item.collides, pools))]
     return f". In the way: {min(found, key=lambda item: item.range.prefixlen)}" if found else ""
 
 
-def numbers_in_use(view: View, node_pool: str) -> list[range]:
+def reserved_subnet_indexes(view: View, node_pool: str) -> list[range]:
     """Return the numbers of the subnets in `node_pool` that no new node should get.
 
     Each of them overlaps with an overlay network, or with a network that a node has reported.
@@ -90,11 +90,13 @@ def numbers_in_use(view: View, node_pool: str) -> list[range]:
     texts = {config.subnet for network in view.all(Network) for config in network.ipam.config}
     for node in view.all(Node):
         texts.update(str(item.range) for item in _networks(node) if not item.routed)
-    found = (node_numbers(node_pool, range) for range in _ranges(sorted(texts), len(texts)))
+    found = (
+        overlapping_node_subnets(node_pool, range) for range in _ranges(sorted(texts), len(texts))
+    )
     return [numbers for numbers in found if numbers]
 
 
-def ranges_changed(old: Object | None, new: Node) -> bool:
+def host_subnets_changed(old: Object | None, new: Node) -> bool:
     """Whether the networks or routes of a node changed, so that blocked subnets may now be free."""
     if not isinstance(old, Node):
         return False

@@ -25,26 +25,26 @@ class IdPool:
         return max(self._last - self._first + 1, 0)
 
     @property
-    def used(self) -> int:
+    def used_count(self) -> int:
         """Return how many numbers between `first` and `last` are taken."""
         return self._inside
 
     def __contains__(self, number: int) -> bool:
         return number in self._taken
 
-    def claim(self, number: int) -> None:
+    def mark_used(self, number: int) -> None:
         """Mark `number` as taken. A number that is claimed twice has to be released twice."""
         if number not in self._taken:
             self._inside += self._first <= number <= self._last
         self._taken[number] = self._taken.get(number, 0) + 1
 
-    def adopt(self, before: "IdPool") -> None:
+    def copy_used_from(self, before: "IdPool") -> None:
         """Mark all numbers as taken that are taken in the pool `before`."""
         for number, owners in before._taken.items():
             for _ in range(owners):
-                self.claim(number)
+                self.mark_used(number)
 
-    def take(self, avoid: Collection[range] = ()) -> int | None:
+    def allocate(self, avoid: Collection[range] = ()) -> int | None:
         """Take and return the next free number that is in no range of `avoid`.
 
         Return None if there is none.
@@ -54,7 +54,7 @@ class IdPool:
         number = self._next
         for _ in range(self.total):
             if number not in self._taken and not (avoid and any(number in one for one in avoid)):
-                self.claim(number)
+                self.mark_used(number)
                 self._next = self._after(number)
                 return number
             number = self._after(number)
@@ -69,8 +69,8 @@ class IdPool:
             del self._taken[number]
             self._inside -= self._first <= number <= self._last
 
-    def resume(self) -> None:
-        """Let `take` continue after the highest taken number.
+    def resume_after_highest(self) -> None:
+        """Let `allocate` continue after the highest taken number.
 
         Usually, the previous leader stopped there.
         """

@@ -29,7 +29,7 @@ class PoolFull(BadSubnet):
     """The address pool has no free subnet."""
 
 
-def parse(subnet: str) -> Range:
+def parse_subnet(subnet: str) -> Range:
     """Return the subnet for a text such as "10.1.0.0/16" or "fd00:1::/64". Raises BadSubnet."""
     try:
         network = ipaddress.ip_network(subnet, strict=False)
@@ -52,7 +52,7 @@ def _inside(text: str, subnet: Range, what: str) -> int:
     return int(address)
 
 
-def unique_local(cluster_id: str) -> str:
+def ipv6_ula_prefix(cluster_id: str) -> str:
     """Return the cluster's own IPv6 range (a /48, RFC 4193).
 
     It is calculated from the cluster's id.
@@ -80,7 +80,7 @@ class SubnetPool:
     def _places(self, pool: Range) -> int:
         return 1 << (self.size - pool.prefixlen) if self.size >= pool.prefixlen else 0
 
-    def conflict(self, subnet: Range) -> str:
+    def describe_overlap(self, subnet: Range) -> str:
         """Return a description of a network that overlaps with `subnet`, or ""."""
         # choose the lowest overlapping range, so that every leader returns the same text
         found = min(
@@ -88,17 +88,17 @@ class SubnetPool:
         )
         return "" if found is None else f"{found} of network {self._used[found]}"
 
-    def claim(self, subnet: Range, owner: str) -> None:
+    def mark_used(self, subnet: Range, owner: str) -> None:
         self._used[subnet] = owner
 
     def release(self, subnet: Range) -> None:
         self._used.pop(subnet, None)
 
-    def adopt(self, other: "SubnetPool") -> None:
+    def copy_used_from(self, other: "SubnetPool") -> None:
         """Mark all subnets as used that are used in the pool `other`."""
         self._used |= other._used
 
-    def take(self, owner: str, avoid: Iterable[str] = ()) -> Range:
+    def allocate(self, owner: str, avoid: Iterable[str] = ()) -> Range:
         """Take and return the next free subnet that does not overlap with any range in `avoid`.
 
         Raises BadSubnet if the pools have none left.
@@ -110,7 +110,7 @@ class SubnetPool:
             blocker = self._blocker(subnet, avoided)
             if blocker is None:
                 self._next = (self._next + 1) % total
-                self.claim(subnet, owner)
+                self.mark_used(subnet, owner)
                 return subnet
             behind = int(blocker.broadcast_address) - int(subnet.network_address)
             steps = min((behind >> self._bits) + 1, left)
@@ -126,8 +126,8 @@ class SubnetPool:
     def ranges(self) -> list[Range]:
         return self._pools
 
-    def resume(self) -> None:
-        """Let `take` continue after the highest used subnet.
+    def resume_after_highest(self) -> None:
+        """Let `allocate` continue after the highest used subnet.
 
         Usually, the previous leader stopped there.
         """
@@ -167,21 +167,21 @@ def _covers(pool: Range, subnet: Range) -> bool:
     return pool.overlaps(subnet) and pool.prefixlen <= subnet.prefixlen
 
 
-class Pools(NamedTuple):
+class DualStackPools(NamedTuple):
     """The pools for the subnets of IPv4 and IPv6."""
 
     ipv4: SubnetPool
     ipv6: SubnetPool
 
-    def of(self, subnet: Range) -> SubnetPool:
+    def pool_for(self, subnet: Range) -> SubnetPool:
         return self.ipv4 if subnet.version == 4 else self.ipv6
 
-    def resume(self) -> None:
+    def resume_after_highest(self) -> None:
         for pool in self:
-            pool.resume()
+            pool.resume_after_highest()
 
 
-def wishes(spec: NetworkSpec) -> dict[Range, IPAMConfig]:
+def requested_subnets(spec: NetworkSpec) -> dict[Range, IPAMConfig]:
     """Return the subnets that `spec` asks for, with their gateways.
 
     Raises BadSubnet if a subnet is invalid. This does not check whether other networks use it.
@@ -193,10 +193,10 @@ def wishes(spec: NetworkSpec) -> dict[Range, IPAMConfig]:
                 what = "a gateway, IP range or auxiliary address"
                 raise BadSubnet(f"{what} needs a subnet; add --subnet")
             continue
-        subnet = parse(config.subnet)
+        subnet = parse_subnet(config.subnet)
         if subnet.version == 6 and not spec.enable_ipv6:
             raise BadSubnet(f"subnet {subnet} is IPv6; add --ipv6")
-        if conflict := reserved_subnets.conflict(subnet):
+        if conflict := reserved_subnets.describe_overlap(subnet):
             raise BadSubnet(f"subnet {subnet} overlaps with {conflict}; choose another --subnet")
         for other in found:
             if subnet.overlaps(other):
@@ -207,36 +207,38 @@ def wishes(spec: NetworkSpec) -> dict[Range, IPAMConfig]:
     return found
 
 
-def plan_ipam(network: Network, pools: Pools, avoid: Iterable[str] = ()) -> IPAM:
+def allocate_subnets(network: Network, pools: DualStackPools, avoid: Iterable[str] = ()) -> IPAM:
     """Assign the subnets of `network`, and return its IPAM settings with these subnets.
 
     If the spec has no subnet for IPv4, one is taken from the pool. The same applies to IPv6 if the
     network uses it. IPv4 subnets from the pool do not overlap with the ranges in `avoid`. Raises
     BadSubnet if a subnet is invalid or not available. In this case, no subnet is assigned.
     """
-    subnets = wishes(network.spec)
+    subnets = requested_subnets(network.spec)
     for subnet in subnets:
-        if conflict := pools.of(subnet).conflict(subnet):
+        if conflict := pools.pool_for(subnet).describe_overlap(subnet):
             raise BadSubnet(f"subnet {subnet} overlaps with {conflict}")
     for subnet in subnets:
-        pools.of(subnet).claim(subnet, network.spec.name)
+        pools.pool_for(subnet).mark_used(subnet, network.spec.name)
     try:
         for pool in _lacking(network.spec, subnets, pools):
-            subnet = pool.take(network.spec.name, avoid if pool is pools.ipv4 else ())
+            subnet = pool.allocate(network.spec.name, avoid if pool is pools.ipv4 else ())
             subnets[subnet] = _complete(IPAMConfig(), subnet)
     except BadSubnet:
         for subnet in subnets:
-            pools.of(subnet).release(subnet)
+            pools.pool_for(subnet).release(subnet)
         raise
     return replace(network.spec.ipam or IPAM(), config=tuple(subnets.values()))
 
 
-def added_subnet(network: Network, pool: SubnetPool, avoid: Iterable[str]) -> IPAMConfig:
+def allocate_extra_subnet(network: Network, pool: SubnetPool, avoid: Iterable[str]) -> IPAMConfig:
     """Take one more subnet for `network` from `pool`, and return it. Raises BadSubnet."""
-    return _complete(IPAMConfig(), pool.take(network.spec.name, avoid))
+    return _complete(IPAMConfig(), pool.allocate(network.spec.name, avoid))
 
 
-def _lacking(spec: NetworkSpec, subnets: Iterable[Range], pools: Pools) -> list[SubnetPool]:
+def _lacking(
+    spec: NetworkSpec, subnets: Iterable[Range], pools: DualStackPools
+) -> list[SubnetPool]:
     """Return the pools from which `spec` still needs a subnet: that of IPv4, IPv6 or both."""
     have = {subnet.version for subnet in subnets}
     wanted = [(4, pools.ipv4), *([(6, pools.ipv6)] if spec.enable_ipv6 else [])]
@@ -255,12 +257,12 @@ class Subnet:
     """
 
     def __init__(self, config: IPAMConfig) -> None:
-        self.network = parse(config.subnet)
+        self.network = parse_subnet(config.subnet)
         first, last = self._range(config)
         self._addresses = IdPool(first, last)
-        self._addresses.claim(_inside(config.gateway, self.network, "gateway"))
+        self._addresses.mark_used(_inside(config.gateway, self.network, "gateway"))
         for address in config.aux_address.values():
-            self._addresses.claim(_inside(address, self.network, "auxiliary address"))
+            self._addresses.mark_used(_inside(address, self.network, "auxiliary address"))
 
     def _range(self, config: IPAMConfig) -> tuple[int, int]:
         lowest = int(self.network.network_address) + 1
@@ -286,7 +288,7 @@ class Subnet:
         return f"{type(self.network.network_address)(address)}/{self.network.prefixlen}"
 
 
-class Addresses:
+class AddressPool:
     """The IPv4 or the IPv6 addresses of a network, with their owners.
 
     Each owner has at most one address.
@@ -300,11 +302,11 @@ class Addresses:
     def ranges(self) -> list[Range]:
         return [subnet.network for subnet in self._subnets]
 
-    def add(self, config: IPAMConfig) -> None:
+    def add_subnet(self, config: IPAMConfig) -> None:
         """Add a subnet, from which addresses are taken when the others are full."""
         self._subnets.append(Subnet(config))
 
-    def claim(self, owner: str, cidr: str) -> None:
+    def mark_used(self, owner: str, cidr: str) -> None:
         """Record that `owner` has this address.
 
         Does nothing if no subnet of the network contains the address, or if `owner` already has
@@ -313,10 +315,10 @@ class Addresses:
         address = ipaddress.ip_interface(cidr).ip
         for subnet in self._subnets:
             if address in subnet.network and owner not in self._owners:
-                subnet.addresses.claim(int(address))
+                subnet.addresses.mark_used(int(address))
                 self._owners[owner] = (subnet, int(address))
 
-    def take(self, owner: str) -> str | None:
+    def allocate(self, owner: str) -> str | None:
         """Return the address of `owner` in CIDR form. If it has none, assign the next free one.
 
         Return None if all addresses are taken.
@@ -325,30 +327,30 @@ class Addresses:
             subnet, address = self._owners[owner]
             return subnet.cidr(address)
         for subnet in self._subnets:
-            number = subnet.addresses.take()
+            number = subnet.addresses.allocate()
             if number is not None:
                 self._owners[owner] = (subnet, number)
                 return subnet.cidr(number)
         return None
 
-    def reserve(self, owner: str, wish: str) -> str:
-        """Reserve the address `wish` for `owner`.
+    def reserve(self, owner: str, requested: str) -> str:
+        """Reserve the address `requested` for `owner`.
 
         Return it in CIDR form. Raises BadSubnet if `owner` cannot have this address.
         """
         try:
-            address = ipaddress.ip_address(wish)
+            address = ipaddress.ip_address(requested)
         except ValueError as error:
-            raise BadSubnet(f"invalid IP address: {wish}") from error
+            raise BadSubnet(f"invalid IP address: {requested}") from error
         subnet = next((each for each in self._subnets if address in each.network), None)
         if subnet is None:
-            raise BadSubnet(f"{wish} does not belong to any of this network's subnets")
+            raise BadSubnet(f"{requested} does not belong to any of this network's subnets")
         had = self._owners.get(owner)
         if had != (subnet, int(address)):
             ends = (subnet.network.network_address, subnet.network.broadcast_address)
             if had is not None or address in ends or int(address) in subnet.addresses:
-                raise BadSubnet(f"Address already in use: {wish}")
-            subnet.addresses.claim(int(address))
+                raise BadSubnet(f"Address already in use: {requested}")
+            subnet.addresses.mark_used(int(address))
             self._owners[owner] = (subnet, int(address))
         return subnet.cidr(int(address))
 
@@ -361,25 +363,25 @@ class Addresses:
         subnet.addresses.release(address)
         return True
 
-    def resume(self) -> None:
+    def resume_after_highest(self) -> None:
         for subnet in self._subnets:
-            subnet.addresses.resume()
+            subnet.addresses.resume_after_highest()
 
     @property
-    def usage(self) -> str:
+    def usage_text(self) -> str:
         """Return the number of used addresses and of all addresses, such as "253/254"."""
-        used = sum(subnet.addresses.used for subnet in self._subnets)
+        used = sum(subnet.addresses.used_count for subnet in self._subnets)
         return f"{used}/{sum(subnet.addresses.total for subnet in self._subnets)}"
 
 
-def by_family(configs: Iterable[IPAMConfig]) -> tuple[Addresses, ...]:
+def address_pools_by_family(configs: Iterable[IPAMConfig]) -> tuple[AddressPool, ...]:
     """Return the addresses of a network: one item for IPv4, and one for IPv6 if it is used."""
     ipv6 = [config for config in configs if ":" in config.subnet]
     ipv4 = [config for config in configs if ":" not in config.subnet]
-    return tuple(Addresses(found) for found in (ipv4, ipv6) if found)
+    return tuple(AddressPool(found) for found in (ipv4, ipv6) if found)
 
 
-def mac(cidr: str) -> str:
+def mac_for_ip(cidr: str) -> str:
     """Return the MAC address for an IPv4 address. Different addresses have different MACs."""
     octets = ipaddress.IPv4Interface(cidr).ip.packed
     return ":".join(f"{octet:02x}" for octet in b"\x02\x42" + octets)

@@ -28,7 +28,7 @@ class PortTaken(Exception):
         self.owner = owner
 
 
-class Ports:
+class PortAllocator:
     """The published ports in use, with the services that publish them."""
 
     def __init__(self) -> None:
@@ -36,12 +36,12 @@ class Ports:
         self._keys: dict[str, dict[Key, None]] = {}  # service id -> its ports
         self._dynamic: dict[str, IdPool] = {}
 
-    def others(self, service_id: str, wanted: Sequence[PortConfig]) -> list[str]:
+    def conflicting_services(self, service_id: str, wanted: Sequence[PortConfig]) -> list[str]:
         """Return the ids of the other services that have one of the ports in `wanted`."""
         owners = dict.fromkeys(self._owners.get(key, service_id) for key in _keys(wanted))
         return [owner for owner in owners if owner != service_id]
 
-    def claim(self, service_id: str, ports: Sequence[PortConfig]) -> None:
+    def mark_used(self, service_id: str, ports: Sequence[PortConfig]) -> None:
         """Record the ports of a service.
 
         Ports that already belong to another service are skipped.
@@ -57,11 +57,11 @@ class Ports:
             self._release(service_id, key)
         return bool(gone)
 
-    def resume(self) -> None:
+    def resume_after_highest(self) -> None:
         for rotation in self._dynamic.values():
-            rotation.resume()
+            rotation.resume_after_highest()
 
-    def assign(
+    def allocate(
         self,
         service_id: str,
         wanted: Sequence[PortConfig],
@@ -77,11 +77,11 @@ class Ports:
         self._check(service_id, wanted)
         before = set(self._keys.get(service_id, {}))
         # Fixed ports are claimed first, so that no new dynamic port gets one of their numbers.
-        self.claim(service_id, wanted)
+        self.mark_used(service_id, wanted)
         earlier = _dynamic_ports(endpoint, without=_keys(wanted))
         lent = [key for key in avoided if key not in self._owners]
         for protocol, number in lent:
-            self._rotation(protocol).claim(number)
+            self._rotation(protocol).mark_used(number)
         try:
             return tuple(self._filled(service_id, port, earlier) for port in wanted)
         except PortTaken:
@@ -109,7 +109,7 @@ class Ports:
                 raise PortTaken(f"published port {published}/{protocol} is in use", owner)
 
     def _take(self, protocol: str) -> int:
-        number = self._rotation(protocol).take()
+        number = self._rotation(protocol).allocate()
         if number is None:
             raise PortTaken(
                 f"all {protocol} ports from {DYNAMIC_FIRST} to {DYNAMIC_LAST} are in use;"
@@ -122,7 +122,7 @@ class Ports:
         if key not in self._owners:
             self._owners[key] = service_id
             self._keys.setdefault(service_id, {})[key] = None
-            self._rotation(key[0]).claim(key[1])
+            self._rotation(key[0]).mark_used(key[1])
 
     def _release(self, service_id: str, key: Key) -> None:
         del self._owners[key]
@@ -135,7 +135,7 @@ class Ports:
         return self._dynamic.setdefault(protocol, IdPool(DYNAMIC_FIRST, DYNAMIC_LAST))
 
 
-def without(
+def without_requested_ports(
     endpoint: Endpoint, asked: Sequence[PortConfig], wanted: Sequence[PortConfig]
 ) -> Endpoint:
     """Return `endpoint` without the ports that another service has `asked` for.

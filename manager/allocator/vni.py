@@ -1,6 +1,6 @@
 """Defines the ranges for the VXLAN identifiers (VNIs) of networks and the indexes of nodes."""
 
-from common.model.cluster import NODE_POOL, Cluster, node_room
+from common.model.cluster import NODE_POOL, Cluster, max_node_count
 from common.model.network import VNI_OPTION, NetworkSpec
 from manager.allocator.id_pool import IdPool
 
@@ -16,15 +16,15 @@ def requested_vni(spec: NetworkSpec) -> int:
     return int((spec.options or {}).get(VNI_OPTION, "0"))
 
 
-def vnis() -> IdPool:
+def new_vni_pool() -> IdPool:
     return IdPool(VNI_FIRST, VNI_LAST)
 
 
-def node_indexes(cluster: Cluster | None) -> IdPool:
+def new_node_index_pool(cluster: Cluster | None) -> IdPool:
     """Return an `IdPool` with one index for each subnet that a node can get from the address pool.
 
     Index 0 is taken, because its subnet is used for published ports.
     """
-    indexes = IdPool(NODE_INDEX_FIRST, node_room(cluster.node_pool if cluster else NODE_POOL))
-    indexes.claim(0)
+    indexes = IdPool(NODE_INDEX_FIRST, max_node_count(cluster.node_pool if cluster else NODE_POOL))
+    indexes.mark_used(0)
     return indexes

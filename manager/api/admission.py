@@ -1,7 +1,7 @@
 """Turns the spec that a client has sent into the one that is stored, whatever the entrance.
 
-`admit` validates it, before the transaction. `complete` resolves its names and adds defaults,
-within it. The entrances differ only in what `admit_stack` and `admit_deployment` add.
+`admit_spec` validates it, before the transaction. `complete_spec` resolves its names and adds
+defaults, within it. The entrances differ only in what `admit_stack` and `admit_deployment` add.
 """
 
 import contextlib
@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound, NotSupported
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels, project_mounts, task_template
 from common.model.cluster import Cluster
 from common.model.network import INGRESS, ON_EVERY_NODE
@@ -32,14 +32,14 @@ from common.model.task import (
 )
 from common.releases import is_older
 from manager.api import restricted_images, validate
-from manager.deployments import order
+from manager.deployments import service_order
 from manager.orchestrator import secret_versions
-from manager.queries import api_socket
-from manager.routes import checks as route_checks
-from manager.routes import proxy_service
-from manager.specs import defaults, extensions, sight
-from manager.specs.lookup import Misspelled, find_network
-from manager.specs.node_release import (
+from manager.queries import task_api_access, visibility
+from manager.queries.lookup import NotFoundWithSuggestion, find_network
+from manager.routes import proxy_service, validation
+from manager.specs import defaults, extensions
+from manager.specs.normalize import normalize_like_swarm
+from manager.store.node_version_checks import (
     ACCESS,
     BACKUPS,
     REPOSITORY_BACKUPS,
@@ -47,25 +47,24 @@ from manager.specs.node_release import (
     SIBLINGS,
     TIME_LIMITS,
     TIMES,
-    check_managers,
+    check_manager_releases,
 )
-from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Tx, View
-from manager.volume_rules.siblings import mark_siblings
+from manager.volume_rules.sibling_services import mark_siblings
 
 HOST = "host"
 
 
-def admit(spec: ServiceSpec) -> ServiceSpec:
+def admit_spec(spec: ServiceSpec) -> ServiceSpec:
     """Return `spec` as Swarm reads it. Raises Invalid and NotSupported."""
-    spec = as_swarm_reads(spec)
+    spec = normalize_like_swarm(spec)
     validate.service(spec)
     return spec
 
 
 async def admit_service(spec: ServiceSpec) -> ServiceSpec:
     """Admit a single service. Long checks run in a thread."""
-    return await calculate(task_template.effort(spec), lambda: admit(spec))
+    return await run_cpu_bound(task_template.estimate_render_cost(spec), lambda: admit_spec(spec))
 
 
 def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
@@ -76,8 +75,8 @@ def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, 
     """
     admitted = []
     for spec in specs:
-        with errors_of_service(spec.name):
-            admitted.append(defaults.with_default_order(admit(spec)))
+        with name_service_in_errors(spec.name):
+            admitted.append(defaults.with_default_order(admit_spec(spec)))
     if any(is_older(one.release, SIBLINGS) for one in view.all(Cluster)):
         return tuple(admitted)
     return mark_siblings(admitted)
@@ -88,11 +87,11 @@ def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
 
     Other entrances keep the mode: Docker's clients send it again, and it cannot change.
     """
-    return order.with_jobs(stack)
+    return service_order.convert_awaited_to_jobs(stack)
 
 
 @contextlib.contextmanager
-def errors_of_service(name: str) -> Iterator[None]:
+def name_service_in_errors(name: str) -> Iterator[None]:
     """Add the service's name to the text of errors within this context, except Conflict."""
     try:
         yield
@@ -100,7 +99,7 @@ def errors_of_service(name: str) -> Iterator[None]:
         raise type(error)(f"service {name}: {error}") from error
 
 
-def complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+def complete_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
     Fields for which Docker always shows a value get their defaults. The first route also creates
@@ -109,35 +108,35 @@ def complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     if any(name.startswith(extension_labels.BACKUP) for name in spec.labels):
         # Refuse these labels until all managers know them. A manager of an older release ignores
         # all `shoal.*` labels of a service if it does not know one of them.
-        check_managers(view, BACKUPS, "backups of volumes")
+        check_manager_releases(view, BACKUPS, "backups of volumes")
         newer = {extension_labels.BACKUP_PAUSE, extension_labels.BACKUP_CHECK}
         if {extension_labels.BACKUP, extension_labels.BACKUP_OF}.isdisjoint(spec.labels):
             newer.add(extension_labels.BACKUP_BEFORE)
         if not newer.isdisjoint(spec.labels):
-            check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
+            check_manager_releases(view, REPOSITORY_BACKUPS, "backups in a repository")
     if extension_labels.OPEN_TO in spec.labels:
-        check_managers(view, ACCESS, "access rights")
+        check_manager_releases(view, ACCESS, "access rights")
     if extension_labels.TIME_LIMIT in spec.labels:
-        check_managers(view, TIME_LIMITS, "time limits of jobs")
+        check_manager_releases(view, TIME_LIMITS, "time limits of jobs")
     if extension_labels.VOLUMES_WITH in spec.labels:
-        check_managers(view, SIBLINGS, "roles of one image on one volume")
-    if project_mounts.of(spec.task_template.container_spec):
-        check_managers(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
-    route_checks.check_releases(view, spec, view.get(Service, service_id))
-    route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
-    if extensions.has_newer_times(spec.labels):
-        check_managers(view, TIMES, "time zones, and durations such as 2d,")
-    api_socket.check_releases(view, spec, view.get(Service, service_id))
+        check_manager_releases(view, SIBLINGS, "roles of one image on one volume")
+    if project_mounts.from_spec(spec.task_template.container_spec):
+        check_manager_releases(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
+    validation.check_nodes_support(view, spec, view.get(Service, service_id))
+    validation.check_secrets_visible(view, spec, view.get(Service, service_id))
+    if extensions.uses_new_time_syntax(spec.labels):
+        check_manager_releases(view, TIMES, "time zones, and durations such as 2d,")
+    task_api_access.check_nodes_support(view, spec, view.get(Service, service_id))
     if extension_labels.PUBLISH_OVER in spec.labels:
-        check_managers(view, SHARED_PORTS, "ports that are shared with other programs")
-    spec = secret_versions.resolved(view, spec, service_id)
-    spec = restricted_images.marked(view, spec, view.get(Service, service_id))
+        check_manager_releases(view, SHARED_PORTS, "ports that are shared with other programs")
+    spec = secret_versions.with_current_versions(view, spec, service_id)
+    spec = restricted_images.mark_restricted_image(view, spec, view.get(Service, service_id))
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)
     networks = _resolve_networks(view, wanted, view.get(Service, service_id))
-    if defaults.endpoint_ports(spec) and any(wish.target == HOST for wish in networks):
+    if defaults.endpoint_ports(spec) and any(attachment.target == HOST for attachment in networks):
         raise Invalid("a service on network host uses the node's ports directly: publish none")
-    networks = proxy_service.networks(view, spec, networks, view.get(Service, service_id))
+    networks = proxy_service.sync_proxy_network(view, spec, networks, view.get(Service, service_id))
     if extension_labels.ROUTE in spec.labels and proxy_service.find(view) is None:
         _put_proxy(view)
     default_order = "" if defaults.starts_first_by_default(spec) else "stop-first"
@@ -164,8 +163,8 @@ def _put_proxy(tx: Tx) -> None:
     if tx.has(Service, name=PROXY):
         raise Conflict(f"routes need the name {PROXY}; remove that service first")
     # The id has to differ from that of an earlier proxy, which may still be stopping.
-    ids = Ids(random.Random(f"{PROXY} {tx.version}"))
-    tx.put(Service(id=ids.new(), spec=complete(tx, proxy_service.SPEC)))
+    ids = IdGenerator(random.Random(f"{PROXY} {tx.version}"))
+    tx.put(Service(id=ids.new(), spec=complete_spec(tx, proxy_service.SPEC)))
 
 
 def _full_update_config(config: UpdateConfig | None, default_order: str) -> UpdateConfig | None:
@@ -223,24 +222,24 @@ def _with_task_counts(mode: ServiceMode) -> ServiceMode:
 
 
 def _resolve_networks(
-    view: View, wishes: Iterable[NetworkAttachmentConfig], old: Service | None
+    view: View, attachments: Iterable[NetworkAttachmentConfig], old: Service | None
 ) -> tuple[NetworkAttachmentConfig, ...]:
-    kept = {wish.target for wish in old.spec.task_template.networks} if old else ()
+    kept = {attachment.target for attachment in old.spec.task_template.networks} if old else ()
     found: dict[str, NetworkAttachmentConfig] = {}
-    for wish in wishes:
-        if wish.target == INGRESS:
+    for attachment in attachments:
+        if attachment.target == INGRESS:
             continue  # published ports do not need the ingress network: they work on every node
-        if wish.target in ON_EVERY_NODE:
-            found[wish.target] = wish
+        if attachment.target in ON_EVERY_NODE:
+            found[attachment.target] = attachment
             continue
         try:
-            network = find_network(view, wish.target, kept)
+            network = find_network(view, attachment.target, kept)
         except NotFound as error:
-            hint = "" if isinstance(error, Misspelled) else sight.how_to_open()
+            hint = "" if isinstance(error, NotFoundWithSuggestion) else visibility.access_hint()
             raise NotFound(f"{error}{hint}") from None
         if network.id in found:
             raise Invalid(f"network {network.spec.name} is given twice; name it once")
-        found[network.id] = replace(wish, target=network.id)
+        found[network.id] = replace(attachment, target=network.id)
     if HOST in found and len(found) > 1:
         raise Invalid("network host cannot be combined with other networks")
     return tuple(found.values())

@@ -5,18 +5,18 @@ import re
 from urllib.parse import urlsplit
 
 from common.errors import Conflict, Invalid
-from common.ids import Ids
-from common.model.alert import Alert, NewAlert
+from common.ids import IdGenerator
+from common.model.alert import Alert, AlertCreate
 from common.model.base import Model
 from manager.api import validate
-from manager.specs.lookup import not_found
+from manager.queries.lookup import not_found
 from manager.store.store import Store, Tx, View
 
 ALERTS_MAX = 10
 URL_MAX = 2000
 
 
-class ShownAlert(Model, frozen=True, kw_only=True):
+class RedactedAlert(Model, frozen=True, kw_only=True):
     """An alert without the secret part of its URL."""
 
     # These fields have no defaults, because the API leaves out fields that equal their default.
@@ -27,14 +27,14 @@ class ShownAlert(Model, frozen=True, kw_only=True):
 
 
 class Alerts:
-    def __init__(self, store: Store, ids: Ids) -> None:
+    def __init__(self, store: Store, ids: IdGenerator) -> None:
         self._store = store
         self._ids = ids
 
-    def list(self) -> list[ShownAlert]:
-        return sorted(map(_shown, self._store.view().all(Alert)), key=lambda one: one.name)
+    def list(self) -> list[RedactedAlert]:
+        return sorted(map(_redact, self._store.view().all(Alert)), key=lambda one: one.name)
 
-    async def add(self, asked: NewAlert) -> ShownAlert:
+    async def add(self, asked: AlertCreate) -> RedactedAlert:
         """Raises Invalid and Conflict."""
         _check_url(asked.url)
         if asked.name:
@@ -57,7 +57,7 @@ class Alerts:
             name = asked.name or next(one for one in names if not tx.has(Alert, name=one))
             return tx.put(Alert(id=id, name=name, url=asked.url, is_heartbeat=asked.is_heartbeat))
 
-        return _shown(await self._store.update(write))
+        return _redact(await self._store.update(write))
 
     async def remove(self, name: str) -> None:
         """Raises NotFound."""
@@ -71,9 +71,9 @@ def find_alert(view: View, name: str) -> Alert:
     raise not_found("alert", name, (one.name for one in view.all(Alert)))
 
 
-def _shown(alert: Alert) -> ShownAlert:
+def _redact(alert: Alert) -> RedactedAlert:
     host = urlsplit(alert.url).netloc.rpartition("@")[2]
-    return ShownAlert(
+    return RedactedAlert(
         name=alert.name, host=host, is_heartbeat=alert.is_heartbeat, error=alert.error
     )
 

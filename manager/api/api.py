@@ -3,22 +3,22 @@
 from collections.abc import Callable
 
 from common.clock import Clock
-from common.ids import Ids
+from common.ids import IdGenerator
 from manager.api import service_warnings
-from manager.api.accesses import Accesses
 from manager.api.alerts import Alerts
-from manager.api.cluster import Clusters, NewRoot
+from manager.api.client_certificates import ClientCertificates
+from manager.api.cluster import ClusterApi, NewRoot
+from manager.api.cluster_volumes import ClusterVolumes
 from manager.api.deployments import Deployments
 from manager.api.manager_status import Managers
 from manager.api.networks import Networks
 from manager.api.nodes import Nodes
-from manager.api.rebalance import Rebalancing
-from manager.api.secrets import configs, secrets
+from manager.api.rebalance import RebalanceApi
+from manager.api.secrets import configs_api, secrets_api
 from manager.api.services import Services
 from manager.api.stacks import Stacks
 from manager.api.tasks import Tasks
 from manager.api.volume_homes import VolumeHomes
-from manager.api.volumes import Volumes
 from manager.dry_run.planner import Planner
 from manager.store.store import Store
 
@@ -33,7 +33,7 @@ class Api:
         self,
         *,
         store: Store,
-        ids: Ids,
+        ids: IdGenerator,
         clock: Clock,
         managers: Managers,
         new_token: Callable[[str], str],
@@ -41,22 +41,22 @@ class Api:
         new_root: NewRoot,
     ) -> None:
         self.services = Services(store, ids, clock)
-        self.accesses = Accesses(store, ids, clock)
+        self.accesses = ClientCertificates(store, ids, clock)
         self.alerts = Alerts(store, ids)
         self.nodes = Nodes(store, clock, managers)
         self.tasks = Tasks(store)
         self.networks = Networks(store, ids)
-        self.secrets = secrets(store, ids, clock)
-        self.configs = configs(store, ids, clock)
+        self.secrets = secrets_api(store, ids, clock)
+        self.configs = configs_api(store, ids, clock)
         self.stacks = Stacks(
             store=store, ids=ids, clock=clock, secrets=self.secrets, configs=self.configs
         )
         self.deployments = Deployments(store=store, ids=ids, clock=clock, stacks=self.stacks)
-        self.volumes = Volumes(store, ids)
+        self.volumes = ClusterVolumes(store, ids)
         self.homes = VolumeHomes(store)
-        self.rebalancing = Rebalancing(store)
-        self.planner = Planner(store, clock, service_warnings.warnings)
-        self.cluster = Clusters(
+        self.rebalancing = RebalanceApi(store)
+        self.planner = Planner(store, clock, service_warnings.collect_warnings)
+        self.cluster = ClusterApi(
             store=store,
             clock=clock,
             new_token=new_token,

@@ -17,14 +17,14 @@ from common.model.cluster import (
 )
 from common.model.node import Node, Role
 from common.model.task import SECOND
-from common.numbers import is_number
+from common.numbers import is_whole_number
 from common.releases import is_older
 from manager.api import validate
 from manager.ca import external, revocation, root_rotation
-from manager.specs.extensions import duration, volume_policy
-from manager.specs.lookup import outdated
-from manager.specs.node_release import VOLUME_HOMES, check_managers
-from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, obstacle
+from manager.queries.lookup import version_conflict
+from manager.specs.extensions import parse_duration_label, parse_volume_policy
+from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, upgrade_blocker
+from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
 
 NewRoot = Callable[[str, str, str], Awaitable[tuple[str, str]]]
@@ -41,7 +41,7 @@ _LABELS = (
 )
 
 
-class Clusters:
+class ClusterApi:
     """Reads and changes the cluster's settings, and checks each change first.
 
     `new_token` creates a join token for a root certificate (PEM). `new_unlock_key` creates an
@@ -75,24 +75,24 @@ class Clusters:
         """
         return _get(self._store.view())
 
-    def counts(self) -> dict[str, int]:
+    def node_counts(self) -> dict[str, int]:
         """Return the number of nodes and managers, with the field names of `GET /info`."""
         nodes = self._store.view().find(Node)
         managers = sum(node.spec.role is Role.MANAGER for node in nodes)
         return {"Nodes": len(nodes), "Managers": managers}
 
-    def unfinished_upgrade(self) -> str:
+    def upgrade_blocker(self) -> str:
         """Return why the cluster does not use the newest release yet, or "" if it does."""
         view = self._store.view()
         cluster = _find(view)
         if cluster is None or not is_older(cluster.release, NEWEST):
             return ""
-        why = obstacle(cluster, view.find(Node))
+        why = upgrade_blocker(cluster, view.find(Node))
         return f"the cluster still works as release {cluster.release} of Shoal: {why}"
 
     def warnings(self) -> list[str]:
         """Return warnings about an unfinished upgrade, and about settings without effect."""
-        cluster, found = _find(self._store.view()), [self.unfinished_upgrade()]
+        cluster, found = _find(self._store.view()), [self.upgrade_blocker()]
         if cluster is not None and (kept := cluster.spec.raft.keep_old_snapshots):
             found.append(
                 f"--max-snapshots {kept} has no effect: managers keep only the newest snapshot; "
@@ -118,27 +118,27 @@ class Clusters:
         Raises Conflict if `version` is not the current version of the cluster object. Also raises
         Invalid, NotSupported and Unavailable.
         """
-        check(spec)
+        validate_cluster_spec(spec)
         root = await self._next_root(self.get(), spec.ca_config)
 
         def write(tx: Tx) -> None:
             cluster = _get(tx)
             if cluster.version.index != version:
-                raise outdated("the cluster", version)
+                raise version_conflict("the cluster", version)
             _check_change(cluster.spec, spec)
             if extension_labels.VOLUMES in spec.labels:
-                check_managers(tx, VOLUME_HOMES, "homes of volumes")
+                check_manager_releases(tx, VOLUME_HOMES, "homes of volumes")
             ca = cluster.root_ca if root is None else root_rotation.begin(cluster.root_ca, *root)
             if rotate_worker_token:
                 ca = replace(ca, join_token_worker=self._new_token(ca.certificate))
             if rotate_manager_token:
                 ca = replace(ca, join_token_manager=self._new_token(ca.certificate))
-            full = stored(spec, cluster.spec.raft, cluster.root_ca.certificate)
+            full = spec_to_store(spec, cluster.spec.raft, cluster.root_ca.certificate)
             _check_signer(ca, full.ca_config)
             named = replace(full, name=cluster.spec.name)
             unlock_key = self._unlock_key(cluster, spec, rotate=rotate_unlock_key)
             changed = replace(cluster, spec=named, root_ca=ca, unlock_key=unlock_key)
-            tx.put(revocation.with_earlier_life(changed, cluster, self._clock.now()))
+            tx.put(revocation.record_previous_lifetime(changed, cluster, self._clock.now()))
 
         await self._store.update(write)
         return self.get()
@@ -148,8 +148,12 @@ class Clusters:
         given, key = wanted.signing_ca_cert.strip(), wanted.signing_ca_key.strip()
         if key and not given:
             raise Invalid("there is a key for the root certificate, but no certificate; give both")
-        is_new = bool(given) and given != cluster.root_ca.wanted.strip()
-        if is_new and not key and not external.urls(cluster.root_ca, wanted.external_cas, given):
+        is_new = bool(given) and given != cluster.root_ca.target_root.strip()
+        if (
+            is_new
+            and not key
+            and not external.signing_urls(cluster.root_ca, wanted.external_cas, given)
+        ):
             raise Invalid(
                 "the key of the new root certificate is missing; give it, or the external "
                 "authority that has it, with cacert= the same certificate"
@@ -174,29 +178,32 @@ class Clusters:
         return self._new_unlock_key()
 
 
-def check(spec: ClusterSpec) -> None:
+def validate_cluster_spec(spec: ClusterSpec) -> None:
     """Check the settings of a cluster. Raises Invalid and NotSupported."""
     heartbeat, expiry = spec.dispatcher.heartbeat_period, spec.ca_config.node_cert_expiry
     if heartbeat and not HEARTBEAT_MIN_NS <= heartbeat <= HEARTBEAT_MAX_NS:
         raise Invalid(f"heartbeat period is {heartbeat / SECOND:g} s; use 0.1 s to 60 s")
     if expiry and expiry < CERT_EXPIRY_MIN_NS:
         raise Invalid("certificate expiry is too short; use at least 1h")
-    external.check(spec.ca_config.external_cas)
+    external.check_external_cas(spec.ca_config.external_cas)
     validate.log_driver(spec.task_defaults.log_driver)
     for name, text in spec.labels.items():
-        if name == extension_labels.REBALANCE and not is_number(text):
+        if name == extension_labels.REBALANCE and not is_whole_number(text):
             raise Invalid(f"label {name} = {text[:80]!r} is not a number of moves per minute")
         if name == extension_labels.UPGRADE and text not in (AUTO, HOLD, FINISH):
             raise Invalid(f"label {name} = {text[:80]!r}: use {AUTO}, {HOLD} or {FINISH}")
-        if name == extension_labels.BACKUP and dt.timedelta() < duration(name, text) < BACKUP_MIN:
+        if (
+            name == extension_labels.BACKUP
+            and dt.timedelta() < parse_duration_label(name, text) < BACKUP_MIN
+        ):
             raise Invalid(f"label {name} = {text[:80]!r} is too short: use 1m or more, or 0")
         if name == extension_labels.VOLUMES:
-            volume_policy(name, text)
+            parse_volume_policy(name, text)
         if name.startswith(extension_labels.PREFIX) and name not in _LABELS:
             raise Invalid(f"label {name[:80]!r} of the cluster is not known")
 
 
-def stored(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
+def spec_to_store(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
     """Return `spec` as it is stored.
 
     Times that are 0 are replaced by the defaults. Raft settings that `spec` leaves out are taken
@@ -207,7 +214,7 @@ def stored(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
     config, usual = spec.ca_config, ClusterSpec()
     return replace(
         spec,
-        raft=raft_settings(raft, spec.raft),
+        raft=merge_raft_settings(raft, spec.raft),
         dispatcher=spec.dispatcher if spec.dispatcher.heartbeat_period else usual.dispatcher,
         ca_config=replace(
             config,
@@ -221,7 +228,7 @@ def stored(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
     )
 
 
-def raft_settings(now: RaftConfig, asked: RaftConfig) -> RaftConfig:
+def merge_raft_settings(now: RaftConfig, asked: RaftConfig) -> RaftConfig:
     """Return the settings `now` with the changes in `asked`. Raises Invalid and NotSupported."""
     for field in asked.__struct_fields__:
         if getattr(asked, field) < 0:
@@ -245,7 +252,7 @@ def raft_settings(now: RaftConfig, asked: RaftConfig) -> RaftConfig:
 def _check_signer(ca: RootCA, config: CAConfig) -> None:
     """Raise Invalid if nobody could sign certificates with the current or the next root."""
     for root, key in ((ca.certificate, ca.key), (ca.next_certificate, ca.next_key)):
-        if root and not key and not external.urls(ca, config.external_cas, root):
+        if root and not key and not external.signing_urls(ca, config.external_cas, root):
             raise Invalid(
                 "only external authorities have the root's key: keep one, or replace the root "
                 "with: swarm ca --rotate"

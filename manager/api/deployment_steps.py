@@ -5,27 +5,28 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from common.ids import Ids
-from common.model.deployment import Deployment, Step
+from common.ids import IdGenerator
+from common.model.deployment import Deployment, DeploymentStep
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
-from common.model.stack import StackPart, StackSpec
+from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
-from common.verdict import State
+from common.verdict import VerdictState
 from manager.api import stacks
-from manager.api.stacks import Outcome
-from manager.deployments import order, scale
-from manager.deployments.contents import Contents, has_task_spec
-from manager.orchestrator import conflicts, dependencies, update
-from manager.orchestrator.cron_jobs import run_again
-from manager.specs import pull_credentials, revisions
-from manager.specs.stacks import Part, is_leaving, of_stack
+from manager.api.stacks import StackChanges
+from manager.deployments import replica_counts, service_order
+from manager.deployments.contents import DeploymentContents, matches_task_spec
+from manager.orchestrator import dependencies, service_conflicts, update
+from manager.orchestrator.cron_jobs import start_next_run
+from manager.queries import pull_credentials
+from manager.queries.stacks import StackObject, is_being_removed, stack_objects
+from manager.specs import revisions
 from manager.store.view import Tx, View
 from manager.verdicts import progress
 
 # In the order of their removal
-_KINDS: dict[str, type[Part]] = {
+_KINDS: dict[str, type[StackObject]] = {
     "service": Service,
     "network": Network,
     "secret": Secret,
@@ -33,36 +34,38 @@ _KINDS: dict[str, type[Part]] = {
 }
 
 
-def planned(
+def plan_steps(
     view: View,
     asked: StackSpec,
     stack: StackSpec,
-    parts: Outcome,
+    parts: StackChanges,
     latest: Deployment | None,
     *,
     runs: bool,
-) -> list[Step]:
+) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
 
     `stack` has their complete specs, and `parts` the differences to `view`. Without `runs`, no
     one-time service runs, and no service waits for another one.
     """
-    old = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
+    old = {one.spec.name: one for one in stack_objects(view, stack.name, Service)}
     complete = {spec.name: spec for spec in stack.services}
     specs = [complete[spec.name] for spec in asked.services]
     differs = [part for part in parts if part.action != "keep"]
     changed = {part.name for part in differs if part.kind == "service"}
     started = {name for name, service in old.items() if _has_started(view, service)}
     # What the last deployment has left undone is still to do, even if no spec differs by now.
-    held = [step for step in latest.steps if step.is_held] if latest is not None else []
+    held = [step for step in latest.steps if step.is_pending] if latest is not None else []
     done = started - {step.name for step in held}
     one_time = {
         spec.name
         for spec in specs
-        if runs and order.is_one_time(spec) and (differs or spec.name not in done)
+        if runs and service_order.is_one_time_job(spec) and (differs or spec.name not in done)
     }
     changing = changed | {name for step in held for name in step.awaits}
-    awaits = order.awaits(specs, old, changed=changing, runs=one_time, started=started)
+    awaits = service_order.prerequisites(
+        specs, old, changed=changing, runs=one_time, started=started
+    )
     before = {
         step.name: latest.number if step.is_ready else step.before
         for step in (latest.steps if latest is not None else ())
@@ -70,7 +73,7 @@ def planned(
     }
     return [
         replace(
-            _seen(Step(name=spec.name), old.get(spec.name)),
+            _seen(DeploymentStep(name=spec.name), old.get(spec.name)),
             is_changed=spec.name in changed,
             is_one_time=spec.name in one_time,
             awaits=awaits[spec.name] if runs else (),
@@ -83,34 +86,37 @@ def planned(
 
 def _has_started(view: View, service: Service) -> bool:
     tasks = view.find(Task, service_id=service.id)
-    if order.is_one_time(service.spec):
-        return dependencies.has_done_its_job(service, tasks)
+    if service_order.is_one_time_job(service.spec):
+        return dependencies.has_completed_all_tasks(service, tasks)
     return not tasks or any(not task.waits_for for task in tasks)
 
 
-def _seen(step: Step, service: Service | None) -> Step:
+def _seen(step: DeploymentStep, service: Service | None) -> DeploymentStep:
     if service is None:
         return step
-    return replace(step, service_id=service.id, revision=revisions.present(service).number)
+    return replace(step, service_id=service.id, revision=revisions.current_revision(service).number)
 
 
-def as_it_is(service: Service, now: dt.datetime) -> Step:
+def unchanged_step(service: Service, now: dt.datetime) -> DeploymentStep:
     """Return a step that has left `service` as it is."""
-    return _seen(Step(name=service.spec.name, applied_at=now), service)
+    return _seen(DeploymentStep(name=service.spec.name, applied_at=now), service)
 
 
-def is_in_order(view: View, service: Service, now: dt.datetime) -> bool:
+def is_converged(view: View, service: Service, now: dt.datetime) -> bool:
     """Whether a deployment that changes nothing has nothing to do or to wait for in `service`."""
-    if order.is_one_time(service.spec):
+    if service_order.is_one_time_job(service.spec):
         return _has_started(view, service)
-    return service.spec.mode.is_job or progress.of_service(view, service, now).state is State.READY
+    return (
+        service.spec.mode.is_job
+        or progress.evaluate_service(view, service, now).state is VerdictState.READY
+    )
 
 
-def apply(
+def apply_specs(
     tx: Tx,
-    ids: Ids,
+    ids: IdGenerator,
     deployment: Deployment,
-    wish: Contents,
+    desired: DeploymentContents,
     names: Collection[str],
     now: dt.datetime,
 ) -> Deployment:
@@ -119,35 +125,41 @@ def apply(
     What has left the stack is removed with the last service, or when its successor needs that.
     Raises the errors of `Stacks.deploy`.
     """
-    stack = scale.with_current(tx, wish.stack, wish.keep_scale)  # also if scaled while held
+    # Also if scaled while held.
+    stack = replica_counts.with_current_replicas(tx, desired.stack, desired.keep_scale)
     specs, names = {spec.name: spec for spec in stack.services}, set(names)
     due = [step for step in deployment.steps if step.name in names]
-    is_last = all(step.name in names for step in deployment.steps if step.is_held)
+    is_last = all(step.name in names for step in deployment.steps if step.is_pending)
     leaving = [
         found
         for kind, type_ in _KINDS.items()
-        for part in wish.parts
+        for part in desired.parts
         if (part.kind, part.action) == (kind, "remove")
         and (found := tx.get(type_, part.id)) is not None
-        and not is_leaving(found)
+        and not is_being_removed(found)
     ]
-    routed = {s.name for s in deployment.steps if s.is_held and order.is_routed(specs[s.name])}
+    routed = {
+        s.name for s in deployment.steps if s.is_pending and service_order.is_routed(specs[s.name])
+    }
     for part in leaving:
         if isinstance(part, Service) and (
             is_last
-            or (routed and routed <= names and order.has_proxy_port(part.spec))
-            or any(order.succeeds(specs[s.name], part.spec, is_created=not s.revision) for s in due)
+            or (routed and routed <= names and service_order.has_proxy_port(part.spec))
+            or any(
+                service_order.replaces_service(specs[s.name], part.spec, is_created=not s.revision)
+                for s in due
+            )
         ):
-            stacks.remove_part(tx, part)
+            stacks.remove_stack_object(tx, part)
     is_rollback = bool(deployment.rollback_to)
     written = {
         step.name: _put(tx, ids, step, specs[step.name], now, is_rollback=is_rollback)
         for step in due
     }
-    conflicts.check_among_others(tx, *written.values())
+    service_conflicts.check_no_conflicts(tx, *written.values())
     for part in leaving if is_last else ():
         if not isinstance(part, Service):
-            stacks.remove_part(tx, part)
+            stacks.remove_stack_object(tx, part)
     steps = (
         replace(_seen(step, written[step.name]), applied_at=now, auth=None)
         if step.name in written
@@ -158,13 +170,19 @@ def apply(
 
 
 def _put(
-    tx: Tx, ids: Ids, step: Step, spec: ServiceSpec, now: dt.datetime, *, is_rollback: bool
+    tx: Tx,
+    ids: IdGenerator,
+    step: DeploymentStep,
+    spec: ServiceSpec,
+    now: dt.datetime,
+    *,
+    is_rollback: bool,
 ) -> Service:
     old = tx.get(Service, step.service_id)
     # As `docker compose up` does, start again what has failed for good.
     force = (
         old is not None
-        and (not step.is_changed or has_task_spec(tx, old, spec))
+        and (not step.is_changed or matches_task_spec(tx, old, spec))
         and _has_failed(tx, old, now)
     )
     service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force)
@@ -175,52 +193,52 @@ def _put(
         if old is not None and revision is not None and revision != old.revision:
             # By this cause, `service refresh` knows that it must not bring the image back.
             service = tx.put(replace(service, revision=replace(revision, cause="rollback")))
-        return skip_run(tx, service)
+        return skip_job(tx, service)
     is_unchanged = old is not None and old.spec == service.spec
-    return repeat_run(tx, service, now) if step.is_one_time and is_unchanged else service
+    return rerun_job(tx, service, now) if step.is_one_time and is_unchanged else service
 
 
-def give_credentials(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:
+def apply_credentials(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:
     """Give the logins in `asked` to the written services, and return them in the held steps."""
 
-    def give(step: Step) -> Step:
+    def give(step: DeploymentStep) -> DeploymentStep:
         if (auth := asked.credentials.get(step.name)) is None:
             return step
-        if step.is_held:
+        if step.is_pending:
             return replace(step, auth=auth)
         if (service := tx.get(Service, step.service_id)) is not None:
-            tx.put(pull_credentials.given(service, auth))
+            tx.put(pull_credentials.with_credentials(service, auth))
         return step
 
     return replace(deployment, steps=tuple(map(give, deployment.steps)))
 
 
-def repeat_run(tx: Tx, service: Service, now: dt.datetime) -> Service:
+def rerun_job(tx: Tx, service: Service, now: dt.datetime) -> Service:
     """Start another run of `service`, if it is a one-time service."""
-    if service.job_status is None or not order.is_one_time(service.spec):
+    if service.job_status is None or not service_order.is_one_time_job(service.spec):
         return service
-    status = run_again(service.job_status, now, None)
+    status = start_next_run(service.job_status, now, None)
     return tx.put(replace(service, job_status=status, run_skipped=False))
 
 
 def _has_failed(view: View, service: Service, now: dt.datetime) -> bool:
     if service.spec.mode.is_job:
         return False
-    ended = progress.given_up(progress.of_service(view, service, now).tasks)
-    return any(progress.is_failure(service, task) for task in ended)
+    ended = progress.tasks_not_restarted(progress.evaluate_service(view, service, now).tasks)
+    return any(progress.is_exit_a_failure(service, task) for task in ended)
 
 
-def skip_run(tx: Tx, service: Service) -> Service:
+def skip_job(tx: Tx, service: Service) -> Service:
     """Keep `service` from running, if it is a one-time service that still has work to do."""
-    if not order.is_one_time(service.spec) or _has_started(tx, service):
+    if not service_order.is_one_time_job(service.spec) or _has_started(tx, service):
         return service
     return tx.put(replace(service, run_skipped=True))
 
 
-def with_stored_ids(view: View, parts: Outcome) -> Outcome:
+def with_stored_ids(view: View, parts: StackChanges) -> StackChanges:
     """Return the `parts` of a rehearsal with the ids in `view`. A held new service has none."""
 
-    def stored(part: StackPart) -> StackPart:
+    def stored(part: StackObjectChange) -> StackObjectChange:
         if part.action == "remove" or part.kind not in _KINDS:
             return part
         found = view.find(_KINDS[part.kind], name=part.name)

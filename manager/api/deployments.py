@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.apart import calculate
 from common.clock import Clock
+from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound, ShoalError
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import project_mounts
 from common.model.access import ALL_STACKS, AccessRole, Caller
-from common.model.audit import clipped
+from common.model.audit import sanitize_audit_text
 from common.model.base import Model
-from common.model.caller import acting_as, current_caller, restricted_caller
+from common.model.caller_context import acting_as, current_caller, restricted_caller
 from common.model.cluster import Cluster
 from common.model.deployment import (
     FAILED,
@@ -28,150 +28,162 @@ from common.model.deployment import (
     RUNNING,
     SUCCEEDED,
     Deployment,
+    DeploymentOptions,
     DeploymentRequest,
-    Request,
+    DeploymentStep,
     RollbackRequest,
-    Step,
 )
 from common.model.service import Service
-from common.model.stack import StackPart, StackSpec
+from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
 from common.releases import is_older
-from common.verdict import State
-from manager.access import shares
-from manager.access.judge import judge
-from manager.api import admission, deployment_steps, service_warnings, stack_inputs
-from manager.api.stacks import Outcome, Stacks, remove_part
-from manager.audit.changes import record_changes
-from manager.deployments import contents, history, leftovers, order, scale
-from manager.deployments.contents import Contents
-from manager.deployments.shown import ShownDeployment, shown
+from common.verdict import VerdictState
+from manager.access import quotas
+from manager.access.authorization import authorize_changes
+from manager.api import admission, deployment_steps, service_warnings, stack_variables
+from manager.api.stacks import StackChanges, Stacks, remove_stack_object
+from manager.audit.change_recorder import record_changes
+from manager.deployments import contents, failure_cleanup, history, replica_counts, service_order
+from manager.deployments.contents import DeploymentContents
+from manager.deployments.describe import DeploymentInfo, describe_deployment
+from manager.queries import pull_credentials
+from manager.queries.stacks import stack_objects
 from manager.routes import proxy_service
-from manager.specs import pull_credentials
-from manager.specs.node_release import check_managers
-from manager.specs.stacks import of_stack
 from manager.store.change import PROVISIONAL
+from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress
-from manager.verdicts.setbacks import Failure
+from manager.verdicts.failure_tracker import RolloutFailure
 
 NOTES_MAX = 200
 ID_MAX = 64  # characters in the id of a request, or the digest of a note
 _AS_FOUND = "as found before the first deployment"
 
 
-class History(Model, frozen=True, kw_only=True):
+class DeploymentHistory(Model, frozen=True, kw_only=True):
     """The deployments of a stack, newest first, and what others have changed since the last one."""
 
-    deployments: tuple[ShownDeployment, ...]
-    changes: tuple[StackPart, ...]
+    deployments: tuple[DeploymentInfo, ...]
+    changes: tuple[StackObjectChange, ...]
     rollback_to: int
     enabled: bool  # False: not all managers can store deployments yet
     takes_project_files: bool = False
 
 
-class Started(Model, frozen=True, kw_only=True):
+class DeployResponse(Model, frozen=True, kw_only=True):
     """The answer to a request. If nothing differs, `deployment` can be an earlier one."""
 
-    deployment: ShownDeployment
-    parts: Outcome
+    deployment: DeploymentInfo
+    parts: StackChanges
     warnings: tuple[str, ...]
 
 
-class _Begun(NamedTuple):
+class _StartResult(NamedTuple):
     deployment: Deployment
-    parts: Outcome
+    parts: StackChanges
     wanted: View | None  # the state after the deployment; None for a repeated request
 
 
 class Deployments:
-    def __init__(self, *, store: Store, ids: Ids, clock: Clock, stacks: Stacks) -> None:
+    def __init__(self, *, store: Store, ids: IdGenerator, clock: Clock, stacks: Stacks) -> None:
         self._store = store
         self._ids = ids
         self._clock = clock
         self._stacks = stacks
 
-    async def history(self, stack: str) -> History:
+    async def history(self, stack: str) -> DeploymentHistory:
         view, now = self._store.view(), self._clock.now()
-        found = history.of(view, stack)
+        found = history.list_deployments(view, stack)
         with acting_as(None):  # an admin may have given the stack a network of others
             whole = self._store.view()
 
-        def read() -> History:
-            back = history.last_good(found)
-            return History(
-                deployments=tuple(shown(view, one, now) for one in found),
+        def read() -> DeploymentHistory:
+            back = history.last_successful(found)
+            return DeploymentHistory(
+                deployments=tuple(describe_deployment(view, one, now) for one in found),
                 changes=tuple(contents.changes_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
-                enabled=history.is_kept(view),
+                enabled=history.is_enabled(view),
                 takes_project_files=not any(
                     is_older(one.release, project_mounts.RELEASE) for one in view.all(Cluster)
                 ),
             )
 
-        return await calculate(sum(len(one.packed) for one in found) // 8, read)
+        return await run_cpu_bound(sum(len(one.packed) for one in found) // 8, read)
 
-    async def get(self, stack: str, number: int) -> ShownDeployment:
+    async def get(self, stack: str, number: int) -> DeploymentInfo:
         """Return one deployment. Raises NotFound."""
         view = self._store.view()
         for one in view.find(Deployment, stack=stack):
             if one.number == number:
-                return await self._shown(view, one)
+                return await self._describe(view, one)
         raise NotFound(f"deployment {number} of stack {stack} not found")
 
-    def absence_warnings(self, services: Collection[str]) -> tuple[str, ...]:
+    def absent_node_warnings(self, services: Collection[str]) -> tuple[str, ...]:
         """Name the nodes that these services have to do without."""
-        return tuple(progress.absence_warnings(self._store.view(), services))
+        return tuple(progress.absent_node_warnings(self._store.view(), services))
 
-    async def _shown(self, view: View, deployment: Deployment) -> ShownDeployment:
+    async def _describe(self, view: View, deployment: Deployment) -> DeploymentInfo:
         tasks = sum(view.count(Task, service_id=step.service_id) + 1 for step in deployment.steps)
-        return await calculate(10 * tasks, lambda: shown(view, deployment, self._clock.now()))
+        return await run_cpu_bound(
+            10 * tasks, lambda: describe_deployment(view, deployment, self._clock.now())
+        )
 
-    def prepared(self, spec: StackSpec) -> StackSpec:
-        """Return `spec` as it is deployed. Raises the errors of `Stacks.prepared`."""
-        spec = self._stacks.prepared(spec)
+    def prepare_spec(self, spec: StackSpec) -> StackSpec:
+        """Return `spec` as it is deployed. Raises the errors of `Stacks.prepare_spec`."""
+        spec = self._stacks.prepare_spec(spec)
         return replace(spec, services=admission.admit_deployment(spec.services))
 
-    async def deploy(self, request: DeploymentRequest) -> Started:
+    async def deploy(self, request: DeploymentRequest) -> DeployResponse:
         """Start a deployment. Raises the errors of `Stacks.deploy`; nothing has changed then."""
         _check(request)
-        spec = await self._stacks.calculated(request.stack, self.prepared)
-        with stack_inputs.with_rights_of_author(spec):
+        spec = await self._stacks.offload_if_large(request.stack, self.prepare_spec)
+        with stack_variables.as_template_author(spec):
             return await self._start(spec, request, lambda tx: self._begin(tx, spec, request))
 
-    async def roll_back(self, stack: str, request: RollbackRequest) -> Started:
+    async def roll_back(self, stack: str, request: RollbackRequest) -> DeployResponse:
         """Start a deployment with the specs of an earlier one. Raises the errors of `deploy`."""
         _check(request)
         write = functools.partial(self._roll_back, stack=stack, request=request)
         view, spec = self._store.view(), StackSpec(name=stack)
         with contextlib.suppress(ShoalError):  # `spec` only tells how much work it is
-            target = history.target(history.of(view, stack), stack, request.to)
-            spec = contents.for_rollback(view, target)
+            target = history.rollback_target(
+                history.list_deployments(view, stack), stack, request.to
+            )
+            spec = contents.rollback_spec(view, target)
         return await self._start(spec, request, write)
 
-    def plan(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
+    def dry_run(self, tx: Tx, spec: StackSpec, *, prune: bool) -> StackChanges:
         """Make all changes of a deployment at once, for a dry run."""
-        spec = scale.with_current(tx, spec, scale.kept(tx, spec.name, scale.unnumbered(spec)))
+        spec = replica_counts.with_current_replicas(
+            tx,
+            spec,
+            replica_counts.services_keeping_scale(
+                tx, spec.name, replica_counts.services_omitting_replicas(spec)
+            ),
+        )
         parts = self._rehearse(tx, spec, prune=prune)
         if any(part.action != "keep" for part in parts):
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
-                    deployment_steps.repeat_run(tx, tx.find(Service, name=part.name)[0], tx.now)
+                    deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
         return parts
 
-    def rollback_plan(self, tx: Tx, stack: str, to: int) -> Outcome:
+    def dry_run_rollback(self, tx: Tx, stack: str, to: int) -> StackChanges:
         """Make all changes of a rollback at once, for a dry run."""
-        return self._restore(tx, history.target(history.of(tx, stack), stack, to))
+        return self._restore(
+            tx, history.rollback_target(history.list_deployments(tx, stack), stack, to)
+        )
 
     async def _start(
-        self, spec: StackSpec, request: Request, begin: Callable[[Tx], _Begun]
-    ) -> Started:
-        def write(tx: Tx) -> _Begun:
-            check_managers(tx, history.RELEASE, "deployments of stacks")
-            earlier = history.of(tx, spec.name)
+        self, spec: StackSpec, request: DeploymentOptions, begin: Callable[[Tx], _StartResult]
+    ) -> DeployResponse:
+        def write(tx: Tx) -> _StartResult:
+            check_manager_releases(tx, history.RELEASE, "deployments of stacks")
+            earlier = history.list_deployments(tx, spec.name)
             for one in earlier if request.request_id else ():
                 if one.request_id == request.request_id:
-                    return _Begun(one, contents.of(one).parts, None)
+                    return _StartResult(one, contents.unpack(one).parts, None)
             _check_turn(earlier, spec.name, request.after)
             return begin(tx)
 
@@ -179,21 +191,23 @@ class Deployments:
 
         def warnings() -> tuple[str, ...]:
             if wanted is None:
-                return self.absence_warnings([step.name for step in deployment.steps])
-            view = self._store.shown(wanted)
+                return self.absent_node_warnings([step.name for step in deployment.steps])
+            view = self._store.visible_view(wanted)
             services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
-            found = (text for one in services for text in service_warnings.warnings(view, one))
-            return (*found, *scale.warnings(contents.of(deployment)))
+            found = (
+                text for one in services for text in service_warnings.collect_warnings(view, one)
+            )
+            return (*found, *replica_counts.warnings(contents.unpack(deployment)))
 
-        return Started(
-            deployment=await self._shown(self._store.view(), deployment),
+        return DeployResponse(
+            deployment=await self._describe(self._store.view(), deployment),
             parts=parts,
-            warnings=await calculate(50 * len(deployment.steps), warnings),
+            warnings=await run_cpu_bound(50 * len(deployment.steps), warnings),
         )
 
-    def _roll_back(self, tx: Tx, stack: str, request: RollbackRequest) -> _Begun:
-        target = history.target(history.of(tx, stack), stack, request.to)
-        spec = self.prepared(contents.for_rollback(tx, target))
+    def _roll_back(self, tx: Tx, stack: str, request: RollbackRequest) -> _StartResult:
+        target = history.rollback_target(history.list_deployments(tx, stack), stack, request.to)
+        spec = self.prepare_spec(contents.rollback_spec(tx, target))
         _free_proxy_ports(tx, spec)
         asked = DeploymentRequest(
             message=request.message or target.message,
@@ -203,91 +217,99 @@ class Deployments:
         )
         return self._begin(tx, spec, asked, target)
 
-    def _restore(self, tx: Tx, target: Deployment) -> Outcome:
-        spec = self.prepared(contents.for_rollback(tx, target))
+    def _restore(self, tx: Tx, target: Deployment) -> StackChanges:
+        spec = self.prepare_spec(contents.rollback_spec(tx, target))
         _free_proxy_ports(tx, spec)
-        keep = scale.kept(tx, spec.name, scale.unnumbered_in(contents.of(target)))
-        parts = self._rehearse(tx, scale.with_current(tx, spec, keep), prune=True)
-        for service in of_stack(tx, target.stack, Service):
-            deployment_steps.skip_run(tx, service)
+        keep = replica_counts.services_keeping_scale(
+            tx, spec.name, replica_counts.stored_unset_replicas(contents.unpack(target))
+        )
+        parts = self._rehearse(tx, replica_counts.with_current_replicas(tx, spec, keep), prune=True)
+        for service in stack_objects(tx, target.stack, Service):
+            deployment_steps.skip_job(tx, service)
         return parts
 
-    def _rehearse(self, copy: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
+    def _rehearse(self, copy: Tx, spec: StackSpec, *, prune: bool) -> StackChanges:
         """Write a whole stack to a copy of the store, in place of its running deployment."""
         for one in copy.find(Deployment, stack=spec.name):
             if one.state == RUNNING:
                 copy.put(replace(one, state=OVERTAKEN))
-        return self._stacks.write(copy, spec, prune=prune)
+        return self._stacks.write_objects(copy, spec, prune=prune)
 
     def _begin(
         self, tx: Tx, spec: StackSpec, request: DeploymentRequest, target: Deployment | None = None
-    ) -> _Begun:
+    ) -> _StartResult:
         """`target` is the deployment to which a rollback goes."""
         rollback_to = target.number if target else 0
-        unnumbered = scale.unnumbered_in(contents.of(target)) if target else scale.unnumbered(spec)
-        keep_scale = scale.kept(tx, spec.name, unnumbered)
-        spec = scale.with_current(tx, spec, keep_scale)
+        unnumbered = (
+            replica_counts.stored_unset_replicas(contents.unpack(target))
+            if target
+            else replica_counts.services_omitting_replicas(spec)
+        )
+        keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
+        spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
         now, name = self._clock.now(), spec.name
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
-        earlier = history.of(tx, name) or self._as_found(tx, name, now)
+        earlier = history.list_deployments(tx, name) or self._as_found(tx, name, now)
         wanted = _copy(tx)
         parts = self._rehearse(wanted, spec, prune=request.prune)
         if (caller := restricted_caller()) is not None:
-            shares.check(tx, wanted, wanted.events, caller)
+            quotas.enforce(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)
         if target is None:  # a rollback has specs that were authorized
-            stack_inputs.check_untrusted(tx, wanted, spec)
+            stack_variables.check_untrusted_variables(tx, wanted, spec)
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
-        stack = contents.with_asked_scale(contents.copy_of(wanted, name), spec)
+        stack = contents.with_requested_scale(contents.snapshot_stack(wanted, name), spec)
         unpruned = {one.name for one in stack.services} - {one.name for one in spec.services}
-        unnumbered += scale.kept(tx, name, sorted(unpruned))
+        unnumbered += replica_counts.services_keeping_scale(tx, name, sorted(unpruned))
         latest = next(iter(earlier), None)
         if latest is not None and (kept := _as_wanted(tx, latest, stack, parts, now)):
             if kept.state == SUCCEEDED:  # credentials and the compose file can still be new
-                parts = self._stacks.write(tx, spec, prune=request.prune)
-                same = replace(contents.of(kept), stack=stack, unnumbered=unnumbered)
-                if same != contents.of(kept):  # for a rollback to it
+                parts = self._stacks.write_objects(tx, spec, prune=request.prune)
+                same = replace(contents.unpack(kept), stack=stack, unnumbered=unnumbered)
+                if same != contents.unpack(kept):  # for a rollback to it
                     kept = tx.put(replace(kept, packed=contents.pack(same)))
             else:
-                kept = deployment_steps.give_credentials(tx, kept, spec)
+                kept = deployment_steps.apply_credentials(tx, kept, spec)
                 goes_back = kept.rollback_on_failure or request.rollback_on_failure
                 kept = tx.put(replace(kept, rollback_on_failure=goes_back))
-            return _Begun(kept, parts, wanted)
-        steps = deployment_steps.planned(tx, spec, stack, parts, latest, runs=not rollback_to)
+            return _StartResult(kept, parts, wanted)
+        steps = deployment_steps.plan_steps(tx, spec, stack, parts, latest, runs=not rollback_to)
         deployment = replace(
             self._new(name, 1 if latest is None else latest.number + 1, stack, steps),
-            message=clipped(request.message),
+            message=sanitize_audit_text(request.message),
             request_id=request.request_id,
             notes=request.notes,
             rollback_on_failure=request.rollback_on_failure,
             rollback_to=rollback_to,
         )
         if latest is not None and latest.state == RUNNING:
-            why = Failure(f"deployment {deployment.number} was started meanwhile")
+            why = RolloutFailure(f"deployment {deployment.number} was started meanwhile")
             _end(tx, latest, OVERTAKEN, why, now)
         # The services of this deployment get new versions of secrets and configs with their specs.
         spared = {part.id for part in parts if part.kind == "service"}
         spared |= {step.service_id for step in steps}
-        self._stacks.write_shared(tx, spec, spared)
+        self._stacks.write_shared_objects(tx, spec, spared)
         first = [step.name for step in steps if not step.awaits]
-        wish = Contents(
+        desired = DeploymentContents(
             stack=stack,
             parts=parts,
-            author=clipped(request.author),
+            author=sanitize_audit_text(request.author),
             unnumbered=unnumbered,
             keep_scale=keep_scale,
         )
-        deployment = deployment_steps.apply(tx, self._ids, deployment, wish, first, now)
-        self._stacks.write_source(tx, spec)
+        deployment = deployment_steps.apply_specs(tx, self._ids, deployment, desired, first, now)
+        self._stacks.store_compose_file(tx, spec)
         parts = deployment_steps.with_stored_ids(tx, parts)
         changes = tuple(part for part in parts if part.action != "keep")
-        deployment = tx.put(_with_contents(tx, deployment, replace(wish, parts=changes)))
-        for old in history.expired(history.of(tx, name)):
+        deployment = tx.put(_with_contents(tx, deployment, replace(desired, parts=changes)))
+        for old in history.expired_deployments(history.list_deployments(tx, name)):
             tx.delete(Deployment, old.id)
-        return _Begun(deployment, parts, wanted)
+        return _StartResult(deployment, parts, wanted)
 
-    def _new(self, name: str, number: int, stack: StackSpec, steps: Sequence[Step]) -> Deployment:
+    def _new(
+        self, name: str, number: int, stack: StackSpec, steps: Sequence[DeploymentStep]
+    ) -> Deployment:
         caller = current_caller()
         return Deployment(
             id=self._ids.new(),
@@ -295,26 +317,28 @@ class Deployments:
             number=number,
             state=RUNNING,
             steps=tuple(steps),
-            images=tuple(dict.fromkeys(map(contents.image_of, stack.services))),
-            by=clipped(caller.name) if caller is not None else "",
+            images=tuple(dict.fromkeys(map(contents.spec_image, stack.services))),
+            by=sanitize_audit_text(caller.name) if caller is not None else "",
             via=caller.via if caller is not None else "",
             limited_to=None if caller is None or caller.is_admin else caller.stacks,
         )
 
     def _as_found(self, tx: Tx, name: str, now: dt.datetime) -> list[Deployment]:
         """Store a working stack without deployments, so that its first one can be rolled back."""
-        services = of_stack(tx, name, Service)
-        steps = [deployment_steps.as_it_is(service, now) for service in services]
-        if not steps or not all(progress.of_step(tx, step, now).is_ready for step in steps):
+        services = stack_objects(tx, name, Service)
+        steps = [deployment_steps.unchanged_step(service, now) for service in services]
+        if not steps or not all(
+            progress.evaluate_deploy_step(tx, step, now).is_ready for step in steps
+        ):
             return []
-        stack = contents.copy_of(tx, name)
+        stack = contents.snapshot_stack(tx, name)
         found = replace(self._new(name, 1, stack, steps), by="", via="", message=_AS_FOUND)
-        found = _with_contents(tx, found, Contents(stack=stack))
-        return [_end(tx, found, SUCCEEDED, Failure(""), now)]
+        found = _with_contents(tx, found, DeploymentContents(stack=stack))
+        return [_end(tx, found, SUCCEEDED, RolloutFailure(""), now)]
 
     def _check_way_back(self, wanted: Tx, earlier: Sequence[Deployment]) -> None:
         """Raise the error that a rollback by the sender would have after this deployment."""
-        for target in history.good(earlier)[:1]:
+        for target in history.successful_deployments(earlier)[:1]:
             back = _copy(wanted)
             try:
                 self._restore(back, target)
@@ -325,18 +349,18 @@ class Deployments:
 
     # What the deployer needs
 
-    def go_on(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
-        wish, now = contents.of(deployment), self._clock.now()
+    def apply_steps(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
+        desired, now = contents.unpack(deployment), self._clock.now()
 
         def write(tx: Tx) -> None:
-            tx.put(deployment_steps.apply(tx, self._ids, deployment, wish, names, now))
+            tx.put(deployment_steps.apply_specs(tx, self._ids, deployment, desired, names, now))
 
         _write_for(deployment, tx, write)
 
-    def finish(self, tx: Tx, deployment: Deployment, state: str, failure: Failure) -> None:
+    def finish(self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure) -> None:
         ended = _end(tx, deployment, state, failure, self._clock.now())
         if state == FAILED:
-            leftovers.cancel_waiting(tx, ended)
+            failure_cleanup.cancel_waiting(tx, ended)
         if state != FAILED or not deployment.rollback_on_failure:
             return
 
@@ -350,7 +374,7 @@ class Deployments:
             tx.put(replace(ended, error=f"{ended.error}; it was not rolled back: {error}"))
 
 
-def _check(request: Request) -> None:
+def _check(request: DeploymentOptions) -> None:
     notes = request.notes if isinstance(request, DeploymentRequest) else ()
     if len(notes) > NOTES_MAX or any(len(text) > ID_MAX for text in (request.request_id, *notes)):
         raise Invalid(
@@ -374,9 +398,11 @@ def _check_turn(earlier: Sequence[Deployment], stack: str, after: int | None) ->
 
 def _free_proxy_ports(tx: Tx, spec: StackSpec) -> None:
     """Remove the proxy if a rollback to `spec` needs its ports, and nothing is lost with it."""
-    proxy = proxy_service.find(tx) if any(map(order.has_proxy_port, spec.services)) else None
-    if proxy is not None and proxy_service.is_spare(tx, proxy, leaving=spec.name):
-        remove_part(tx, proxy)
+    proxy = (
+        proxy_service.find(tx) if any(map(service_order.has_proxy_port, spec.services)) else None
+    )
+    if proxy is not None and proxy_service.is_unused(tx, proxy, leaving=spec.name):
+        remove_stack_object(tx, proxy)
 
 
 def _copy(tx: Tx) -> Tx:
@@ -385,7 +411,7 @@ def _copy(tx: Tx) -> Tx:
 
 def _judge(before: Tx, after: Tx) -> None:
     if (caller := restricted_caller()) is not None:
-        judge(before, after, after.events, caller)
+        authorize_changes(before, after, after.events, caller)
 
 
 def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> None:
@@ -408,21 +434,27 @@ def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> N
 
 
 def _as_wanted(
-    view: View, latest: Deployment, stack: StackSpec, parts: Outcome, now: dt.datetime
+    view: View, latest: Deployment, stack: StackSpec, parts: StackChanges, now: dt.datetime
 ) -> Deployment | None:
     """Return `latest` if it has deployed `stack`, and all of it runs; or if it is deploying it."""
     changed = [part for part in parts if part.action != "keep"]
     if latest.state == RUNNING:  # a repeated command must not interrupt its own migration
-        wish = contents.of(latest)
-        leaving = {part.id for part in wish.parts if part.action == "remove"}  # with the last step
-        is_same = _sorted(wish.stack) == _sorted(stack) and all(
+        desired = contents.unpack(latest)
+        leaving = {
+            part.id for part in desired.parts if part.action == "remove"
+        }  # with the last step
+        is_same = _sorted(desired.stack) == _sorted(stack) and all(
             part.kind == "service" or part.id in leaving for part in changed
         )
         return latest if is_same and not any(contents.changes_since(view, latest)) else None
-    if changed or latest.verdict is not State.READY or any(contents.changes_since(view, latest)):
+    if (
+        changed
+        or latest.verdict is not VerdictState.READY
+        or any(contents.changes_since(view, latest))
+    ):
         return None
-    services = of_stack(view, latest.stack, Service)
-    is_running = all(deployment_steps.is_in_order(view, service, now) for service in services)
+    services = stack_objects(view, latest.stack, Service)
+    is_running = all(deployment_steps.is_converged(view, service, now) for service in services)
     return latest if is_running else None
 
 
@@ -436,21 +468,25 @@ def _sorted(stack: StackSpec) -> StackSpec:
     )
 
 
-def _with_contents(view: View, deployment: Deployment, wish: Contents) -> Deployment:
-    names: Collection[str] = {one.name for one in (*wish.stack.secrets, *wish.stack.configs)}
-    files = (one.id for one in contents.files_of(view, deployment.stack) if one.spec.name in names)
-    return replace(deployment, packed=contents.pack(wish), files=tuple(files))
+def _with_contents(view: View, deployment: Deployment, desired: DeploymentContents) -> Deployment:
+    names: Collection[str] = {one.name for one in (*desired.stack.secrets, *desired.stack.configs)}
+    files = (
+        one.id
+        for one in contents.secrets_and_configs(view, deployment.stack)
+        if one.spec.name in names
+    )
+    return replace(deployment, packed=contents.pack(desired), files=tuple(files))
 
 
 def _end(
-    tx: Tx, deployment: Deployment, state: str, failure: Failure, now: dt.datetime
+    tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure, now: dt.datetime
 ) -> Deployment:
-    specs = {spec.name: spec.task_template for spec in contents.of(deployment).stack.services}
+    specs = {spec.name: spec.task_template for spec in contents.unpack(deployment).stack.services}
 
-    def ended(step: Step) -> Step:
-        found = progress.of_step(tx, step, now)
+    def ended(step: DeploymentStep) -> DeploymentStep:
+        found = progress.evaluate_deploy_step(tx, step, now)
         service = tx.get(Service, step.service_id)
-        auth = pull_credentials.found(service, specs[step.name]) if service else None
+        auth = pull_credentials.find(service, specs[step.name]) if service else None
         return replace(step, status=found.text, is_ready=found.is_ready, auth=auth)
 
     return tx.put(

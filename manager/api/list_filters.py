@@ -17,12 +17,14 @@ Test = Callable[[T, str], bool]
 _ALL_MUST_HOLD = frozenset({"label", "node.label"})
 
 
-def select(items: Iterable[T], filters: Filters, tests: Mapping[str, Test[T]]) -> list[T]:
+def apply_filters(items: Iterable[T], filters: Filters, tests: Mapping[str, Test[T]]) -> list[T]:
     """Return the items that pass all filters. Raises Invalid for a wrong filter."""
-    return list(passing(items, filters, tests))
+    return list(iter_matching(items, filters, tests))
 
 
-def passing(items: Iterable[T], filters: Filters, tests: Mapping[str, Test[T]]) -> Iterator[T]:
+def iter_matching(
+    items: Iterable[T], filters: Filters, tests: Mapping[str, Test[T]]
+) -> Iterator[T]:
     """Yield the items that pass all filters. Raises Invalid for a wrong filter."""
     for name in filters:
         if name not in tests:
@@ -39,7 +41,7 @@ def _passes(item: T, filters: Filters, tests: Mapping[str, Test[T]]) -> bool:
     return True
 
 
-def one_of(name: str, value: str, allowed: Iterable[str]) -> str:
+def parse_filter_choice(name: str, value: str, allowed: Iterable[str]) -> str:
     """Return `value` in lower case. Raises Invalid if the filter `name` does not allow it."""
     choices = tuple(allowed)
     if value.lower() not in choices:

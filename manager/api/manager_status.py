@@ -27,7 +27,7 @@ class ManagerInfo(msgspec.Struct, frozen=True):
 Managers = Callable[[], Sequence[ManagerInfo]]
 
 
-def managers_of(status: RaftStatus) -> list[ManagerInfo]:
+def list_managers(status: RaftStatus) -> list[ManagerInfo]:
     """Return all managers, as the manager with this Raft status sees them."""
     reach = {
         follower.id: "reachable" if follower.recently_active else "unreachable"

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.attachment import ContainerAttachment
-from common.model.caller import restricted_caller
-from common.model.cluster import Cluster, node_numbers
+from common.model.caller_context import restricted_caller
+from common.model.cluster import Cluster, overlapping_node_subnets
 from common.model.network import (
     ENCRYPTED,
     INGRESS,
@@ -23,17 +23,17 @@ from common.model.network import (
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
-from common.numbers import is_number
+from common.numbers import is_whole_number
 from common.waiting import at_most
-from manager.access.judge import check_names
+from manager.access.authorization import authorize_new_names
 from manager.allocator import ipam
 from manager.allocator.allocations import SUBNETS_MAX, is_allocated
 from manager.allocator.host_networks import host_networks
 from manager.allocator.vni import VNI_LAST, VNI_LOWEST, requested_vni
-from manager.api import ingress, validate
+from manager.api import ingress_network, validate
 from manager.api.services import PREDEFINED
-from manager.specs import sight
-from manager.specs.lookup import find_network
+from manager.queries import visibility
+from manager.queries.lookup import find_network
 from manager.store.store import Store, Tx, View
 
 NODE_DRIVERS = ("bridge", "macvlan", "ipvlan")
@@ -50,7 +50,7 @@ class NodeNetworkOverlap(Conflict):
 class Networks:
     """Reads, creates and removes networks. Hides networks that are being removed."""
 
-    def __init__(self, store: Store, ids: Ids) -> None:
+    def __init__(self, store: Store, ids: IdGenerator) -> None:
         self._store = store
         self._ids = ids
 
@@ -71,15 +71,15 @@ class Networks:
 
     def ingress(self) -> Network | None:
         """Return the ingress network, or None if it was removed."""
-        return ingress.network(self._store.view())
+        return ingress_network.get_network(self._store.view())
 
     async def create(self, spec: NetworkSpec) -> Network:
         """Create a network.
 
-        Raises the errors of `check`, Conflict (name, subnet or VNI in use), and NotFound if another
-        client has already removed the network.
+        Raises the errors of `validate_spec`, Conflict (name, subnet or VNI in use), and NotFound if
+        another client has already removed the network.
         """
-        check(spec)
+        validate_spec(spec)
         id = self._ids.new()
         if spec.ingress:
             await self._store.update(lambda tx: _put_ingress(tx, spec))
@@ -99,8 +99,8 @@ class Networks:
         """
 
         def write(tx: Tx) -> str:
-            check_names(tx, [(Network, spec)])
-            return put_new(tx, id, spec).id
+            authorize_new_names(tx, [(Network, spec)])
+            return store_new_network(tx, id, spec).id
 
         loop = asyncio.get_running_loop()
         until = loop.time() + NEWS_S
@@ -113,7 +113,7 @@ class Networks:
                     if left <= 0 or not await news.wait(left):
                         raise
 
-    async def allocated(self, id: str) -> Network | None:
+    async def wait_until_allocated(self, id: str) -> Network | None:
         """Wait until the network has its subnets or an error. Return it, or None if it was removed.
 
         Clients read a new network immediately after its creation, when it has no subnets yet. After
@@ -139,7 +139,7 @@ class Networks:
             if ref in PREDEFINED:
                 raise Forbidden(f"{ref} is a pre-defined network and cannot be removed")
             if any(one.ingress and one.ingress.name == ref for one in tx.find(Cluster)):
-                ingress.remove(tx)
+                ingress_network.remove(tx)
                 return
             network = find_network(tx, ref)
             _check_unused(tx, network)
@@ -147,7 +147,7 @@ class Networks:
 
         await self._store.update(write)
 
-    async def release(self, ref: str, container: str) -> None:
+    async def force_disconnect(self, ref: str, container: str) -> None:
         """Take the network `ref` from a container of a node that is down, and free its address.
 
         A node that comes back asks for the address again. Raises the errors of `stale_endpoints`.
@@ -181,7 +181,7 @@ def _live(view: View) -> Sequence[Network]:
     return [network for network in view.find(Network) if not network.pending_delete]
 
 
-def put_new(tx: Tx, id: str, spec: NetworkSpec) -> Network:
+def store_new_network(tx: Tx, id: str, spec: NetworkSpec) -> Network:
     """Store a new network with a checked spec. Raises Conflict (name, subnet or VNI in use).
 
     If a removed network with this spec still has tasks of a service, it comes back with its own
@@ -213,10 +213,10 @@ def _has_tasks_of_services(view: View, network: Network) -> bool:
 def _put_ingress(tx: Tx, spec: NetworkSpec) -> None:
     if any(network.spec.name == spec.name for network in _live(tx)):
         raise Conflict(f"network with name {spec.name} already exists")
-    ingress.create(tx, spec)
+    ingress_network.create(tx, spec)
 
 
-def check(spec: NetworkSpec) -> None:
+def validate_spec(spec: NetworkSpec) -> None:
     """Check a network's spec without looking at the cluster.
 
     Raises Invalid, Forbidden (reserved names) and NotSupported.
@@ -286,7 +286,7 @@ def _check_options(spec: NetworkSpec) -> None:
     numbers = {MTU_OPTION: (lowest_mtu, 65535), VNI_OPTION: (VNI_LOWEST, VNI_LAST)}
     for name, (first, last) in numbers.items():
         text = options.pop(name, str(first))
-        if not is_number(text) or not first <= int(text) <= last:
+        if not is_whole_number(text) or not first <= int(text) <= last:
             raise Invalid(
                 f"network option {name} = {text!r} is not a number from {first} to {last}"
             )
@@ -301,7 +301,7 @@ def _check_options(spec: NetworkSpec) -> None:
 def _subnets(spec: NetworkSpec) -> list[ipam.Range]:
     """Return the subnets that `spec` asks for. Raises Invalid if one of them is wrong."""
     try:
-        return list(ipam.wishes(spec))
+        return list(ipam.requested_subnets(spec))
     except ipam.BadSubnet as error:
         raise Invalid(str(error)) from error
 
@@ -312,7 +312,9 @@ def _check_vni(view: View, vni: int) -> None:
     for network in _live(view) if vni else ():
         if vni in (network.vni, requested_vni(network.spec)):
             raise Conflict(
-                f"VXLAN identifier {vni} is in use by {sight.named(network)}; choose another"
+                f"VXLAN identifier {vni} is in use by "
+                f"{visibility.describe_if_visible(network)}; choose "
+                "another"
             )
 
 
@@ -326,7 +328,7 @@ def _check_overlap(view: View, subnets: Sequence[ipam.Range]) -> None:
     for network in _live(view):
         asked = network.spec.ipam.config if network.spec.ipam is not None else ()
         ranges = {config.subnet for config in (*network.ipam.config, *asked) if config.subnet}
-        taken += [(range, sight.named(network)) for range in sorted(ranges)]
+        taken += [(range, visibility.describe_if_visible(network)) for range in sorted(ranges)]
     for subnet in subnets:
         for range, owner in taken:
             if subnet.overlaps(ipaddress.ip_network(range, strict=False)):
@@ -342,7 +344,7 @@ def _check_overlap(view: View, subnets: Sequence[ipam.Range]) -> None:
 
 def _check_nodes(view: View, subnet: ipam.Range, node_pool: str) -> None:
     """Raise Conflict if `subnet` overlaps with the part of `node_pool` that is in use."""
-    numbers = node_numbers(node_pool, subnet)
+    numbers = overlapping_node_subnets(node_pool, subnet)
     if not numbers:
         return
     users = {node.index: f"containers on node {_hostname(node)}" for node in view.all(Node)}
@@ -357,14 +359,15 @@ def _check_unused(view: View, network: Network) -> None:
     for service in view.find(Service, network=network.id):
         if not service.pending_delete:
             raise Conflict(
-                f"network {network.spec.name} is in use by {sight.named(service)}; "
+                f"network {network.spec.name} is in use by "
+                f"{visibility.describe_if_visible(service)}; "
                 "remove the service first"
             )
     for task in view.find(Task, network_id=network.id):
         if task.desired_state.to_run and not task.status.state.has_ended:
             service_left = view.get(Service, task.service_id)
             if service_left is None or not service_left.pending_delete:
-                is_seen = service_left is None or sight.sees(service_left)
+                is_seen = service_left is None or visibility.is_visible(service_left)
                 user = f"task {task.name}" if is_seen else "a task"
                 raise Conflict(
                     f"network {network.spec.name} is in use by {user}; "

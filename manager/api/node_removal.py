@@ -5,25 +5,29 @@ from common.model.volume import CopyState
 from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import View
-from manager.volume_rules import records, sharing, users
+from manager.volume_rules import consumers, records, sharing
 
-SHOWN_MAX = 10
+LISTED_MAX = 10
 
 
-def leaving_with(view: View, node: Node) -> list[str]:
+def volume_loss_warnings(view: View, node: Node) -> list[str]:
     """Return a warning for each volume of a service, and one for all other volumes of `node`."""
-    name, warnings, others = nodes.name_of(node), list[str](), list[str]()
-    for record in records.on_node(view, node.id):
-        copy = record.on(node.id)
-        if copy not in records.existing(record) or copy is None or copy.is_lost:
+    name, warnings, others = nodes.hostname_or_id(node), list[str](), list[str]()
+    for record in records.list_on_node(view, node.id):
+        copy = record.find_copy(node.id)
+        if copy not in records.existing_copies(record) or copy is None or copy.is_lost:
             continue
-        services = [s for s in users.services_of(view, record.id) if users.name_of(s) in copy.users]
-        if copy.state is not CopyState.USED or not services or len(warnings) >= SHOWN_MAX:
+        services = [
+            s
+            for s in consumers.services_mounting(view, record.id)
+            if consumers.consumer_name(s) in copy.users
+        ]
+        if copy.state is not CopyState.USED or not services or len(warnings) >= LISTED_MAX:
             # A machine that has joined again has reported its volumes under its new id.
-            is_back = any(c.hostname == name and c != copy for c in records.existing(record))
+            is_back = any(c.hostname == name and c != copy for c in records.existing_copies(record))
             others += [] if is_back and copy.state is CopyState.FOUND else [record.id]
             continue
-        waiting = [s for s in services if sharing.policy(view, s) == HOME]
+        waiting = [s for s in services if sharing.service_policy(view, s) == HOME]
         first = (waiting or services)[0].spec.name
         names = ", ".join(service.spec.name for service in waiting or services)
         outlook = (
@@ -36,9 +40,9 @@ def leaving_with(view: View, node: Node) -> list[str]:
             f"{first}"
         )
     if others:
-        more = f" and {len(others) - SHOWN_MAX} more" if others[SHOWN_MAX:] else ""
+        more = f" and {len(others) - LISTED_MAX} more" if others[LISTED_MAX:] else ""
         warnings.append(
             f"these volumes stay on {name}, out of the cluster's reach: "
-            f"{', '.join(others[:SHOWN_MAX])}{more}"
+            f"{', '.join(others[:LISTED_MAX])}{more}"
         )
     return warnings

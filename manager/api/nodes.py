@@ -13,12 +13,12 @@ from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, NodeState, Role
 from common.model.task import Task, TaskState
 from common.releases import is_older
-from manager.api.list_filters import Filters, Test, one_of, select
+from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.api.manager_status import Managers
-from manager.api.node_removal import leaving_with
+from manager.api.node_removal import volume_loss_warnings
 from manager.ca import revocation
-from manager.queries.nodes import name_of, to_type
-from manager.specs.lookup import check_version, resolve
+from manager.queries.lookup import check_version, resolve
+from manager.queries.nodes import hostname_or_id, node_reference
 from manager.store.store import Store, Tx, View
 
 
@@ -32,22 +32,22 @@ class Nodes:
 
     def list(self, filters: Filters) -> Sequence[Node]:
         """Return the nodes that pass the filters. Raises Invalid for an unknown filter or value."""
-        return self.shown(self.select(filters))
+        return self.describe(self.select(filters))
 
     def select(self, filters: Filters) -> Sequence[Node]:
         """Like `list`, but return the nodes as they are stored. Can run in a thread."""
-        return select(self._store.view().find(Node), filters, _TESTS)
+        return apply_filters(self._store.view().find(Node), filters, _TESTS)
 
-    def shown(self, nodes: Sequence[Node]) -> Sequence[Node]:
+    def describe(self, nodes: Sequence[Node]) -> Sequence[Node]:
         """Return stored nodes as clients see them."""
-        return [self._shown(node) for node in nodes]
+        return [self._describe(node) for node in nodes]
 
     def get(self, ref: str) -> Node:
         """Return the node with this hostname, name, id or start of an id.
 
         Raises NotFound, or Invalid if several match.
         """
-        return self._shown(find_node(self._store.view(), ref))
+        return self._describe(find_node(self._store.view(), ref))
 
     async def update(self, ref: str, version: int, spec: NodeSpec) -> Node:
         """Change the name, labels, availability or role of a node.
@@ -55,9 +55,9 @@ class Nodes:
         Raises NotFound and Invalid. Raises Conflict if `version` is outdated, if the other managers
         could not continue without this one, or if the node's release is too old for a manager.
         """
-        return self.get(await self._store.update(self.change(ref, version, spec)))
+        return self.get(await self._store.update(self.prepare_update(ref, version, spec)))
 
-    def change(self, ref: str, version: int, spec: NodeSpec) -> Callable[[Tx], str]:
+    def prepare_update(self, ref: str, version: int, spec: NodeSpec) -> Callable[[Tx], str]:
         """Return the transaction with which `update` changes the node.
 
         The transaction returns the node's id, and raises the errors of `update`.
@@ -65,7 +65,7 @@ class Nodes:
 
         def write(tx: Tx) -> str:
             node = find_node(tx, ref)
-            check_version(f"node {name_of(node)}", node, version)
+            check_version(f"node {hostname_or_id(node)}", node, version)
             if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
                 self._check_demotion(tx, node)
             if node.spec.role is Role.WORKER and spec.role is Role.MANAGER:
@@ -100,7 +100,7 @@ class Nodes:
             for item in tx.find(ContainerAttachment, node_id=node.id):
                 tx.delete(ContainerAttachment, item.id)
             for cluster in tx.find(Cluster):
-                tx.put(revocation.with_removed(cluster, node.id, now))
+                tx.put(revocation.revoke_removed_node(cluster, node.id, now))
             tx.delete(Node, node.id)
             return False
 
@@ -111,7 +111,7 @@ class Nodes:
         """Return what the user has to know after the removal of a node. Raises as `get` does."""
         view = self._store.view()
         node = find_node(view, ref)
-        volumes = leaving_with(view, node)
+        volumes = volume_loss_warnings(view, node)
         if not any(revocation.was_manager(cluster, node.id) for cluster in view.find(Cluster)):
             return volumes
         return [
@@ -121,7 +121,7 @@ class Nodes:
             "permanently, run: shoal swarm ca --rotate",
         ]
 
-    def _shown(self, node: Node) -> Node:
+    def _describe(self, node: Node) -> Node:
         """Return `node` with its current manager status, which comes from Raft."""
         for info in self._managers():
             if info.node_id == node.id:
@@ -139,14 +139,15 @@ class Nodes:
         wanted = [n for n in view.find(Node) if n.spec.role is Role.MANAGER and n.id != node.id]
         if not wanted:
             raise Conflict(
-                f"attempting to demote the last manager of the swarm, node {name_of(node)}; "
+                f"attempting to demote the last manager of the swarm, node {hostname_or_id(node)}; "
                 "promote another node first"
             )
         others = [info for info in self._managers() if info.votes and info.node_id != node.id]
         reachable = [info for info in others if info.reachability != "unreachable"]
         if others and len(reachable) <= len(others) // 2:
             raise Conflict(
-                f"can't demote node {name_of(node)}: this would result in a loss of quorum, since "
+                f"can't demote node {hostname_or_id(node)}: this would result in a loss of "
+                "quorum, since "
                 f"only {len(reachable)} of the {len(others)} other managers can be reached; bring "
                 "one back first"
             )
@@ -181,12 +182,14 @@ def _check_removal(view: View, node: Node, force: bool) -> None:
     if Role.MANAGER in (node.spec.role, node.role):
         then = "; then stop it or let it leave, or use --force" if is_running else ""
         raise Conflict(
-            f"node {name_of(node)} is a cluster manager. It must be demoted to worker before "
-            f"removal: shoal node demote {to_type(view, node.id)}{then}"
+            f"node {hostname_or_id(node)} is a cluster manager. It must be demoted to worker "
+            "before "
+            f"removal: shoal node demote {node_reference(view, node.id)}{then}"
         )
     if is_running:
         raise Conflict(
-            f"node {name_of(node)} is not down ({node.status.state.value}) and can't be removed; "
+            f"node {hostname_or_id(node)} is not down ({node.status.state.value}) and can't be "
+            "removed; "
             "stop it or let it leave first, or use --force"
         )
 
@@ -203,7 +206,7 @@ def _has_membership(node: Node, value: str) -> bool:
 
     Joining nodes are accepted at once, so none is "pending".
     """
-    return one_of("membership", value, ("accepted", "pending")) == "accepted"
+    return parse_filter_choice("membership", value, ("accepted", "pending")) == "accepted"
 
 
 _TESTS: dict[str, Test[Node]] = {
@@ -211,6 +214,8 @@ _TESTS: dict[str, Test[Node]] = {
     "name": lambda node, value: any(name.startswith(value) for name in _names(node)),
     "label": lambda node, value: has_label(node.description.engine.labels, value),
     "node.label": lambda node, value: has_label(node.spec.labels, value),
-    "role": lambda node, value: node.role.value == one_of("role", value, ("manager", "worker")),
+    "role": lambda node, value: (
+        node.role.value == parse_filter_choice("role", value, ("manager", "worker"))
+    ),
     "membership": _has_membership,
 }

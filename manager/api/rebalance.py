@@ -17,7 +17,8 @@ from manager.api.nodes import find_node
 from manager.api.services import find_service
 from manager.orchestrator import rebalance
 from manager.scheduler.nodeset import NodeSet, is_ready
-from manager.scheduler.rebalance import Move, moves
+from manager.scheduler.rebalance import TaskMove as Move
+from manager.scheduler.rebalance import plan_moves
 from manager.specs import extensions
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
@@ -25,7 +26,7 @@ from manager.volume_rules import sharing
 MOVES_MAX = 1000  # highest number of moves in one request
 
 
-class Moved(Model, frozen=True, kw_only=True):
+class TaskMove(Model, frozen=True, kw_only=True):
     """The move of a task away from `from_node`. At the moment, `to_node` is the best new node."""
 
     service_id: str
@@ -36,13 +37,15 @@ class Moved(Model, frozen=True, kw_only=True):
     to_node: str
 
 
-class Rebalancing:
+class RebalanceApi:
     """Marks tasks that should move. An update of each service then replaces these tasks."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    async def service(self, ref: str, *, force: bool = False, dry: bool = False) -> Sequence[Moved]:
+    async def rebalance_service(
+        self, ref: str, *, force: bool = False, dry: bool = False
+    ) -> Sequence[TaskMove]:
         """Spread the tasks of one service evenly, and return the moves. With `dry`, move nothing.
 
         Raises NotFound and Invalid. Raises Conflict if the service is not replicated, is packed
@@ -59,11 +62,11 @@ class Rebalancing:
                 f"service {name} is packed onto few nodes by its label "
                 f"{extension_labels.STRATEGY}, so it cannot be spread"
             )
-        if rebalance.is_busy(service):
+        if rebalance.has_unfinished_update(service):
             raise Conflict(
                 f"an update of service {name} is in progress or paused; let it end first"
             )
-        if sharing.stays(self._store.view(), service):
+        if sharing.is_pinned_to_home(self._store.view(), service):
             raise Conflict(
                 f"service {name} must not be moved (volumes): it stays with their files; to move "
                 "both, run: shoal volume move VOLUME NODE"
@@ -80,7 +83,7 @@ class Rebalancing:
             )
         return await self._spread([service], None, dry=dry)
 
-    async def node(self, ref: str, *, dry: bool = False) -> Sequence[Moved]:
+    async def rebalance_onto_node(self, ref: str, *, dry: bool = False) -> Sequence[TaskMove]:
         """Move tasks from other nodes to one node, and return the moves. With `dry`, move nothing.
 
         Services that must not be moved, or are being updated, are left out. Raises NotFound,
@@ -93,20 +96,22 @@ class Rebalancing:
                 f"node {ref} accepts no tasks, because it is not ready, paused or drained"
             )
         services = [
-            s for s in view.find(Service) if rebalance.is_movable(s) and not sharing.stays(view, s)
+            s
+            for s in view.find(Service)
+            if rebalance.is_movable(s) and not sharing.is_pinned_to_home(view, s)
         ]
-        chosen = [service for service in services if not rebalance.is_busy(service)]
+        chosen = [service for service in services if not rebalance.has_unfinished_update(service)]
         return await self._spread(chosen, {node.id}, dry=dry)
 
     async def _spread(
         self, services: Sequence[Service], targets: Container[str] | None, *, dry: bool
-    ) -> Sequence[Moved]:
+    ) -> Sequence[TaskMove]:
         view = self._store.view()
         found = await read_in_thread(_find, view, services, targets)
         if not dry:
             while await self._store.update(lambda tx: _mark(tx, found)):
                 pass
-        return [_shown(view, move) for move in found]
+        return [_describe_move(view, move) for move in found]
 
 
 def _find(view: View, services: Iterable[Service], targets: Container[str] | None) -> list[Move]:
@@ -125,7 +130,7 @@ def _find(view: View, services: Iterable[Service], targets: Container[str] | Non
     found: list[Move] = []
     for service in services:
         left = MOVES_MAX - len(found)
-        planned = moves(nodes, rebalance.movable_tasks(view, service), left, targets)
+        planned = plan_moves(nodes, rebalance.movable_tasks(view, service), left, targets)
         # The update replaces the tasks in the order of their slots.
         tasks = sorted((move.task for move in planned), key=lambda task: task.slot)
         for task, move in zip(tasks, planned, strict=True):
@@ -145,8 +150,8 @@ def _mark(tx: Tx, found: Iterable[Move]) -> bool:
     return False
 
 
-def _shown(view: View, move: Move) -> Moved:
-    return Moved(
+def _describe_move(view: View, move: Move) -> TaskMove:
+    return TaskMove(
         service_id=move.task.service_id,
         service=move.task.service_annotations.name,
         slot=move.task.slot,

@@ -8,25 +8,25 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.docker.image_reference import is_shared
+from common.docker.image_reference import is_shared_image
 from common.model import routes
 from common.model.access import ALL_STACKS
-from common.model.caller import current_caller
+from common.model.caller_context import current_caller
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
 from common.releases import is_older
 from manager.deployments import contents
+from manager.queries.stacks import stack_objects
+from manager.queries.visibility import stack_of_service
 from manager.specs import revisions
-from manager.specs.sight import stack_of_service
-from manager.specs.stacks import of_stack
 from manager.store.view import View
 
 RELEASE = "0.4.0"  # first release that stores the mark
 
 
-def marked(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
+def mark_restricted_image(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     """Return `spec` with the right `restricted_image`. `old` is the service that gets `spec`."""
     container, caller = spec.task_template.container_spec, current_caller()
     if container is None or caller is None:  # the cluster derives its specs from stored ones
@@ -35,7 +35,7 @@ def marked(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     marks = _marks(view, stack_of_service(spec), container.image)
     if before is not None and before.image == container.image:
         mark = before.restricted_image
-    elif is_shared(container.image) or container.image == routes.NODE_HAPROXY:
+    elif is_shared_image(container.image) or container.image == routes.NODE_HAPROXY:
         mark = False  # these come from no registry
     elif any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster)):
         mark = False
@@ -49,10 +49,12 @@ def marked(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
 
 def _marks(view: View, stack: str, image: str) -> Iterator[bool]:
     """Yield the mark of each current and earlier spec of `stack` that has `image`."""
-    specs = [spec for one in of_stack(view, stack, Service) for _, spec in revisions.history(one)]
+    specs = [
+        spec for one in stack_objects(view, stack, Service) for _, spec in revisions.history(one)
+    ]
     for deployment in view.find(Deployment, stack=stack):
         if image in deployment.images:
-            specs += contents.of(deployment).stack.services
+            specs += contents.unpack(deployment).stack.services
     for spec in specs:
         container = spec.task_template.container_spec or ContainerSpec()
         if container.image == image:

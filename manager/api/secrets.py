@@ -8,11 +8,11 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
+from common.cpu_offload import STEPS_ON_LOOP, run_cpu_bound
 from common.docker.list_filters import has_label, id_matches
 from common.errors import Invalid, NotFound
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import task_template
 from common.model.base import Model
 from common.model.deployment import Deployment
@@ -26,12 +26,12 @@ from common.model.secret import (
     SecretSpec,
 )
 from common.model.service import Service
-from manager.access.judge import check_names
-from manager.api.list_filters import Filters, Test, select
+from manager.access.authorization import authorize_new_names
+from manager.api.list_filters import Filters, Test, apply_filters
 from manager.orchestrator import secret_versions
-from manager.routes import checks as route_checks
-from manager.specs import cluster_volumes, sight
-from manager.specs.lookup import outdated, resolve
+from manager.queries import cluster_volumes, visibility
+from manager.queries.lookup import resolve, version_conflict
+from manager.routes import validation
 from manager.store.store import Store, Tx, View
 
 NAME_MAX = 64
@@ -41,7 +41,7 @@ K = TypeVar("K", Secret, Config)
 S = TypeVar("S", SecretSpec, ConfigSpec)
 
 
-class Renewed(Model, frozen=True, kw_only=True):
+class RotationResult(Model, frozen=True, kw_only=True):
     """The new version of a secret or config, and the services that are updated to it."""
 
     id: str
@@ -50,7 +50,7 @@ class Renewed(Model, frozen=True, kw_only=True):
     services: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
 
 
-class FileVersion(Model, frozen=True, kw_only=True):
+class SecretOrConfigVersion(Model, frozen=True, kw_only=True):
     """A stored version of a secret or config, and the names of the services that use it now."""
 
     id: str
@@ -66,7 +66,7 @@ class SecretsAndConfigs(Generic[K, S]):
         self,
         *,
         store: Store,
-        ids: Ids,
+        ids: IdGenerator,
         clock: Clock,
         kind: type[K],
         made: Callable[[str, S], K],
@@ -90,7 +90,7 @@ class SecretsAndConfigs(Generic[K, S]):
         Raises Invalid for an unknown filter.
         """
         present = [item for item in self._store.view().find(self.kind) if not item.needed_by]
-        return select(present, filters, _TESTS)
+        return apply_filters(present, filters, _TESTS)
 
     def get(self, ref: str) -> K:
         """Return a secret or config. `ref` is its name, its id, or the beginning of its id.
@@ -105,11 +105,11 @@ class SecretsAndConfigs(Generic[K, S]):
         Raises Invalid, Conflict if the name is in use, and NotFound if another client has already
         removed the object.
         """
-        await calculate(_effort(spec), lambda: self.check(spec))
+        await run_cpu_bound(_effort(spec), lambda: self.validate_spec(spec))
 
-        def write(tx: Tx) -> Renewed:
-            check_names(tx, [(self.kind, spec)])
-            return self.put(tx, None, spec)
+        def write(tx: Tx) -> RotationResult:
+            authorize_new_names(tx, [(self.kind, spec)])
+            return self.store_version(tx, None, spec)
 
         made = await self._store.update(write)
         found = self._store.view().get(self.kind, made.id)
@@ -126,14 +126,14 @@ class SecretsAndConfigs(Generic[K, S]):
         def write(tx: Tx) -> None:
             old = self._find(tx, ref)
             if version != old.version.index:
-                raise outdated(f"{self._what} {old.spec.name}", version)
+                raise version_conflict(f"{self._what} {old.spec.name}", version)
             if spec.name != old.spec.name or spec.data not in (b"", old.spec.data):
                 raise Invalid(f"only updates to Labels are allowed; create another {self._what}")
             tx.put(replace(old, spec=replace(old.spec, labels=spec.labels)))
 
         await self._store.update(write)
 
-    async def renew(self, ref: str, spec: S) -> Renewed:
+    async def rotate(self, ref: str, spec: S) -> RotationResult:
         """Store the data of `spec` as the next version of a secret or config.
 
         The services that use any of its versions are updated. If only the labels have changed,
@@ -141,7 +141,7 @@ class SecretsAndConfigs(Generic[K, S]):
         kept. Raises Invalid and NotFound.
         """
 
-        def write(tx: Tx) -> Renewed:
+        def write(tx: Tx) -> RotationResult:
             old = self._find(tx, ref)
             if old.needed_by:
                 raise Invalid(
@@ -159,22 +159,26 @@ class SecretsAndConfigs(Generic[K, S]):
                 labels=stack | (spec.labels or old.spec.labels),
                 templating=spec.templating or old.spec.templating,
             )
-            self.check(full)
+            self.validate_spec(full)
             routed: Sequence[Service] = (
-                route_checks.users_of(tx, old) if isinstance(old, Secret) else []
+                validation.services_using_secret(tx, old) if isinstance(old, Secret) else []
             )
-            renewed = self.put(tx, old, full)
+            renewed = self.store_version(tx, old, full)
             if renewed.id == old.id:  # the user may be repeating an update that has failed
-                behind = secret_versions.hand_out(tx, old, old, self._clock.now())
+                behind = secret_versions.update_services(tx, old, old, self._clock.now())
                 renewed = replace(renewed, services=tuple(service.id for service in behind))
-            route_checks.check(tx, routed)
+            validation.check_routes(tx, routed)
             return renewed
 
         # The earlier version may make it a template.
-        is_long = b"{{" in spec.data and task_template.effort(spec.data) > STEPS_ON_LOOP
-        return await (self._store.update_apart if is_long else self._store.update)(write)
+        is_long = (
+            b"{{" in spec.data and task_template.estimate_render_cost(spec.data) > STEPS_ON_LOOP
+        )
+        return await (self._store.update_in_thread if is_long else self._store.update)(write)
 
-    def put(self, tx: Tx, old: K | None, spec: S, spared: Collection[str] = ()) -> Renewed:
+    def store_version(
+        self, tx: Tx, old: K | None, spec: S, spared: Collection[str] = ()
+    ) -> RotationResult:
         """Store `spec` as the next version of `old`, or as a new object if `old` is None.
 
         If only the labels have changed, `old` gets the new labels, and there is no new version. The
@@ -182,7 +186,7 @@ class SecretsAndConfigs(Generic[K, S]):
         """
         if old is not None and _content(old.spec) == _content(spec):
             tx.put(replace(old, spec=replace(old.spec, labels=spec.labels)))
-            return Renewed(id=old.id, data_version=old.data_version)
+            return RotationResult(id=old.id, data_version=old.data_version)
         versions = tx.find(self.kind, versions_of=spec.name)
         known = [item.data_version for item in versions]
         number = max(known, default=0) + 1
@@ -193,12 +197,14 @@ class SecretsAndConfigs(Generic[K, S]):
                 new, number = replace(item, spec=spec, needed_by=()), item.data_version
         if old is None:
             tx.put(new)
-        users = secret_versions.succeed(tx, old, new, self._clock.now(), spared) if old else ()
+        users = secret_versions.rotate(tx, old, new, self._clock.now(), spared) if old else ()
         if isinstance(new, Secret):
-            route_checks.check_new_secret(tx, new)
-        return Renewed(id=new.id, data_version=number, services=tuple(user.id for user in users))
+            validation.check_new_secret(tx, new)
+        return RotationResult(
+            id=new.id, data_version=number, services=tuple(user.id for user in users)
+        )
 
-    def versions(self, ref: str) -> Sequence[FileVersion]:
+    def versions(self, ref: str) -> Sequence[SecretOrConfigVersion]:
         """Return the stored versions of a secret or config, newest first.
 
         Raises NotFound, or Invalid if `ref` is ambiguous.
@@ -207,12 +213,12 @@ class SecretsAndConfigs(Generic[K, S]):
         name = self._find(view, ref).spec.name
         found = [item for item in view.find(self.kind) if item.spec.name == name]
         users = [
-            (service.spec.name, secret_versions.references(service.spec))
+            (service.spec.name, secret_versions.referenced_ids(service.spec))
             for service in view.find(Service)
             if not service.pending_delete
         ]
         return [
-            FileVersion(
+            SecretOrConfigVersion(
                 id=item.id,
                 data_version=item.data_version,
                 created_at=item.created_at,
@@ -230,13 +236,13 @@ class SecretsAndConfigs(Generic[K, S]):
         def write(tx: Tx) -> None:
             found = self._find(tx, ref)
             users = [
-                sight.name(service)
+                visibility.visible_name(service)
                 for service in tx.find(Service)
-                if found.id in secret_versions.references(service.spec)
+                if found.id in secret_versions.referenced_ids(service.spec)
                 and not service.pending_delete
             ]
             if isinstance(found, Secret):
-                users += map(sight.name, route_checks.users_of(tx, found))
+                users += map(visibility.visible_name, validation.services_using_secret(tx, found))
             if users:
                 many = "services" if len(users) > 1 else "service"
                 raise Invalid(
@@ -256,11 +262,11 @@ class SecretsAndConfigs(Generic[K, S]):
         return resolve(
             self._what,
             ref,
-            filter(sight.sees, view.find(self.kind)),
+            filter(visibility.is_visible, view.find(self.kind)),
             lambda item: () if item.needed_by else (item.spec.name,),
         )
 
-    def check(self, spec: S) -> None:
+    def validate_spec(self, spec: S) -> None:
         if len(spec.name) > NAME_MAX or not _NAME.fullmatch(spec.name):
             raise Invalid(
                 f"{self._what} name {spec.name[:80]!r} is not valid; use letters, digits, -, _ and "
@@ -270,12 +276,12 @@ class SecretsAndConfigs(Generic[K, S]):
             raise Invalid(
                 f"template driver {spec.templating.name!r} is not known; the only one is golang"
             )
-        if isinstance(spec, SecretSpec) and spec.kept_by:
+        if isinstance(spec, SecretSpec) and spec.driver_name:
             _check_driver(spec)
             return
         if spec.templating is not None and spec.templating.name:
             text = spec.data.decode(errors="replace")
-            with task_template.within(task_template.FILES):
+            with task_template.shared_budget(task_template.FILES):
                 task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(
@@ -291,7 +297,7 @@ def _check_volumes(view: View, removed: Secret | Config) -> None:
     """
     if not isinstance(removed, Secret) or removed.needed_by:
         return
-    if volumes := cluster_volumes.volumes_with(view, removed.spec.name):
+    if volumes := cluster_volumes.volumes_using_secret(view, removed.spec.name):
         many = "volumes" if len(volumes) > 1 else "volume"
         raise Invalid(
             f"secret '{removed.spec.name}' is in use by the following {many}: "
@@ -301,7 +307,7 @@ def _check_volumes(view: View, removed: Secret | Config) -> None:
 
 def _content(spec: SecretSpec | ConfigSpec) -> tuple[object, ...]:
     """Return the parts of a spec that cannot change without a new version."""
-    kept_by = spec.kept_by if isinstance(spec, SecretSpec) else ""
+    kept_by = spec.driver_name if isinstance(spec, SecretSpec) else ""
     return spec.data, spec.templating, kept_by
 
 
@@ -313,12 +319,14 @@ def _check_driver(spec: SecretSpec) -> None:
         )
     if spec.data:
         raise Invalid(
-            f"secret {spec.name} has data and also driver {spec.kept_by}, which returns data: "
+            f"secret {spec.name} has data and also driver {spec.driver_name}, which returns data: "
             "leave out one of them"
         )
 
 
-def secrets(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Secret, SecretSpec]:
+def secrets_api(
+    store: Store, ids: IdGenerator, clock: Clock
+) -> SecretsAndConfigs[Secret, SecretSpec]:
     """Return the operations on secrets."""
     made = lambda id, spec: Secret(id=id, spec=spec)  # noqa: E731
     return SecretsAndConfigs(
@@ -326,7 +334,9 @@ def secrets(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Secret, S
     )
 
 
-def configs(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Config, ConfigSpec]:
+def configs_api(
+    store: Store, ids: IdGenerator, clock: Clock
+) -> SecretsAndConfigs[Config, ConfigSpec]:
     """Return the operations on configs."""
     made = lambda id, spec: Config(id=id, spec=spec)  # noqa: E731
     return SecretsAndConfigs(
@@ -343,4 +353,4 @@ _TESTS: dict[str, Test[Secret | Config]] = {
 
 
 def _effort(spec: SecretSpec | ConfigSpec) -> int:
-    return task_template.effort(spec) if spec.templating is not None else 0
+    return task_template.estimate_render_cost(spec) if spec.templating is not None else 0

@@ -8,8 +8,9 @@ from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
-from manager.deployments.order import is_routed
+from manager.deployments.service_order import is_routed
 from manager.orchestrator.dependencies import dependents
+from manager.queries import ephemeral_data
 from manager.scheduler.nodeset import is_ready
 from manager.specs import (
     backup_labels,
@@ -18,15 +19,14 @@ from manager.specs import (
     extensions,
     local_volumes,
     revisions,
-    unnamed_volumes,
     update_order,
 )
-from manager.specs.task_dirty import constraints, is_dirty
+from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import View
 from manager.volume_rules import change_warnings, sharing
 
 
-def warnings(view: View, service: Service) -> list[str]:
+def collect_warnings(view: View, service: Service) -> list[str]:
     """Return warnings for the user who has just created or changed `service`."""
     return [
         *_backup_warnings(view, service),
@@ -37,9 +37,9 @@ def warnings(view: View, service: Service) -> list[str]:
         *_stop_first_warnings(service),
         *_database_order_warnings(service),
         *_start_first_warnings(view, service),
-        *change_warnings.warnings(view, service),
+        *change_warnings.volume_warnings(view, service),
         *_spec_warnings(service.spec),
-        *unnamed_volumes.warnings(view, service),
+        *ephemeral_data.warnings(view, service),
     ]
 
 
@@ -56,12 +56,12 @@ def _database_order_warnings(service: Service) -> list[str]:
 
 
 def _start_first_warnings(view: View, service: Service) -> list[str]:
-    shared = sharing.shared_at_update(view, service)
+    shared = sharing.shared_during_update(view, service)
     order, change = ("update", "an update") if shared else ("rollback", "a rollback")
     return [
         f"{order} order start-first: during {change} of {service.spec.name}, the old and the new "
         f"task both write to volume {volume}; for a database, choose stop-first"
-        for volume in (shared or sharing.shared_at_update(view, service, rollback=True))[:1]
+        for volume in (shared or sharing.shared_during_update(view, service, rollback=True))[:1]
         if not _has_closed_gap(view, service)
     ]
 
@@ -78,7 +78,7 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
         or all(mount.read_only for mount in local_volumes.volume_mounts(spec.task_template))
         or not any(
             task.status.state is task.desired_state is TaskState.RUNNING
-            and is_dirty(service, task, view.get(Node, task.node_id))
+            and is_task_outdated(service, task, view.get(Node, task.node_id))
             for task in view.find(Task, service_id=service.id)
         )
     ):
@@ -135,7 +135,7 @@ def _has_closed_gap(view: View, service: Service) -> bool:
     return (
         before is not None
         and not before.labels.keys().isdisjoint({extension_labels.ROUTE, extension_labels.STACK})
-        and bool(sharing.shared_at_update(view, replace(service, spec=before)))
+        and bool(sharing.shared_during_update(view, replace(service, spec=before)))
     )
 
 
@@ -193,9 +193,9 @@ def _backup_warnings(view: View, service: Service) -> list[str]:
     backup = extensions.parse_stored(service.spec).backup
     if backup is None:
         return []
-    reasons = local_volumes.not_in_backups(service).values()
+    reasons = local_volumes.excluded_from_backups(service).values()
     partial = [f"backups of {service.spec.name} leave a volume out: {why}" for why in reasons]
-    names = extensions.candidates(service.spec, backup.by)
+    names = extensions.candidate_service_names(service.spec, backup.by)
     if any(found.spec.mode.is_job for name in names for found in view.find(Service, name=name)):
         return partial
     return [f"there are no backups of {service.spec.name} until the job {backup.by} exists"]
@@ -203,15 +203,19 @@ def _backup_warnings(view: View, service: Service) -> list[str]:
 
 def _order_warnings(view: View, service: Service) -> list[str]:
     spec = service.spec
-    if not update_order.starts_first(service):
+    if not update_order.is_start_first(service):
         return []
     most, why = _most_per_node(spec)
     if not most:
         return []
     wanted = constraints(spec.task_template)
-    nodes = sum(is_ready(node) and constraint.fits(wanted, node) for node in view.find(Node))
+    nodes = sum(
+        is_ready(node) and constraint.are_satisfied(wanted, node) for node in view.find(Node)
+    )
     replicas = nodes if spec.mode.name == "global" else defaults.replicas(spec)
-    if not 0 < nodes * most <= replicas and not (most == 1 and sharing.stays(view, service)):
+    if not 0 < nodes * most <= replicas and not (
+        most == 1 and sharing.is_pinned_to_home(view, service)
+    ):
         return []
     return [
         f"update order start-first: an update of {spec.name} will find no node for a new task "

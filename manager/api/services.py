@@ -7,14 +7,14 @@ from collections.abc import Set as AbstractSet
 import msgspec
 from msgspec.structs import replace
 
-from common.apart import calculate
 from common.clock import Clock
+from common.cpu_offload import run_cpu_bound
 from common.docker.list_filters import has_label, id_matches
 from common.errors import Invalid, NotFound, NotSupported
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.base import Model
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.image import RegistryAuth
 from common.model.node import Node, NodeState
 from common.model.service import (
@@ -26,24 +26,25 @@ from common.model.service import (
     ServiceSpec,
     UpdateStatus,
 )
-from common.model.stack_run import is_run
+from common.model.stack_run import is_one_off_run
 from common.model.task import (
     Task,
     TaskState,
 )
-from manager.access.judge import check_names
-from manager.api import admission, ingress, service_warnings
-from manager.api.list_filters import Filters, Test, one_of, select
-from manager.audit.pages import current_author
-from manager.deployments.runs import check_no_server_runs
+from manager.access.authorization import authorize_new_names
+from manager.api import admission, ingress_network, service_warnings
+from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
+from manager.audit.storage import current_author
+from manager.deployments.one_off_jobs import check_no_server_runs
 from manager.orchestrator import update
-from manager.orchestrator.conflicts import check_among_others
-from manager.orchestrator.cron_jobs import run_again
-from manager.routes import checks as route_checks
-from manager.specs import defaults, extensions, pull_credentials, revisions, sight
-from manager.specs.backup_names import backup_name, restore_name
-from manager.specs.local_volumes import most_tasks, volume_mounts
-from manager.specs.lookup import check_version, resolve
+from manager.orchestrator.cron_jobs import start_next_run
+from manager.orchestrator.service_conflicts import check_no_conflicts
+from manager.queries import pull_credentials, visibility
+from manager.queries.lookup import check_version, resolve
+from manager.routes import validation
+from manager.specs import defaults, extensions, revisions
+from manager.specs.backup_job_names import backup_job_name, restore_job_name
+from manager.specs.local_volumes import max_concurrent_tasks, volume_mounts
 from manager.store.store import Store, Tx, View
 
 PREDEFINED = ("bridge", "host", "none", "null")
@@ -62,14 +63,14 @@ class ServiceStatus(Model, frozen=True, kw_only=True):
 class Services:
     """Reads, creates, changes and removes services. Hides services that are being removed."""
 
-    def __init__(self, store: Store, ids: Ids, clock: Clock) -> None:
+    def __init__(self, store: Store, ids: IdGenerator, clock: Clock) -> None:
         self._store = store
         self._ids = ids
         self._clock = clock
 
     def list(self, filters: Filters) -> Sequence[Service]:
         """Return the services that pass the filters. Raises Invalid for a wrong filter."""
-        return select(_live(self._store.view()), filters, _TESTS)
+        return apply_filters(_live(self._store.view()), filters, _TESTS)
 
     def get(self, ref: str) -> Service:
         """Return the service with this name, id or start of an id.
@@ -78,9 +79,9 @@ class Services:
         """
         return find_service(self._store.view(), ref)
 
-    def shown(self, service: Service) -> Service:
+    def describe(self, service: Service) -> Service:
         """Return `service` as clients see it: with its address on the ingress network."""
-        return ingress.with_address(self._store.view(), service)
+        return ingress_network.with_virtual_ip(self._store.view(), service)
 
     def with_defaults(self, service: Service) -> Service:
         """Return `service` with the default values that apply where its spec has none."""
@@ -90,13 +91,15 @@ class Services:
         """Return warnings for the user who has just created or changed the service."""
         view = self._store.view()
         service = view.get(Service, id)
-        return service_warnings.warnings(view, service) if service is not None else ()
+        return service_warnings.collect_warnings(view, service) if service is not None else ()
 
-    async def calculated_warnings(self, service: Service) -> Sequence[str]:
+    async def compute_warnings(self, service: Service) -> Sequence[str]:
         """Return the service's warnings. With many volumes, calculate them in a thread."""
         mounts = volume_mounts(service.spec.task_template)
-        volumes = sum(most_tasks(service) if "{{" in mount.source else 1 for mount in mounts)
-        return await calculate(volumes * _STEPS_A_VOLUME, lambda: self.warnings(service.id))
+        volumes = sum(
+            max_concurrent_tasks(service) if "{{" in mount.source else 1 for mount in mounts
+        )
+        return await run_cpu_bound(volumes * _STEPS_A_VOLUME, lambda: self.warnings(service.id))
 
     def history(self, ref: str) -> Sequence[tuple[Revision, ServiceSpec]]:
         """Return the revisions of a service, newest first.
@@ -105,12 +108,12 @@ class Services:
         """
         return revisions.history(self.get(ref))
 
-    def statuses(self, services: Iterable[Service] | None = None) -> dict[str, ServiceStatus]:
+    def task_counts(self, services: Iterable[Service] | None = None) -> dict[str, ServiceStatus]:
         """Return the task counts of `services`, or of all services, by service id."""
         view = self._store.view()
         down = {node.id for node in view.find(Node) if node.status.state is NodeState.DOWN}
         return {
-            service.id: status_of(service, view.find(Task, service_id=service.id), down)
+            service.id: count_service_tasks(service, view.find(Task, service_id=service.id), down)
             for service in (_live(view) if services is None else services)
         }
 
@@ -120,11 +123,11 @@ class Services:
         `auth` are the credentials for pulling its image. Raises Invalid, NotSupported, NotFound
         (such as a missing network), or Conflict (name or port in use).
         """
-        id, write = await self.creation(spec, auth)
+        id, write = await self.prepare_create(spec, auth)
         await self._store.update(write)
         return self._read_back(id)
 
-    async def creation(
+    async def prepare_create(
         self, spec: ServiceSpec, auth: RegistryAuth | None = None
     ) -> tuple[str, Callable[[Tx], None]]:
         """Return the id of a new service, and the transaction that creates it.
@@ -133,13 +136,13 @@ class Services:
         """
         if not spec.name:
             taken = {service.spec.name for service in _live(self._store.view())}
-            spec = msgspec.structs.replace(spec, name=self._ids.name(taken))
+            spec = msgspec.structs.replace(spec, name=self._ids.new_name(taken))
         spec = await admission.admit_service(spec)
         id = self._ids.new()
 
         def write(tx: Tx) -> None:
-            check_names(tx, [(Service, spec)])
-            check_among_others(tx, put_new(tx, id, spec, self._clock.now(), auth))
+            authorize_new_names(tx, [(Service, spec)])
+            check_no_conflicts(tx, store_new_service(tx, id, spec, self._clock.now(), auth))
 
         return id, write
 
@@ -164,10 +167,12 @@ class Services:
         existing credentials apply: those of the current spec ("spec"), or those of the previous one
         ("previous-spec"). Also raises the errors of `create`.
         """
-        write = await self.change(ref, version, spec, rollback, rollback_to, auth, auth_from)
+        write = await self.prepare_update(
+            ref, version, spec, rollback, rollback_to, auth, auth_from
+        )
         return self._read_back(await self._store.update(write))
 
-    async def change(
+    async def prepare_update(
         self,
         ref: str,
         version: int,
@@ -204,8 +209,8 @@ class Services:
                 changed = _run_again(changed, now, forced=False)
                 tx.put(_with_credentials(changed, service, auth, auth_from))
             else:
-                changed = put_changed(tx, service, spec, now, auth, auth_from)
-            check_among_others(tx, changed)
+                changed = store_service_update(tx, service, spec, now, auth, auth_from)
+            check_no_conflicts(tx, changed)
             return service.id
 
         return write
@@ -215,8 +220,8 @@ class Services:
 
         def write(tx: Tx) -> None:
             service = find_service(tx, ref)
-            route_checks.check_removal(tx, service)
-            put_removed(tx, service)
+            validation.check_proxy_removal(tx, service)
+            mark_service_removed(tx, service)
 
         await self._store.update(write)
 
@@ -234,39 +239,41 @@ def find_service(view: View, ref: str) -> Service:
     """
     if (found := view.get(Service, ref)) is not None and not found.pending_delete:
         return found
-    return resolve("service", ref, filter(sight.sees, _live(view)), lambda one: (one.spec.name,))
+    return resolve(
+        "service", ref, filter(visibility.is_visible, _live(view)), lambda one: (one.spec.name,)
+    )
 
 
-def put_removed(tx: Tx, service: Service) -> None:
+def mark_service_removed(tx: Tx, service: Service) -> None:
     """Mark a service as removed, and the jobs that the cluster created for its backups and runs.
 
     These jobs would otherwise keep the networks, secrets and configs of a stack in use.
     """
     name = service.spec.name
     tx.put(replace(service, pending_delete=True))
-    for run in [one for one in tx.all(Service) if is_run(one)]:
+    for run in [one for one in tx.all(Service) if is_one_off_run(one)]:
         if run.spec.labels[extension_labels.RUN_OF] == name:
             tx.put(replace(run, pending_delete=True))
-    for job_name in (backup_name(name), restore_name(name)):
+    for job_name in (backup_job_name(name), restore_job_name(name)):
         for job in tx.find(Service, name=job_name.lower()):
             if job.spec.labels.get(extension_labels.BACKUP_OF) == name:
                 tx.put(replace(job, pending_delete=True))
 
 
-def put_new(
+def store_new_service(
     tx: Tx, id: str, spec: ServiceSpec, now: dt.datetime, auth: RegistryAuth | None = None
 ) -> Service:
     """Store a new service with a checked spec. `auth` are the credentials for pulling its image.
 
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
-    full = admission.complete(tx, spec)
-    first = revisions.first(current_author(tx), now)
+    full = admission.complete_spec(tx, spec)
+    first = revisions.initial_revision(current_author(tx), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
-    return tx.put(made if auth is None else pull_credentials.given(made, auth))
+    return tx.put(made if auth is None else pull_credentials.with_credentials(made, auth))
 
 
-def put_changed(
+def store_service_update(
     tx: Tx,
     service: Service,
     spec: ServiceSpec,
@@ -279,7 +286,7 @@ def put_changed(
     If `spec` changes nothing, this still stores the credentials. It also clears the status of a
     paused update or a completed rollback.
 
-    For `auth` and `auth_from`, see `Services.update`. Raises the errors of `put_new`, and
+    For `auth` and `auth_from`, see `Services.update`. Raises the errors of `store_new_service`, and
     NotSupported for fields that cannot change.
     """
     changed = _updated(tx, service, spec, now)
@@ -296,8 +303,8 @@ def _with_credentials(
     if auth is None:
         # The stored login may be an admin's, which opens the repositories of all stacks.
         may_move = restricted_caller() is None
-        return pull_credentials.taken_over(changed, before, source, may_move=may_move)
-    return pull_credentials.given(changed, auth)
+        return pull_credentials.inherit(changed, before, source, may_move=may_move)
+    return pull_credentials.with_credentials(changed, auth)
 
 
 def _live(view: View) -> Iterable[Service]:
@@ -305,7 +312,7 @@ def _live(view: View) -> Iterable[Service]:
 
 
 def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> Service:
-    full = admission.complete(tx, _with_current_scale(service, spec), service.id)
+    full = admission.complete_spec(tx, _with_current_scale(service, spec), service.id)
     if full.name != service.spec.name:
         raise NotSupported(
             f"renaming services is not supported: {service.spec.name} to {full.name}; "
@@ -333,7 +340,7 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
     return replace(
         changed,
         previous_spec=update.rollback_target(service, full),
-        update_status=service.update_status if update.goes_on(service, full) else None,
+        update_status=service.update_status if update.keeps_update_status(service, full) else None,
     )
 
 
@@ -343,8 +350,8 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     The spec is checked like a new one. For example, its networks may have been removed by now, and
     its ports may be in use.
     """
-    spec = _spec_before(service) if to is None else revisions.spec_of(service, to)
-    full = admission.complete(tx, revisions.restored_spec(service, spec), service.id)
+    spec = _spec_before(service) if to is None else revisions.spec_at_revision(service, to)
+    full = admission.complete_spec(tx, revisions.rollback_spec(service, spec), service.id)
     cause = "rollback" if to is None else f"rollback to {to}"
     changed = revisions.with_revision(service, full, cause, now, current_author(tx))
     changed = replace(changed, previous_spec=service.spec)
@@ -369,7 +376,7 @@ def _spec_before(service: Service) -> ServiceSpec:
     if service.previous_spec is not None and (found := _last_kept(service, _FAILED)):
         return found[1]
     text = f"service {name} does not have a previous spec to roll back to"
-    if revisions.present(service).cause == _FAILED:
+    if revisions.current_revision(service).cause == _FAILED:
         text += ": its failed update is rolled back already"
     if found := _last_kept(service, _FAILED, "rollback"):
         text += (
@@ -419,7 +426,7 @@ def _run_again(service: Service, now: dt.datetime, *, forced: bool) -> Service:
     status = replace(status, next_execution=None)
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is None or forced:
-        status = run_again(status, now, schedule)
+        status = start_next_run(status, now, schedule)
     return replace(service, job_status=status, run_skipped=False)
 
 
@@ -436,7 +443,9 @@ def _with_current_scale(service: Service, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, mode=ServiceMode(replicated=ReplicatedService(replicas=replicas)))
 
 
-def status_of(service: Service, tasks: Iterable[Task], down: AbstractSet[str]) -> ServiceStatus:
+def count_service_tasks(
+    service: Service, tasks: Iterable[Task], down: AbstractSet[str]
+) -> ServiceStatus:
     """Count the tasks of `service`. Tasks on nodes in `down` do not count as running."""
     mode = service.spec.mode
     run = service.job_status.job_iteration if service.job_status is not None else None
@@ -460,7 +469,7 @@ def status_of(service: Service, tasks: Iterable[Task], down: AbstractSet[str]) -
 
 def _has_mode(service: Service, value: str) -> bool:
     modes = ("replicated", "global", "replicated-job", "global-job")
-    return service.spec.mode.name == one_of("mode", value, modes)
+    return service.spec.mode.name == parse_filter_choice("mode", value, modes)
 
 
 def _has_runtime(service: Service, value: str) -> bool:

@@ -13,46 +13,46 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
-from common.compose.spec_diff import compose_keys, described
+from common.compose.spec_diff import changed_compose_keys, describe_changes
+from common.cpu_offload import STEPS_ON_LOOP, run_cpu_bound
 from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels, project_mounts, task_template
 from common.model.access import AccessRole
-from common.model.audit import clipped
+from common.model.audit import sanitize_audit_text
 from common.model.base import Annotations, Model, to_builtins
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
-from common.model.stack import Stack, StackPart, StackSpec
+from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import StackInputs
-from common.model.stack_run import is_run
-from manager.access.judge import check_names
-from manager.api import admission, networks, services, stack_inputs, validate
-from manager.api.list_filters import Filters, Test, select
+from common.model.stack_run import is_one_off_run
+from manager.access.authorization import authorize_new_names
+from manager.api import admission, networks, services, stack_variables, validate
+from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.deployments import contents, history
-from manager.orchestrator import conflicts, secret_versions
-from manager.routes import checks as route_checks
-from manager.specs import cluster_volumes, pull_credentials, sight
-from manager.specs.backup_names import backup_name
-from manager.specs.backup_template import template_of
-from manager.specs.lookup import not_found
-from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
+from manager.orchestrator import secret_versions, service_conflicts
+from manager.queries import cluster_volumes, pull_credentials, visibility
+from manager.queries.backup_template import find_backup_template
+from manager.queries.lookup import not_found
+from manager.queries.stacks import KINDS, P, StackObject, live_objects, stack_names, stack_objects
+from manager.routes import validation
+from manager.specs.backup_job_names import backup_job_name
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
-Outcome = tuple[StackPart, ...]
-Parts = list[StackPart]
+StackChanges = tuple[StackObjectChange, ...]
+Parts = list[StackObjectChange]
 T = TypeVar("T")
 
-_STEPS_A_PART = 50  # what it costs to check and write one object, in the steps of `calculate`
+_STEPS_A_PART = 50  # what it costs to check and write one object, in the steps of `run_cpu_bound`
 
 
 class StackSummary(Model, frozen=True, kw_only=True):
@@ -69,7 +69,8 @@ class StackSummary(Model, frozen=True, kw_only=True):
     labels: dict[str, str] = msgspec.field(default_factory=dict)
     source: str = ""
     template: str = ""  # `source` with its references to variables, if it has any
-    # Only from `get_with_inputs`. `pending`: the last deployment's specs, unless it has succeeded.
+    # Only from `get_with_variables`. `pending`: the last deployment's specs, unless it has
+    # succeeded.
     inputs: StackInputs | None = None
     pending: tuple[ServiceSpec, ...] = ()
 
@@ -81,7 +82,7 @@ class Stacks:
         self,
         *,
         store: Store,
-        ids: Ids,
+        ids: IdGenerator,
         clock: Clock,
         secrets: SecretsAndConfigs[Secret, SecretSpec],
         configs: SecretsAndConfigs[Config, ConfigSpec],
@@ -101,11 +102,11 @@ class Stacks:
         counts: dict[str, dict[str, int]] = {}
         for kind in KINDS:
             field = f"{kind.__name__.lower()}s"
-            for part in living(view, kind):
+            for part in live_objects(view, kind):
                 if name := part.spec.labels.get(extension_labels.STACK):
                     found = counts.setdefault(name, {})
                     found[field] = found.get(field, 0) + 1
-        return select(
+        return apply_filters(
             [_summary(view, name, counts[name]) for name in sorted(counts)], filters, _TESTS
         )
 
@@ -116,29 +117,29 @@ class Stacks:
             raise not_found("stack", name, found)
         return found[name]
 
-    def get_with_inputs(self, name: str) -> StackSummary:
+    def get_with_variables(self, name: str) -> StackSummary:
         """Return a stack with its variables. Raises NotFound and Forbidden."""
         found, view = self.get(name), self._store.view()
         if (caller := restricted_caller()) and caller.role is not AccessRole.DEPLOY:
-            raise caller.lacks(AccessRole.DEPLOY)
-        for last in history.of(view, name)[:1]:
+            raise caller.missing_role_error(AccessRole.DEPLOY)
+        for last in history.list_deployments(view, name)[:1]:
             if last.state != SUCCEEDED:
-                found = replace(found, pending=contents.of(last).stack.services)
-        return replace(found, inputs=stack_inputs.for_caller(view, name))
+                found = replace(found, pending=contents.unpack(last).stack.services)
+        return replace(found, inputs=stack_variables.inputs_for_caller(view, name))
 
-    async def deploy(self, spec: StackSpec, *, prune: bool = True) -> Outcome:
+    async def deploy(self, spec: StackSpec, *, prune: bool = True) -> StackChanges:
         """Deploy a stack. With `prune`, remove its objects that are not in `spec`.
 
         Raises Invalid, NotSupported, Forbidden (a reserved network name), NotFound (a missing
         object), or Conflict (such as a port that is in use outside the stack). After each of these
         errors, nothing has changed.
         """
-        spec = await self.calculated(spec, self.prepared)
-        return await self.commit(lambda tx: self.write(tx, spec, prune=prune), spec)
+        spec = await self.offload_if_large(spec, self.prepare_spec)
+        return await self.commit(lambda tx: self.write_objects(tx, spec, prune=prune), spec)
 
-    async def calculated(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
+    async def offload_if_large(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
         """Return `work(spec)`, apart from the event loop if the stack is large."""
-        return await calculate(_steps(spec), lambda: work(spec))
+        return await run_cpu_bound(_steps(spec), lambda: work(spec))
 
     async def commit(self, write: Callable[[Tx], T], spec: StackSpec) -> T:
         """Run a transaction that changes a stack, apart from the event loop if that is large."""
@@ -147,23 +148,23 @@ class Stacks:
             part.spec.labels.get(label) == spec.name for kind in KINDS for part in view.all(kind)
         )
         if max(_steps(spec), stored * _STEPS_A_PART) > STEPS_ON_LOOP:
-            return await self._store.update_apart(write)
+            return await self._store.update_in_thread(write)
         return await self._store.update(write)
 
-    @task_template.within(task_template.STACK)
-    def prepared(self, spec: StackSpec) -> StackSpec:
+    @task_template.shared_budget(task_template.STACK)
+    def prepare_spec(self, spec: StackSpec) -> StackSpec:
         """Return `spec` with its labels and defaults. Raises Invalid, NotSupported, Forbidden."""
         spec = _labelled(spec)
         self._check(spec)
         return replace(spec, services=admission.admit_stack(self._store.view(), spec.services))
 
-    def write(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
-        """Write a whole stack that `prepared` has returned. Raises the errors of `deploy`."""
+    def write_objects(self, tx: Tx, spec: StackSpec, *, prune: bool) -> StackChanges:
+        """Write a whole stack that `prepare_spec` has returned. Raises the errors of `deploy`."""
 
-        def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackPart]:
+        def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackObjectChange]:
             return _remove_others(tx, spec.name, kind, wanted) if prune else ()
 
-        check_names(
+        authorize_new_names(
             tx,
             [(Service, one) for one in spec.services]
             + [(Network, one) for one in spec.networks]
@@ -172,25 +173,27 @@ class Stacks:
         )
         # New versions of secrets and configs also change services, so remember the services as
         # they were before.
-        before = {old.spec.name.lower(): old for old in of_stack(tx, spec.name, Service)}
-        parts = [*stack_inputs.changes(next(iter(tx.find(Stack, name=spec.name)), None), spec)]
-        parts += self.write_shared(tx, spec)
+        before = {old.spec.name.lower(): old for old in stack_objects(tx, spec.name, Service)}
+        parts = [
+            *stack_variables.diff_inputs(next(iter(tx.find(Stack, name=spec.name)), None), spec)
+        ]
+        parts += self.write_shared_objects(tx, spec)
         # Remove services before new ones are stored, because these may use the same ports.
         parts += remove_others(Service, spec.services)
         parts += self._put_services(tx, spec, before)
         parts += remove_others(Network, spec.networks)
         parts += remove_others(Secret, spec.secrets)
         parts += remove_others(Config, spec.configs)
-        self.write_source(tx, spec)
+        self.store_compose_file(tx, spec)
         return _with_titles(parts, [*(old.spec for old in before.values()), *spec.services])
 
-    def write_shared(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
+    def write_shared_objects(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
         """Write the networks, secrets and configs of a stack, and which volumes it shares.
 
         The services with the ids in `spared` keep their versions of secrets and configs.
         """
         name = spec.name
-        sharing.note_stack(tx, spec.services)
+        sharing.record_shared_volumes(tx, spec.services)
         parts = [self._put_network(tx, name, each) for each in spec.networks]
         parts += [
             _put_file(tx, name, self._secrets, each, spec.kept_secrets, spared)
@@ -202,21 +205,23 @@ class Stacks:
         ]
         return parts
 
-    async def remove(self, name: str) -> Outcome:
+    async def remove(self, name: str) -> StackChanges:
         """Remove all objects of the stack in one transaction.
 
         Raises NotFound, or Conflict if something outside the stack uses its networks, secrets or
         configs.
         """
 
-        def write(tx: Tx) -> Outcome:
+        def write(tx: Tx) -> StackChanges:
             # First, or its secrets and configs would be kept for rollbacks.
             for deployment in tx.find(Deployment, stack=name):
                 tx.delete(Deployment, deployment.id)
-            specs = [service.spec for service in of_stack(tx, name, Service)]
+            specs = [service.spec for service in stack_objects(tx, name, Service)]
             parts = [part for kind in KINDS for part in _remove_others(tx, name, kind, ())]
             if not parts:
-                raise not_found("stack", name, filter(None, names(self._store.shown(tx))))
+                raise not_found(
+                    "stack", name, filter(None, stack_names(self._store.visible_view(tx)))
+                )
             for stack in tx.find(Stack, name=name):
                 tx.delete(Stack, stack.id)
             return _with_titles(parts, specs)
@@ -234,14 +239,14 @@ class Stacks:
                 f"credentials are for {min(unknown)}, which is not a service of the stack"
             )
         for network in spec.networks:
-            networks.check(network)
+            networks.validate_spec(network)
         _check_files(self._secrets, spec.secrets, spec.kept_secrets)
         _check_files(self._configs, spec.configs, spec.kept_configs)
 
-    def _put_network(self, tx: Tx, stack: str, spec: NetworkSpec) -> StackPart:
+    def _put_network(self, tx: Tx, stack: str, spec: NetworkSpec) -> StackObjectChange:
         old = _own(tx, stack, Network, spec.name)
         if old is None:
-            made = networks.put_new(tx, self._ids.new(), spec)
+            made = networks.store_new_network(tx, self._ids.new(), spec)
             return _part(made, "create")
         if different := _differing(old.spec, spec):
             raise Conflict(
@@ -252,7 +257,7 @@ class Stacks:
 
     def _put_services(
         self, tx: Tx, spec: StackSpec, before: Mapping[str, Service]
-    ) -> Iterable[StackPart]:
+    ) -> Iterable[StackObjectChange]:
         """Store all services, and then check that they do not conflict with any other service."""
         now = self._clock.now()
         pairs: list[tuple[Service, Service | None]] = []
@@ -260,16 +265,19 @@ class Stacks:
             _own(tx, spec.name, Service, each.name)
             old, auth = before.get(each.name.lower()), spec.credentials.get(each.name)
             pairs.append((put_service(tx, self._ids, each, old, now, auth), old))
-        conflicts.check_among_others(tx, *(service for service, _ in pairs))
+        service_conflicts.check_no_conflicts(tx, *(service for service, _ in pairs))
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
-    def write_source(self, tx: Tx, spec: StackSpec) -> None:
+    def store_compose_file(self, tx: Tx, spec: StackSpec) -> None:
         """Write the compose file, the variables and the labels of a stack."""
         stored = Annotations(name=spec.name, labels=spec.labels)
         old = next(iter(tx.find(Stack, name=spec.name)), None)
         id = old.id if old is not None else self._ids.new()
         stack = Stack(
-            id=id, spec=stored, source=spec.source, inputs=stack_inputs.to_store(old, spec)
+            id=id,
+            spec=stored,
+            source=spec.source,
+            inputs=stack_variables.inputs_to_store(old, spec),
         )
         if old is None or (old.spec, old.source, old.inputs) != (
             stored,
@@ -283,12 +291,14 @@ def _steps(spec: StackSpec) -> int:
     parts = sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
     files: tuple[SecretSpec | ConfigSpec, ...] = (*spec.secrets, *spec.configs)
     templates = (one for one in files if one.templating is not None)
-    return max(parts * _STEPS_A_PART, task_template.effort(*spec.services, *templates))
+    return max(
+        parts * _STEPS_A_PART, task_template.estimate_render_cost(*spec.services, *templates)
+    )
 
 
 def put_service(
     tx: Tx,
-    ids: Ids,
+    ids: IdGenerator,
     spec: ServiceSpec,
     old: Service | None,
     now: dt.datetime,
@@ -300,16 +310,16 @@ def put_service(
 
     A service that becomes a job, or ceases to be one, is created anew.
     """
-    with admission.errors_of_service(spec.name):
+    with admission.name_service_in_errors(spec.name):
         if old is not None and old.spec.mode.is_job != spec.mode.is_job:
-            services.put_removed(tx, old)
-            auth = auth or pull_credentials.found(old, spec.task_template)
+            services.mark_service_removed(tx, old)
+            auth = auth or pull_credentials.find(old, spec.task_template)
             old = None
         if old is None:
-            return services.put_new(tx, ids.new(), spec, now, auth)
+            return services.store_new_service(tx, ids.new(), spec, now, auth)
         forced = old.spec.task_template.force_update + force
         wanted = replace(spec, task_template=replace(spec.task_template, force_update=forced))
-        return services.put_changed(tx, old, wanted, now, auth)
+        return services.store_service_update(tx, old, wanted, now, auth)
 
 
 def _own(view: View, stack: str, kind: type[P], name: str) -> P | None:
@@ -333,7 +343,7 @@ def _check_files(files: SecretsAndConfigs[K, S], specs: Sequence[S], kept: Seque
         raise Invalid(f"{min(wrong)} is to keep its data: give it in the stack, without Data")
     for spec in specs:
         if spec.name not in kept:
-            files.check(spec)
+            files.validate_spec(spec)
 
 
 def _put_file(
@@ -343,7 +353,7 @@ def _put_file(
     spec: S,
     kept: Sequence[str],
     spared: Collection[str],
-) -> StackPart:
+) -> StackObjectChange:
     kind = files.kind
     old = _own(tx, stack, kind, spec.name)
     if spec.name in kept:
@@ -353,8 +363,8 @@ def _put_file(
                 f"{what} is not deployed, so it has no data to keep; use: shoal stack deploy"
             )
         spec = replace(spec, data=old.spec.data)
-        files.check(spec)
-    id = files.put(tx, old, spec, spared).id
+        files.validate_spec(spec)
+    id = files.store_version(tx, old, spec, spared).id
     new = tx.get(kind, id)
     assert new is not None  # this transaction has just written it
     return _part(new, "" if old else "create", old)
@@ -362,29 +372,29 @@ def _put_file(
 
 def _remove_others(
     tx: Tx, stack: str, kind: type[P], wanted: Iterable[PartSpec]
-) -> Iterator[StackPart]:
+) -> Iterator[StackObjectChange]:
     """Remove the stack's objects of `kind` that are not in `wanted`."""
     kept = {spec.name.lower() for spec in wanted}
-    for part in of_stack(tx, stack, kind):
+    for part in stack_objects(tx, stack, kind):
         if part.spec.name.lower() not in kept:
-            remove_part(tx, part)
+            remove_stack_object(tx, part)
             yield _part(part, "remove")
 
 
-def remove_part(tx: Tx, part: Part) -> None:
+def remove_stack_object(tx: Tx, part: StackObject) -> None:
     """Remove an object of a stack. Raises Conflict if it is in use."""
     match part:
         case Service():
-            services.put_removed(tx, part)
+            services.mark_service_removed(tx, part)
         case Network():
             _check_unused(tx, part)
             networks.check_no_containers(tx, part)
             tx.put(replace(part, pending_delete=True))
         case Secret() | Config():
             _check_unused(tx, part)
-            routed = route_checks.users_of(tx, part) if isinstance(part, Secret) else []
+            routed = validation.services_using_secret(tx, part) if isinstance(part, Secret) else []
             secret_versions.retire(tx, part)
-            route_checks.check(tx, routed)  # their labels mean an external secret now
+            validation.check_routes(tx, routed)  # their labels mean an external secret now
 
 
 def _check_unused(view: View, part: Network | Secret | Config) -> None:
@@ -395,17 +405,17 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
     if isinstance(part, Network):
         found = view.find(Service, network=part.id)
     else:
-        found = secret_versions.users_of(view, part)
+        found = secret_versions.services_using(view, part)
     if isinstance(part, Secret):
-        routed = route_checks.users_of(view, part)
-        found += [one for one in routed if not route_checks.has_fallback(view, one, part)]
+        routed = validation.services_using_secret(view, part)
+        found += [one for one in routed if not validation.has_fallback_secret(view, one, part)]
     users = [
-        sight.named(service)
+        visibility.describe_if_visible(service)
         for service in found
-        if not (service.pending_delete or is_run(service) or _follows_others(view, service))
+        if not (service.pending_delete or is_one_off_run(service) or _follows_others(view, service))
     ]
     if isinstance(part, Secret):
-        volumes = cluster_volumes.volumes_with(view, part.spec.name)
+        volumes = cluster_volumes.volumes_using_secret(view, part.spec.name)
         users += [f"volume {name}" for name in volumes]
     if users:
         raise Conflict(
@@ -418,8 +428,9 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
 def _follows_others(view: View, job: Service) -> bool:
     """Whether `job` is a backup job that the leader will remove, or copy from its template."""
     name = job.spec.labels.get(extension_labels.BACKUP_OF, "")
-    return job.spec.name == backup_name(name) and all(
-        extension_labels.BACKUP not in one.spec.labels or template_of(view, one) is not None
+    return job.spec.name == backup_job_name(name) and all(
+        extension_labels.BACKUP not in one.spec.labels
+        or find_backup_template(view, one) is not None
         for one in view.find(Service, name=name)
     )
 
@@ -462,26 +473,30 @@ def _differing(old: NetworkSpec, new: NetworkSpec) -> list[str]:
     return [name for name, (before, after) in pairs.items() if before != after]
 
 
-def _part(part: Part, action: str, old: Part | None = None) -> StackPart:
+def _part(part: StackObject, action: str, old: StackObject | None = None) -> StackObjectChange:
     """Return a description of what a deployment has done with one object.
 
     If `action` is "", compare `part` with `old` to find the action.
     """
     pair = (to_builtins(old.spec), to_builtins(part.spec)) if old is not None else ({}, {})
-    fields = tuple(dict.fromkeys(described(*pair)))
-    return StackPart(
+    fields = tuple(dict.fromkeys(describe_changes(*pair)))
+    return StackObjectChange(
         kind=type(part).__name__.lower(),
         action=action or ("update" if fields else "keep"),
         name=part.spec.name,
         id=part.id,
         changed=fields,
-        keys=compose_keys(*pair) if fields else None,
+        keys=changed_compose_keys(*pair) if fields else None,
     )
 
 
-def _with_titles(parts: Iterable[StackPart], specs: Iterable[ServiceSpec]) -> Outcome:
-    mounts = (one for spec in specs for one in project_mounts.of(spec.task_template.container_spec))
-    paths = {("secret", name): clipped(one.source) for one in mounts for name in one.secrets}
+def _with_titles(parts: Iterable[StackObjectChange], specs: Iterable[ServiceSpec]) -> StackChanges:
+    mounts = (
+        one for spec in specs for one in project_mounts.from_spec(spec.task_template.container_spec)
+    )
+    paths = {
+        ("secret", name): sanitize_audit_text(one.source) for one in mounts for name in one.secrets
+    }
     return tuple(replace(part, title=paths.get((part.kind, part.name), "")) for part in parts)
 
 

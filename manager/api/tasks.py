@@ -7,18 +7,24 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from common.docker.list_filters import has_label, id_matches, parse_bool
 from common.errors import Conflict, Invalid
 from common.model import routes
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.network import Network
 from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.api import ingress
-from manager.api.list_filters import Filters, Test, one_of, passing, select
+from manager.api import ingress_network
+from manager.api.list_filters import (
+    Filters,
+    Test,
+    apply_filters,
+    iter_matching,
+    parse_filter_choice,
+)
 from manager.api.nodes import find_node
 from manager.api.services import find_service
-from manager.control.chunked import by_age
-from manager.specs.lookup import resolve
-from manager.specs.task_dirty import is_dirty
+from manager.control.chunked_iteration import by_age
+from manager.queries.lookup import resolve
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Store, View
 
 # A network of a task (None if it was removed), and the task's addresses there.
@@ -46,9 +52,9 @@ class Tasks:
             tasks = sorted((t for id in ids for t in view.find(Task, service_id=id)), key=by_age)
         else:
             tasks = view.find(Task)
-        return select(tasks, others, _tests(view, filters))
+        return apply_filters(tasks, others, _tests(view, filters))
 
-    def page(self, filters: Filters, limit: int, after: str = "") -> Sequence[Task]:
+    def list_page(self, filters: Filters, limit: int, after: str = "") -> Sequence[Task]:
         """Return the next page of the tasks that pass the filters, sorted by their id.
 
         The page has at most `limit` tasks, and begins after the id `after`. An empty page means the
@@ -67,7 +73,7 @@ class Tasks:
         known = self._ids  # another thread may replace it
         ids = itertools.islice(known, bisect.bisect_right(known, after), None)
         there = (task for id in ids if (task := view.get(Task, id)) is not None)
-        return list(itertools.islice(passing(there, filters, _tests(view, filters)), limit))
+        return list(itertools.islice(iter_matching(there, filters, _tests(view, filters)), limit))
 
     def get(self, ref: str) -> Task:
         """Return the task with this name, id or start of an id.
@@ -78,21 +84,21 @@ class Tasks:
         task = view.get(Task, ref)
         return task or resolve("task", ref, view.find(Task), lambda task: (task.name,))
 
-    def networks(self, tasks: Iterable[Task]) -> Iterator[Sequence[Attached]]:
+    def network_attachments(self, tasks: Iterable[Task]) -> Iterator[Sequence[Attached]]:
         """Yield the networks of each task, with the task's addresses, as clients see them.
 
         If the task has an address on the ingress network, this network comes first.
         """
         view = self._store.view()
-        there = ingress.network(view)
+        there = ingress_network.get_network(view)
         for task in tasks:
             attachments = task.networks_attachments
             found = [(view.get(Network, one.network_id), one.addresses) for one in attachments]
-            if there is not None and (own := ingress.address(view, task, there)):
+            if there is not None and (own := ingress_network.task_address(view, task, there)):
                 found.insert(0, (there, (own,)))
             yield found
 
-    def running_of(self, ref: str, slot: int | None = None, node: str = "") -> Task:
+    def find_running(self, ref: str, slot: int | None = None, node: str = "") -> Task:
         """Return a running task of the service `ref`, optionally in `slot` or on `node`.
 
         If no task is running, return one that is starting, because users may want to see why it
@@ -150,7 +156,7 @@ def _tests(view: View, filters: Filters) -> Mapping[str, Test[Task]]:
 
 
 def _is_proxy_of_drained_node(view: View, task: Task) -> bool:
-    node = view.get(Node, task.node_id) if routes.is_proxy(task) else None
+    node = view.get(Node, task.node_id) if routes.is_proxy_task(task) else None
     return node is not None and node.spec.availability is Availability.DRAIN
 
 
@@ -160,9 +166,9 @@ def _has_label(task: Task, value: str) -> bool:
 
 def _has_desired_state(task: Task, value: str) -> bool:
     states = [state.value for state in TaskState]
-    return task.desired_state.value == one_of("desired-state", value, states)
+    return task.desired_state.value == parse_filter_choice("desired-state", value, states)
 
 
 def _is_up_to_date(view: View, task: Task) -> bool:
     service = view.get(Service, task.service_id)
-    return service is not None and not is_dirty(service, task, view.get(Node, task.node_id))
+    return service is not None and not is_task_outdated(service, task, view.get(Node, task.node_id))

@@ -33,8 +33,8 @@ from common.model.task import (
     RestartPolicy,
     TaskSpec,
 )
+from manager.queries.cluster_volumes import CLUSTER, GROUP
 from manager.specs import constraint, extensions
-from manager.specs.cluster_volumes import CLUSTER, GROUP
 
 NAME_MAX = 63
 ALIAS_MAX = 253  # longest name that DNS allows
@@ -64,7 +64,7 @@ def name(what: str, value: str) -> None:
         )
 
 
-@task_template.within(task_template.SERVICE)
+@task_template.shared_budget(task_template.SERVICE)
 def service(spec: ServiceSpec) -> None:
     """Check a service's spec, except for what depends on the rest of the cluster."""
     name("service", spec.name)
@@ -73,7 +73,7 @@ def service(spec: ServiceSpec) -> None:
             f"service {spec.name} has {size} bytes, but at most {SPEC_BYTES_MAX} are possible: "
             "put large data into configs"
         )
-    extensions.check(spec)
+    extensions.validate_labels(spec)
     mode(spec.mode)
     task(spec.task_template)
     for text in _templates(spec.task_template.container_spec or ContainerSpec()):
@@ -82,8 +82,8 @@ def service(spec: ServiceSpec) -> None:
         raise Invalid(
             "a job has no update or rollback config, because each change starts a new run"
         )
-    update("update_config", spec.update_config)
-    update("rollback_config", spec.rollback_config)
+    update_config("update_config", spec.update_config)
+    update_config("rollback_config", spec.rollback_config)
     endpoint(spec.endpoint_spec or EndpointSpec())
 
 
@@ -117,7 +117,7 @@ def task(spec: TaskSpec) -> None:
     _not_negative("force update", spec.force_update)
     container(spec.container_spec)
     resources(spec.resources or ResourceRequirements())
-    restart(spec.restart_policy or RestartPolicy())
+    restart_policy(spec.restart_policy or RestartPolicy())
     placement(spec.placement or Placement())
     networks(spec.networks)
     log_driver(spec.log_driver)
@@ -126,7 +126,7 @@ def task(spec: TaskSpec) -> None:
 def container(spec: ContainerSpec) -> None:
     """Check the container spec.
 
-    `node/api/cluster/node_checks.py` checks the remaining fields with the functions of a node.
+    `node/api/cluster/spec_validation.py` checks the remaining fields with the functions of a node.
     """
     if not spec.image.strip():
         raise Invalid("image is missing; name the image to run")
@@ -145,7 +145,7 @@ def container(spec: ContainerSpec) -> None:
             # matches text: only so as not to say it twice
             hint = "" if _BRACES in str(error) else f"; for the text {{{{, write {_BRACES}"
             raise Invalid(f"variable {text.partition('=')[0][:80]}: {error}{hint}") from error
-    files(spec)
+    secrets_and_configs(spec)
     security_options(spec.privileges or {})
     if spec.isolation not in ("", "default"):
         raise NotSupported(f"isolation {spec.isolation!r} is not supported; use default")
@@ -155,7 +155,7 @@ def container(spec: ContainerSpec) -> None:
         _not_negative("stop grace period", spec.stop_grace_period)
     _mounts(spec)
     project_mounts.check(spec)
-    health(spec.healthcheck or HealthConfig())
+    healthcheck(spec.healthcheck or HealthConfig())
 
 
 def _templates(spec: ContainerSpec) -> Iterator[str]:
@@ -178,7 +178,7 @@ def _mounts(spec: ContainerSpec) -> None:
             _cluster_mount(mount)
         mount.check_options()
         if "{{" in mount.source:
-            with task_template.within(task_template.SOURCE):
+            with task_template.shared_budget(task_template.SOURCE):
                 task_template.check(mount.source)
         if not mount.target.startswith("/"):
             raise Invalid(f"mount target {mount.target!r} is not an absolute path")
@@ -206,7 +206,7 @@ def _cluster_mount(mount: Mount) -> None:
         )
 
 
-def health(spec: HealthConfig) -> None:
+def healthcheck(spec: HealthConfig) -> None:
     """Check a health check. Durations must be 0 or at least a millisecond."""
     if spec.test and spec.test[0] not in ("NONE", "CMD", "CMD-SHELL"):
         raise Invalid(f"health check test begins with {spec.test[0]!r}; use CMD or CMD-SHELL")
@@ -239,10 +239,10 @@ def _amount(what: str, amount: Resources) -> None:
     _not_negative("pids limit", amount.pids)
     if amount.generic_resources and what != "reservation":
         raise Invalid("generic resources cannot be limited; use a reservation")
-    generic_resources.check(amount.generic_resources)
+    generic_resources.check_reservations(amount.generic_resources)
 
 
-def restart(policy: RestartPolicy) -> None:
+def restart_policy(policy: RestartPolicy) -> None:
     """Check the restart policy."""
     _choice("restart condition", policy.condition, ("none", "on-failure", "any"))
     _not_negative("restart delay", policy.delay)
@@ -250,7 +250,7 @@ def restart(policy: RestartPolicy) -> None:
     _not_negative("restart window", policy.window)
 
 
-def update(field: str, config: UpdateConfig | None) -> None:
+def update_config(field: str, config: UpdateConfig | None) -> None:
     """Check the settings of updates or rollbacks."""
     if config is None:
         return
@@ -270,14 +270,14 @@ def placement(spec: Placement) -> None:
     _not_negative("max replicas per node", spec.max_replicas)
 
 
-def networks(wishes: Sequence[NetworkAttachmentConfig]) -> None:
+def networks(attachments: Sequence[NetworkAttachmentConfig]) -> None:
     """Check network attachments. Whether the networks exist is checked later, in `services.py`."""
-    for wish in wishes:
-        driver_opts.check(wish.target, wish.driver_opts)
-        for alias in wish.aliases:
+    for attachment in attachments:
+        driver_opts.check(attachment.target, attachment.driver_opts)
+        for alias in attachment.aliases:
             if not alias or len(alias) > ALIAS_MAX or not alias.isprintable():
                 raise Invalid(
-                    f"network {wish.target}: alias {alias[:80]!r} cannot be a name; "
+                    f"network {attachment.target}: alias {alias[:80]!r} cannot be a name; "
                     f"use 1 to {ALIAS_MAX} characters, and no control characters"
                 )
 
@@ -289,7 +289,7 @@ def log_driver(driver: LogDriver | None) -> None:
         raise NotSupported(f"log driver {driver.name!r} is not supported; use one of {known}")
 
 
-def files(spec: ContainerSpec) -> None:
+def secrets_and_configs(spec: ContainerSpec) -> None:
     """Check the secrets and configs of a container.
 
     Whether they exist is checked in `services.py`.

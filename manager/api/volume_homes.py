@@ -9,17 +9,17 @@ from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord
 from manager.api.nodes import find_node
 from manager.queries import nodes
-from manager.queries.nodes import name_of
+from manager.queries.nodes import hostname_or_id
 from manager.specs import constraint, local_volumes
-from manager.specs.node_release import VOLUME_HOMES, check_managers
-from manager.specs.task_dirty import constraints
+from manager.specs.outdated_tasks import constraints
+from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
-from manager.volume_rules.nodes import names_of
-from manager.volume_rules.sharing import Sharing
+from manager.volume_rules import consumers, homes, legacy_format, record_updates, records, sharing
+from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.sharing import SharingMode
 
 
-class ShownHome(Model, frozen=True, kw_only=True):
+class VolumeHomeInfo(Model, frozen=True, kw_only=True):
     """The home of a service's volume, as the API shows it."""
 
     # These fields have no defaults, because the API leaves out fields that equal their default.
@@ -41,11 +41,11 @@ class VolumeHomes:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    def list(self) -> Sequence[ShownHome]:
+    def list(self) -> Sequence[VolumeHomeInfo]:
         """Return the home of each volume for each of its services, sorted by these."""
         view = self._store.view()
-        found = records.every(view) if earlier_homes.are_stored(view) else ()
-        return [home for record in found for home in _shown(view, record)]
+        found = records.list_all(view) if legacy_format.is_supported(view) else ()
+        return [home for record in found for home in _describe_homes(view, record)]
 
     async def set(self, volume: str, node: str, source: str = "") -> None:
         """Let the services of `volume` use the files that `node` has. Their tasks go there.
@@ -61,7 +61,7 @@ class VolumeHomes:
                 others = _set(tx, name, new, source if name == volume else "")
                 names += [other for other in dict.fromkeys(others) if other not in names]
             for name in names:
-                changes.stop_strays(tx, name, is_chosen=True)
+                record_updates.stop_misplaced_tasks(tx, name, is_chosen=True)
 
         await self._store.update(write)
 
@@ -74,16 +74,17 @@ class VolumeHomes:
         def write(tx: Tx) -> None:
             source_id, services = _concerned(tx, volume, source)
             for service in services:
-                for task in filter(nodes.is_placed, users.tasks_with(tx, service, volume)):
+                for task in filter(nodes.is_placed, consumers.tasks_mounting(tx, service, volume)):
                     node, name = tx.get(Node, task.node_id), service.spec.name
                     is_up = node is not None and node.status.state is not NodeState.DOWN
                     if node is not None and is_up and source_id in ("", node.id):
                         raise Conflict(
-                            f"service {name} runs with volume {volume} on {name_of(node)}; to "
+                            f"service {name} runs with volume {volume} on "
+                            f"{hostname_or_id(node)}; to "
                             f"start it empty, stop it first: shoal service scale {name}=0"
                         )
-            changes.forget(tx, volume, source_id)
-            changes.stop_strays(tx, volume, is_chosen=True)
+            record_updates.forget(tx, volume, source_id)
+            record_updates.stop_misplaced_tasks(tx, volume, is_chosen=True)
 
         await self._store.update(write)
 
@@ -91,28 +92,36 @@ class VolumeHomes:
 def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
     """Make `new` the home of `volume`. Return the other volumes of its tasks that are elsewhere."""
     record = records.get(tx, volume)
-    is_a_choice = any(copy.node_id == new.id for copy in record.having(CopyState.USED))
+    is_a_choice = any(copy.node_id == new.id for copy in record.copies_in_state(CopyState.USED))
     source_id, services = _concerned(tx, volume, source, is_a_choice=is_a_choice)
-    existing = records.existing(record)
-    if new.volumes is not None and not record.is_path and record.on(new.id) not in existing:
-        copies = names_of(existing)
+    existing = records.existing_copies(record)
+    if (
+        new.volumes is not None
+        and not record.is_bind_mount
+        and record.find_copy(new.id) not in existing
+    ):
+        copies = format_copy_nodes(existing)
         raise Conflict(
-            f"node {name_of(new)} has no volume {volume}{f', only {copies}' if copies else ''}; to "
-            f"copy the files there, run: shoal volume move {volume} {name_of(new)}"
+            f"node {hostname_or_id(new)} has no volume "
+            f"{volume}{f', only {copies}' if copies else ''}; to "
+            f"copy the files there, run: shoal volume move {volume} {hostname_or_id(new)}"
         )
     for service in services:
         for text in constraints(service.spec.task_template):
-            if not constraint.fits((text,), new):
+            if not constraint.are_satisfied((text,), new):
                 raise Conflict(
-                    f"service {service.spec.name} may not run on {name_of(new)}: its constraint "
+                    f"service {service.spec.name} may not run on {hostname_or_id(new)}: its "
+                    "constraint "
                     f"{text} is not met there; remove the constraint first"
                 )
-    changes.relocate(tx, volume, new, key=new.id, source=source_id)
+    record_updates.relocate(tx, volume, new, key=new.id, source=source_id)
     others = []
     for service in services:
-        for at in homes.locate_all(tx, service, local_volumes.slot_with(service, volume) or 1):
-            used = records.in_use(tx, records.get(tx, at.volume))
-            is_split = sum(users.name_of(service) in copy.users for copy in used) > 1
+        for at in homes.locate_all(
+            tx, service, local_volumes.first_slot_mounting(service, volume) or 1
+        ):
+            used = records.copies_in_use(tx, records.get(tx, at.volume))
+            is_split = sum(consumers.consumer_name(service) in copy.users for copy in used) > 1
             if at.doubt or at.node_id not in ("", new.id) or is_split:
                 others.append(at.volume)
     return others
@@ -122,17 +131,21 @@ def _concerned(
     view: View, volume: str, source: str, *, is_a_choice: bool = False
 ) -> tuple[str, list[Service]]:
     """Return the id of the node `source`, or "", and the services that a command changes."""
-    check_managers(view, VOLUME_HOMES, "homes of volumes")
+    check_manager_releases(view, VOLUME_HOMES, "homes of volumes")
     moves = (service.volume_move for service in view.find(Service, moved_volume=volume))
-    if any(move is not None and move.holds_tasks for move in moves):
+    if any(move is not None and move.blocks_tasks for move in moves):
         raise Conflict(f"volume {volume} is being moved or restored; wait until that is done")
     record = records.get(view, volume)
-    used = records.in_use(view, record)
-    services = users.services_of(view, volume)
-    services = [one for one in services if sharing.of(view, one, record) is not Sharing.EACH]
+    used = records.copies_in_use(view, record)
+    services = consumers.services_mounting(view, volume)
+    services = [
+        one for one in services if sharing.sharing_mode(view, one, record) is not SharingMode.EACH
+    ]
     if source:
         used = [copy for copy in used if source.lower() in (copy.node_id, copy.hostname.lower())]
-        services = [s for s in services if any(users.name_of(s) in c.users for c in used[:1])]
+        services = [
+            s for s in services if any(consumers.consumer_name(s) in c.users for c in used[:1])
+        ]
     elif not is_a_choice:
         groups = {tuple(u for u in copy.users if view.has(Service, name=u)) for copy in used}
         if len(groups - {()}) > 1 and not record.is_shared:
@@ -147,26 +160,28 @@ def _concerned(
     return used[0].node_id if source else "", services
 
 
-def _shown(view: View, record: VolumeRecord) -> Iterator[ShownHome]:
-    used = records.in_use(view, record)
+def _describe_homes(view: View, record: VolumeRecord) -> Iterator[VolumeHomeInfo]:
+    used = records.copies_in_use(view, record)
     homes = {user: copy for copy in reversed(used) for user in copy.users or ("",)}
     for user, copy in sorted(homes.items()):
         node, service = (
             view.get(Node, copy.node_id),
             next(iter(view.find(Service, name=user)), None),
         )
-        kind = sharing.of(view, service, record) if service is not None else Sharing.ONE
-        if kind is Sharing.EACH:
+        kind = (
+            sharing.sharing_mode(view, service, record) if service is not None else SharingMode.ONE
+        )
+        if kind is SharingMode.EACH:
             continue
-        yield ShownHome(
+        yield VolumeHomeInfo(
             volume=record.id,
             service=service.spec.name if service is not None else user,
             service_id=service.id if service is not None else "",
             node=copy.hostname,
             node_id=copy.node_id,
             node_state=node.status.state.value if node is not None else "removed",
-            policy=sharing.policy(view, service) if service is not None else "",
-            copies=tuple(sorted(c.hostname for c in records.existing(record) if c != copy)),
-            left=tuple(left.hostname for left in record.having(CopyState.LEFT)),
-            is_for_all=kind is Sharing.ONE,
+            policy=sharing.service_policy(view, service) if service is not None else "",
+            copies=tuple(sorted(c.hostname for c in records.existing_copies(record) if c != copy)),
+            left=tuple(left.hostname for left in record.copies_in_state(CopyState.LEFT)),
+            is_for_all=kind is SharingMode.ONE,
         )

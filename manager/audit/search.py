@@ -8,13 +8,13 @@ import msgspec
 
 from common.model.access import Caller
 from common.model.audit import AuditRecord
-from manager.audit import pages
+from manager.audit import storage
 from manager.store.view import View
 
 _ID_MIN = 4  # a shorter text would be the start of many ids by chance
 
 
-class Query(msgspec.Struct, frozen=True, kw_only=True):
+class AuditQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The conditions for records. "" and None: any."""
 
     limit: int
@@ -43,20 +43,22 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def search(view: View, query: Query, reader: Caller | None) -> list[AuditRecord]:
+def search_audit_log(view: View, query: AuditQuery, reader: Caller | None) -> list[AuditRecord]:
     """Return the newest matching records, oldest first.
 
     A `reader` who is no admin gets only those about the objects of its stacks.
     """
 
     def wanted(part: str) -> Iterator[AuditRecord]:
-        for page in pages.newest_pages(view, part):
-            for record in reversed(pages.records_of(page)):
+        for page in storage.newest_pages(view, part):
+            for record in reversed(storage.read_records(page)):
                 if query.matches(record) and _may_see(reader, record):
                     yield record
 
     found = [
-        one for part in pages.parts(view) for one in itertools.islice(wanted(part), query.limit)
+        one
+        for part in storage.list_partitions(view)
+        for one in itertools.islice(wanted(part), query.limit)
     ]
     found.reverse()  # the records of one transaction have the same time, and keep their order
     return sorted(found, key=lambda record: record.time)[-query.limit :]
@@ -67,4 +69,4 @@ def _may_see(reader: Caller | None, record: AuditRecord) -> bool:
         return True
     # Records about the cluster itself, or a node's containers and images, have no stack either.
     may_have_stack = record.kind in ("service", "task", "network", "secret", "config", "volume")
-    return (record.stack != "" or may_have_stack) and reader.has_stack(record.stack)
+    return (record.stack != "" or may_have_stack) and reader.can_access_stack(record.stack)

@@ -5,42 +5,55 @@ from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
-from common.backup.backup_key import parse_backup_key
-from common.errors import Conflict, Invalid, NotFound, ShoalError, describe
-from common.ids import Ids
-from common.model.backups import KEEP, SCHEDULE, BackupPlan, BackupStatus, Kit, NewBackupPlan
+from common.errors import Conflict, Invalid, NotFound, ShoalError, describe_error
+from common.ids import IdGenerator
+from common.model.backups import (
+    KEEP,
+    SCHEDULE,
+    BackupPlan,
+    BackupPlanCreate,
+    BackupStatus,
+    RecoveryKit,
+)
 from common.model.base import to_json
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.protocol.backups import CREATE, LIST, OPEN
+from common.state_backups.backup_key import parse_backup_key
 from manager.backups import retention, schedule
 from manager.backups.repository import (
     RemoteRepository,
-    check_no_drill,
-    cluster_id_of,
-    has_new_managers,
-    plan_of,
+    find_backup_plan,
+    get_cluster_id,
+    managers_support_backups,
+    refuse_during_drill,
 )
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.local_volumes.prepared import Progress
 from manager.queries import nodes
 from manager.specs import cron
-from manager.specs.node_release import REPOSITORY_BACKUPS, check_managers, check_release
+from manager.store.node_version_checks import (
+    REPOSITORY_BACKUPS,
+    check_manager_releases,
+    check_release,
+)
 from manager.store.store import Store, Tx, View
+from manager.volume_operations.prepared_change import Progress
 
 KIT_MAX = 100_000  # bytes
 
 
-class Plans:
-    def __init__(self, *, store: Store, asks: VolumeRequests, ids: Ids, own_id: str) -> None:
+class BackupPlans:
+    def __init__(
+        self, *, store: Store, asks: VolumeRequests, ids: IdGenerator, own_id: str
+    ) -> None:
         self._store = store
         self._asks = asks
         self._ids = ids
         self._own_id = own_id
 
-    def kit(self) -> Kit:
+    def recovery_kit(self) -> RecoveryKit:
         """Raises NotFound."""
-        if (plan := plan_of(self._store.view())) is None:
+        if (plan := find_backup_plan(self._store.view())) is None:
             raise NotFound("backups are not enabled")
         return plan.kit
 
@@ -48,24 +61,24 @@ class Plans:
         """Raises NotFound and Conflict."""
 
         def write(tx: Tx) -> None:
-            if (plan := plan_of(tx)) is None:
+            if (plan := find_backup_plan(tx)) is None:
                 raise NotFound("backups are not enabled")
             _check_changeable(plan)
             tx.delete(BackupPlan, plan.id)
-            lineage = plan.lineage(schedule.NEVER)  # no other cluster has a plan with its id
-            for cluster in tx.find(Cluster) if has_new_managers(tx) else ():
+            lineage = plan.next_ancestors(schedule.NEVER)  # no other cluster has a plan with its id
+            for cluster in tx.find(Cluster) if managers_support_backups(tx) else ():
                 tx.put(replace(cluster, backup_lineage=lineage))
             for status in tx.find(BackupStatus):
                 tx.delete(BackupStatus, status.id)
 
         await self._store.update(write)
 
-    def enable(self, asked: NewBackupPlan) -> AsyncGenerator[Progress, None]:
+    def enable(self, asked: BackupPlanCreate) -> AsyncGenerator[Progress, None]:
         """Return the progress. Raises Invalid and Conflict."""
         view = self._store.view()
-        check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
+        check_manager_releases(view, REPOSITORY_BACKUPS, "backups in a repository")
         _check_kit(asked.kit)
-        old = plan_of(view)
+        old = find_backup_plan(view)
         if old is not None:
             _check_changeable(old)
             _check_same(old.kit, asked.kit)
@@ -86,7 +99,7 @@ class Plans:
         self, view: View, old: BackupPlan | None, plan: BackupPlan
     ) -> AsyncGenerator[Progress, None]:
         def write(tx: Tx) -> None:
-            if plan_of(tx) != old:
+            if find_backup_plan(tx) != old:
                 raise Conflict("the settings of the backups have changed meanwhile; try again")
             tx.put(plan)
 
@@ -95,26 +108,26 @@ class Plans:
                 yield Progress(step=step)
             await self._store.update(write)
         except ShoalError as error:
-            yield Progress(error=describe(error))
+            yield Progress(error=describe_error(error))
         else:
             yield Progress(is_done=True)
 
     async def _try(self, view: View, plan: BackupPlan) -> AsyncGenerator[str, None]:
         """Create the repository, and make sure that all nodes reach the same one."""
-        cluster_id, address = cluster_id_of(view), plan.kit.repository.address
+        cluster_id, address = get_cluster_id(view), plan.kit.repository.address
         repository, first = RemoteRepository(self._asks, plan, view), ""
         for node in sorted(view.all(Node), key=lambda node: node.id != self._own_id):
-            name = nodes.name_of(node)
+            name = nodes.hostname_or_id(node)
             if not nodes.is_ready(view, node.id):
                 yield f"warning: {name} is not ready, so the repository was not tried from there"
                 continue
             yield f"opening the repository on {name}"
             try:
                 check_release(node, REPOSITORY_BACKUPS)
-                result = await repository.do(node.id, OPEN if first else CREATE)
-                found = () if first else (await repository.do(node.id, LIST)).snapshots
+                result = await repository.run_task(node.id, OPEN if first else CREATE)
+                found = () if first else (await repository.run_task(node.id, LIST)).snapshots
             except ShoalError as error:
-                raise Conflict(f"{name}: {describe(error)}") from error
+                raise Conflict(f"{name}: {describe_error(error)}") from error
             if any(one.cluster_id != cluster_id for one in found):
                 raise Conflict(
                     f"{address} has the backups of another cluster; choose another path, or get "
@@ -135,12 +148,12 @@ class Plans:
 
 
 def _check_changeable(plan: BackupPlan) -> None:
-    check_no_drill(plan)
+    refuse_during_drill(plan)
     if plan.is_recovering:
         raise Conflict("the cluster is still being restored; see: shoal why")
 
 
-def _check_kit(kit: Kit) -> None:
+def _check_kit(kit: RecoveryKit) -> None:
     """Raise Invalid, without a value in the message. Nodes check the address in detail."""
     if len(to_json(kit)) > KIT_MAX:
         raise Invalid(f"the credentials and keys have more than {KIT_MAX} bytes")
@@ -151,7 +164,7 @@ def _check_kit(kit: Kit) -> None:
     parse_backup_key(kit.state_key)
 
 
-def _check_same(old: Kit, new: Kit) -> None:
+def _check_same(old: RecoveryKit, new: RecoveryKit) -> None:
     """Raise Conflict if the user's present kit would become useless."""
     if old.repository.address != new.repository.address:
         raise Conflict(

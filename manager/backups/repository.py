@@ -11,14 +11,14 @@ from common.model.cluster import Cluster
 from common.protocol.backups import DAMAGED, LIST, LOCKED, BackupResult, BackupTask
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
 from common.releases import is_older
-from manager.backups.versions import is_stray
+from manager.backups.snapshot_selection import is_foreign_snapshot
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.view import View
 
 VERIFIED_BACKUPS = "0.5.0"  # first release that knows `BackupTask.has_new_managers` and `verify`
 
 
-class TaskFailed(Conflict):
+class BackupTaskFailed(Conflict):
     """`failure` is that of a `BackupResult`."""
 
     def __init__(self, failure: str, text: str) -> None:
@@ -27,18 +27,18 @@ class TaskFailed(Conflict):
         self.is_lasting = failure != LOCKED
 
 
-def plan_of(view: View) -> BackupPlan | None:
+def find_backup_plan(view: View) -> BackupPlan | None:
     return next(view.all(BackupPlan), None)
 
 
-def needed_plan(view: View) -> BackupPlan:
+def require_backup_plan(view: View) -> BackupPlan:
     """Raises Conflict if backups are not enabled."""
-    if (plan := plan_of(view)) is None:
+    if (plan := find_backup_plan(view)) is None:
         raise Conflict("backups are not enabled; see: shoal backup enable --help")
     return plan
 
 
-def check_no_drill(plan: BackupPlan) -> None:
+def refuse_during_drill(plan: BackupPlan) -> None:
     if plan.is_drill:
         raise Conflict(
             "this cluster is a drill, which only reads the backups; for a cluster that stays, "
@@ -46,11 +46,11 @@ def check_no_drill(plan: BackupPlan) -> None:
         )
 
 
-def has_new_managers(view: View) -> bool:
+def managers_support_backups(view: View) -> bool:
     return not any(is_older(cluster.release, VERIFIED_BACKUPS) for cluster in view.all(Cluster))
 
 
-def cluster_id_of(view: View) -> str:
+def get_cluster_id(view: View) -> str:
     return next((cluster.id for cluster in view.all(Cluster)), "")
 
 
@@ -66,11 +66,11 @@ class RemoteRepository:
     ) -> None:
         self._asks = asks
         self.plan = plan
-        self._cluster_id = cluster_id_of(view)
-        self._has_new_managers = has_new_managers(view)
+        self._cluster_id = get_cluster_id(view)
+        self._has_new_managers = managers_support_backups(view)
         self._on_damage = on_damage
 
-    async def do(
+    async def run_task(
         self,
         node_id: str,
         action: str,
@@ -87,18 +87,18 @@ class RemoteRepository:
             **fields,
         )
         request = VolumeRequest(request_id="", action=BACKUPS, backup=task)
-        reply = await self._asks.ask(node_id, request, progress)
+        reply = await self._asks.request(node_id, request, progress)
         if reply.backup is None:
             raise ShoalError(f"node {node_id} has sent no result")
         if reply.backup.failure == DAMAGED and self._on_damage is not None:
             await self._on_damage()
         if reply.backup.failure:
-            raise TaskFailed(reply.backup.failure, reply.backup.error)
+            raise BackupTaskFailed(reply.backup.failure, reply.backup.error)
         return reply.backup
 
     async def snapshots(self, node_id: str) -> list[Snapshot]:
         """Return the snapshots of this cluster, the newest first."""
-        found = (await self.do(node_id, LIST)).snapshots
+        found = (await self.run_task(node_id, LIST)).snapshots
         own = (one for one in found if one.cluster_id == self._cluster_id)
-        own = (replace(one, is_foreign=is_stray(self.plan, one)) for one in own)
+        own = (replace(one, is_foreign=is_foreign_snapshot(self.plan, one)) for one in own)
         return sorted(own, key=lambda one: (one.made_at, one.name), reverse=True)

@@ -29,7 +29,7 @@ def _put(tx: Tx, plan: BackupPlan, status: BackupStatus) -> None:
         tx.put(status)
 
 
-def made(
+def record_success(
     tx: Tx,
     plan: BackupPlan,
     name: str,
@@ -48,7 +48,7 @@ def made(
     return warning
 
 
-def failed(
+def record_failure(
     tx: Tx,
     plan: BackupPlan,
     names: Iterable[str],
@@ -62,21 +62,21 @@ def failed(
         _put(tx, plan, replace(status, waits_for_schedule=waits))
 
 
-def note_damage(tx: Tx, plan: BackupPlan, now: dt.datetime) -> None:
+def record_corruption(tx: Tx, plan: BackupPlan, now: dt.datetime) -> None:
     if not (status := _status(tx, REPOSITORY)).is_damaged:
         _put(tx, plan, replace(status, is_damaged=True, check_failed_at=now, check_error=_DAMAGED))
 
 
-def note_layer_data(tx: Tx, plan: BackupPlan, found: dict[str, tuple[str, ...]]) -> None:
+def record_unmounted_data(tx: Tx, plan: BackupPlan, found: dict[str, tuple[str, ...]]) -> None:
     if (status := _status(tx, CLUSTER)).layer_data != found:
         _put(tx, plan, replace(status, layer_data=found))
 
 
-def is_damaged(view: View) -> bool:
+def is_repository_damaged(view: View) -> bool:
     return _status(view, REPOSITORY).is_damaged
 
 
-def checked(
+def record_check(
     tx: Tx, plan: BackupPlan, names: Iterable[str], now: dt.datetime, result: str, error: str
 ) -> None:
     for name in names:
@@ -88,8 +88,8 @@ def checked(
         _put(tx, plan, status)
 
 
-def drop_unused(tx: Tx) -> None:
+def prune_stale(tx: Tx) -> None:
     """Delete the results of volumes that are gone or left out. Their snapshots stay."""
     for status in tx.find(BackupStatus):
-        if status.id not in (CLUSTER, REPOSITORY) and not coverage.may_return(tx, status.id):
+        if status.id not in (CLUSTER, REPOSITORY) and not coverage.will_be_backed_up(tx, status.id):
             tx.delete(BackupStatus, status.id)

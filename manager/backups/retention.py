@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from common.errors import Invalid
 from common.model.backups import KEEP, BackupPlan, BackupStatus, Snapshot
-from manager.backups.versions import is_stray
+from manager.backups.snapshot_selection import is_foreign_snapshot
 
 RECENT = dt.timedelta(hours=24)  # all versions of this time before the newest one are kept
 BEFORE_LOSS = dt.timedelta(days=30)  # for the last version before a volume has lost its data
@@ -33,14 +33,14 @@ def parse(text: str) -> dict[str, int]:
     return counts
 
 
-def expired(
+def expired_snapshots(
     plan: BackupPlan, snapshots: Iterable[Snapshot], statuses: Iterable[BackupStatus] = ()
 ) -> list[Snapshot]:
     """Return the snapshots that `plan` does not keep, and that no other cluster counts on."""
     series: dict[str, list[Snapshot]] = {}
     snapshots = sorted(snapshots, key=lambda one: one.made_at, reverse=True)
     for one in snapshots:
-        if not is_stray(plan, one):
+        if not is_foreign_snapshot(plan, one):
             series.setdefault(one.name, []).append(one)
     counts = parse(plan.keep)
     found: list[Snapshot] = []
@@ -67,7 +67,7 @@ def _owned_plans(plan: BackupPlan, snapshots: Sequence[Snapshot]) -> set[str]:
 
     A restored cluster cannot know at once whether it is a copy, and the original still runs.
     """
-    foreign = [one for one in snapshots if is_stray(plan, one)]
+    foreign = [one for one in snapshots if is_foreign_snapshot(plan, one)]
     now = max((one.made_at for one in snapshots if one.plan_id == plan.id), default=plan.created_at)
     if now - max([plan.created_at, *(one.made_at for one in foreign)]) < QUIET:
         return {plan.id}

@@ -10,19 +10,24 @@ from weakref import WeakValueDictionary
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
-from common.errors import Conflict, Invalid, Unavailable, describe
+from common.errors import Conflict, Invalid, Unavailable, describe_error
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
 from common.model.base import ZERO_TIME
-from common.model.caller import acting_as, restricted_caller
+from common.model.caller_context import acting_as, restricted_caller
 from manager.backups import coverage, results, schedule, steps
-from manager.backups.coverage import Target
-from manager.backups.repository import RemoteRepository, check_no_drill, needed_plan, plan_of
-from manager.backups.steps import Before, Say, Steps
+from manager.backups.coverage import BackupTarget
+from manager.backups.repository import (
+    RemoteRepository,
+    find_backup_plan,
+    refuse_during_drill,
+    require_backup_plan,
+)
+from manager.backups.steps import BackupSteps, Before, Say
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.local_volumes.change_log import ChangeLog
-from manager.local_volumes.prepared import Progress
 from manager.store.store import Store, View
-from manager.volume_rules.users import stack_of
+from manager.volume_operations.prepared_change import Progress
+from manager.volume_operations.progress_log import ProgressLog
+from manager.volume_rules.consumers import service_stack
 
 LOOK_S = 20.0  # between two looks for what is due; nodes reach a new leader in less time
 REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
@@ -30,7 +35,7 @@ REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
 Step = Callable[[], Coroutine[Any, Any, list[str]]]
 
 
-class Backups:
+class BackupRunner:
     """One step at a time writes to the repository, because restic's locks do not wait."""
 
     def __init__(
@@ -52,7 +57,9 @@ class Backups:
         async with asyncio.TaskGroup() as group:
             with self._store.watch(kinds=frozenset({BackupPlan})) as watcher:
                 while True:
-                    while (plan := plan_of(self._store.view())) is None or plan.is_recovering:
+                    while (
+                        plan := find_backup_plan(self._store.view())
+                    ) is None or plan.is_recovering:
                         await watcher.wait()
                     await asyncio.sleep(LOOK_S)
                     running = {key: task for key, task in running.items() if not task.done()}
@@ -62,39 +69,43 @@ class Backups:
                             running[key] = group.create_task(step(), name="scheduled backup")
 
     def _due(self, view: View) -> Iterator[tuple[tuple[str, str], Step]]:
-        plan, now = plan_of(view), self._clock.now()
+        plan, now = find_backup_plan(view), self._clock.now()
         if plan is None or plan.is_recovering or plan.is_drill:
             return
-        do, at, found = self._steps(view, plan), self._new_version(), coverage.targets(view)
-        groups = [group for group in coverage.groups(found) if not steps.moving(group, view)]
+        do, at, found = self._steps(view, plan), self._new_version(), coverage.list_targets(view)
+        groups = [
+            group
+            for group in coverage.group_by_writers(found)
+            if not steps.blocking_operation(group, view)
+        ]
 
         def status(name: str) -> BackupStatus | None:
-            return schedule.without_future(view.get(BackupStatus, name), now)
+            return schedule.drop_future_times(view.get(BackupStatus, name), now)
 
         def is_due(name: str, since: dt.datetime) -> bool:
-            return schedule.attempt_at(plan, status(name), since) <= now
+            return schedule.next_attempt_at(plan, status(name), since) <= now
 
         def needs_check(name: str) -> bool:
-            return schedule.check_at(plan, status(name)) <= now
+            return schedule.next_check_at(plan, status(name)) <= now
 
         for group in groups:
             is_running = any((lock := self._saving.get(t.name)) and lock.locked() for t in group)
             if not is_running and any(is_due(one.name, one.record.created_at) for one in group):
-                yield ("save", group[0].name), partial(do.save, group, at)
-        if is_due(CLUSTER, coverage.newest_since(found)):
-            yield ("save", CLUSTER), partial(do.save_cluster, at)
-        if is_due(REPOSITORY, ZERO_TIME) and not steps.restoring(view):
+                yield ("save", group[0].name), partial(do.back_up_volumes, group, at)
+        if is_due(CLUSTER, coverage.newest_volume_created_at(found)):
+            yield ("save", CLUSTER), partial(do.back_up_cluster, at)
+        if is_due(REPOSITORY, ZERO_TIME) and not steps.running_restore(view):
             yield ("save", REPOSITORY), partial(do.remove_expired, at)
         for group in groups:
             if any(needs_check(target.name) for target in group):
-                yield ("check", group[0].name), partial(do.check, _saved(view, group))
+                yield ("check", group[0].name), partial(do.verify_volumes, _saved(view, group))
         if needs_check(CLUSTER):
-            yield ("check", CLUSTER), do.check_cluster
+            yield ("check", CLUSTER), do.verify_cluster_backup
         if needs_check(REPOSITORY):
             yield ("check", REPOSITORY), do.check_repository
 
-    def _steps(self, view: View, plan: BackupPlan, say: Say | None = None) -> Steps:
-        return Steps(
+    def _steps(self, view: View, plan: BackupPlan, say: Say | None = None) -> BackupSteps:
+        return BackupSteps(
             store=self._store,
             clock=self._clock,
             repository=self._repository(view, plan),
@@ -107,29 +118,33 @@ class Backups:
 
     # For users. `names` are volumes, services, stacks or CLUSTER; none means all that they may see.
 
-    def save(
+    def back_up(
         self, names: Sequence[str], may_be_empty: Sequence[str] = ()
     ) -> AsyncGenerator[Progress, None]:
         """Return the progress of a backup. Raises Conflict, Invalid and NotFound."""
-        check_no_drill(needed_plan(self._store.view()))
+        refuse_during_drill(require_backup_plan(self._store.view()))
         groups, with_cluster = self._meant(names)
         for unknown in sorted({*may_be_empty} - {one.name for group in groups for one in group}):
             raise Invalid(f"--allow-empty {unknown[:80]}: this backup has no such volume")
 
-        async def work(do: Steps) -> list[str]:
+        async def work(do: BackupSteps) -> list[str]:
             at = self._new_version()
-            errors = [line for group in groups for line in await do.save(group, at, may_be_empty)]
-            errors += await do.save_cluster(at) if with_cluster else ()
-            is_whole = with_cluster and not names and not steps.restoring(self._store.view())
+            errors = [
+                line
+                for group in groups
+                for line in await do.back_up_volumes(group, at, may_be_empty)
+            ]
+            errors += await do.back_up_cluster(at) if with_cluster else ()
+            is_whole = with_cluster and not names and not steps.running_restore(self._store.view())
             return errors + (await do.remove_expired(at) if is_whole and not errors else [])
 
         return self._follow(work)
 
-    def check(self, names: Sequence[str]) -> AsyncGenerator[Progress, None]:
+    def verify(self, names: Sequence[str]) -> AsyncGenerator[Progress, None]:
         """Return the progress of a check. Raises Conflict and NotFound."""
         groups, with_cluster = self._meant(names)
 
-        async def work(do: Steps) -> list[str]:
+        async def work(do: BackupSteps) -> list[str]:
             errors: list[str] = []
             for group in groups:
                 saved = _saved(self._store.view(), group)
@@ -138,50 +153,54 @@ class Backups:
                     for one in group
                     if one not in saved
                 )
-                errors += await do.check(saved) if saved else ()
-            errors += await do.check_cluster() if with_cluster else ()
+                errors += await do.verify_volumes(saved) if saved else ()
+            errors += await do.verify_cluster_backup() if with_cluster else ()
             return errors + (await do.check_repository() if with_cluster and not names else [])
 
         return self._follow(work)
 
-    async def versions(self, names: Sequence[str]) -> list[Snapshot]:
+    async def list_snapshots(self, names: Sequence[str]) -> list[Snapshot]:
         """Return the snapshots in the repository, the newest first."""
         view, caller = self._store.view(), restricted_caller()
         with self._counted():
             found = await self.repository().snapshots(self._own_id)
-        found = [one for one in found if caller is None or caller.has_stack(one.stack)]
-        known = {one.name for one in found} | {one.name for one in coverage.targets(view)}
+        found = [one for one in found if caller is None or caller.can_access_stack(one.stack)]
+        known = {one.name for one in found} | {one.name for one in coverage.list_targets(view)}
         wanted: set[str] = set()
         for name in names:  # the repository also knows the stacks that were removed
             of_stack = {one.name for one in found if one.stack == name and name not in known}
-            wanted |= of_stack or {*coverage.named(view, name, known | {CLUSTER})}
+            wanted |= of_stack or {*coverage.select_volumes(view, name, known | {CLUSTER})}
         return [one for one in found if one.name in wanted or not names]
 
     def repository(self) -> RemoteRepository:
         """Raises Conflict if backups are not enabled."""
         with acting_as(None):  # others see a plan without its credentials
             view = self._store.view()
-        return self._repository(view, needed_plan(view))
+        return self._repository(view, require_backup_plan(view))
 
     def _repository(self, view: View, plan: BackupPlan) -> RemoteRepository:
         async def on_damage() -> None:
             with acting_as(None):
                 await self._store.update(
-                    lambda tx: results.note_damage(tx, plan, self._clock.now())
+                    lambda tx: results.record_corruption(tx, plan, self._clock.now())
                 )
 
         return RemoteRepository(self._asks, plan, view, on_damage)
 
-    def _meant(self, names: Sequence[str]) -> tuple[list[list[Target]], bool]:
+    def _meant(self, names: Sequence[str]) -> tuple[list[list[BackupTarget]], bool]:
         """Return the groups of volumes that `names` mean, and whether they mean the cluster."""
         view, caller = self._store.view(), restricted_caller()
-        if needed_plan(view).is_recovering:
+        if require_backup_plan(view).is_recovering:
             raise Conflict("the cluster is still being restored; see: shoal why")
         with acting_as(None):  # writers in other stacks count, too
-            groups = coverage.groups(coverage.targets(self._store.view()))
-        groups = [g for g in groups if caller is None or all(map(caller.has_stack, _stacks(g)))]
+            groups = coverage.group_by_writers(coverage.list_targets(self._store.view()))
+        groups = [
+            g for g in groups if caller is None or all(map(caller.can_access_stack, _stacks(g)))
+        ]
         known = {one.name for g in groups for one in g} | ({CLUSTER} if caller is None else set())
-        wanted = {one for name in names for one in coverage.named(view, name, known)} or known
+        wanted = {
+            one for name in names for one in coverage.select_volumes(view, name, known)
+        } or known
         if not wanted:
             raise Conflict("your stacks have no volume to back up; see: shoal backup ls")
         return [g for g in groups if any(one.name in wanted for one in g)], CLUSTER in wanted
@@ -206,15 +225,15 @@ class Backups:
             self._requests -= 1
 
     async def _follow(
-        self, work: Callable[[Steps], Coroutine[Any, Any, list[str]]]
+        self, work: Callable[[BackupSteps], Coroutine[Any, Any, list[str]]]
     ) -> AsyncGenerator[Progress, None]:
         """Do `work` for as long as the client reads its progress."""
-        reports = ChangeLog()
+        reports = ProgressLog()
 
         async def run() -> None:
             with self._counted(), acting_as(None):
                 view = self._store.view()
-                do = self._steps(view, needed_plan(view), reports.add)
+                do = self._steps(view, require_backup_plan(view), reports.add)
                 if self._turn.locked():
                     reports.add(Progress(step="waiting for the backup or check that runs"))
                 errors = await work(do)
@@ -222,7 +241,7 @@ class Backups:
 
         def ended(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
-                reports.add(Progress(error=describe(error)))
+                reports.add(Progress(error=describe_error(error)))
 
         task = asyncio.get_running_loop().create_task(run(), name="backup")
         task.add_done_callback(ended)
@@ -234,11 +253,11 @@ class Backups:
             await cancel_and_wait(task)
 
 
-def _stacks(group: Sequence[Target]) -> set[str]:
+def _stacks(group: Sequence[BackupTarget]) -> set[str]:
     """Return the stacks whose data a backup of `group` reads, or whose services it pauses."""
-    writers = coverage.writers_of(group)
-    return {one.stack for one in group} | {stack_of(writer.spec) for writer in writers}
+    writers = coverage.writing_services(group)
+    return {one.stack for one in group} | {service_stack(writer.spec) for writer in writers}
 
 
-def _saved(view: View, group: Sequence[Target]) -> list[Target]:
+def _saved(view: View, group: Sequence[BackupTarget]) -> list[BackupTarget]:
     return [one for one in group if (s := view.get(BackupStatus, one.name)) and s.made_at]

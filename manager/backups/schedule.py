@@ -18,21 +18,23 @@ LATE = dt.timedelta(hours=2)  # a backup may take this long before it counts as 
 NEVER = dt.datetime(9000, 1, 1, tzinfo=dt.UTC)
 
 
-def next_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
-    return cron.parse(plan.schedule).after(moment) or NEVER
+def next_run_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
+    return cron.parse(plan.schedule).next_after(moment) or NEVER
 
 
-def is_ahead(moment: dt.datetime | None, now: dt.datetime) -> bool:
+def is_in_future(moment: dt.datetime | None, now: dt.datetime) -> bool:
     """Whether `moment` is from a clock that was wrong."""
     return moment is not None and moment > now + HOUR
 
 
-def without_future(status: BackupStatus | None, now: dt.datetime) -> BackupStatus | None:
+def drop_future_times(status: BackupStatus | None, now: dt.datetime) -> BackupStatus | None:
     """Return `status` without times from a wrong clock, until which nothing would be due."""
     if status is None:
         return None
     times = ("made_at", "failed_at", "checked_at", "check_failed_at")
-    return replace(status, **{one: None for one in times if is_ahead(getattr(status, one), now)})
+    return replace(
+        status, **{one: None for one in times if is_in_future(getattr(status, one), now)}
+    )
 
 
 def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
@@ -41,23 +43,25 @@ def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) ->
     A restored cluster waits for its schedule, so that a drill can end before it writes anything.
     """
     if status is not None and status.made_at is not None and status.made_at >= _whole(since):
-        return next_after(plan, max(status.made_at, plan.created_at))
+        return next_run_after(plan, max(status.made_at, plan.created_at))
     since = max(since, plan.created_at)
-    return min(since + FIRST, next_after(plan, since))
+    return min(since + FIRST, next_run_after(plan, since))
 
 
-def attempt_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
+def next_attempt_at(
+    plan: BackupPlan, status: BackupStatus | None, since: dt.datetime
+) -> dt.datetime:
     """Like `due_at`, but the intervals between failed attempts double: each pauses a database."""
     due = due_at(plan, status, since)
     if status is None or status.failed_at is None:
         return due
     if status.waits_for_schedule:
-        return next_after(plan, status.failed_at)
+        return next_run_after(plan, status.failed_at)
     delay = min(max(abs(status.failed_at - due), RETRY_MIN), RETRY_MAX)
-    return min(status.failed_at + delay, next_after(plan, status.failed_at))
+    return min(status.failed_at + delay, next_run_after(plan, status.failed_at))
 
 
-def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
+def next_check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
     """Return when the next check is due: weekly, and with a backup, as that is a quiet time."""
     if status is None or status.made_at is None:
         return NEVER
@@ -68,10 +72,10 @@ def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
     else:
         earliest = status.created_at + HOUR
     earliest = max(earliest, plan.created_at)
-    return min(next_after(plan, earliest), earliest + DAY)
+    return min(next_run_after(plan, earliest), earliest + DAY)
 
 
-def data_subset(now: dt.datetime) -> str:
+def weekly_check_subset(now: dt.datetime) -> str:
     """Return the part of the repository's data that this week's check reads."""
     return f"{now.toordinal() // 7 % SUBSETS + 1}/{SUBSETS}"
 

@@ -11,9 +11,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from common.asyncio_tasks import race
-from common.byte_count import byte_count
+from common.byte_sizes import format_bytes
 from common.clock import Clock
-from common.errors import Conflict, ShoalError, describe
+from common.errors import Conflict, ShoalError, describe_error
 from common.model.backups import (
     CLUSTER,
     REPOSITORY,
@@ -21,24 +21,32 @@ from common.model.backups import (
     BackupStatus,
     Snapshot,
     VolumeAge,
-    version_of,
+    backup_version,
 )
 from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol import backups as actions
-from common.protocol.backups import BackupResult, TaskVolume
+from common.protocol.backups import BackupResult, BackupVolume
 from common.protocol.local_volumes import VolumeReply
-from manager.backups import coverage, layer_data, losses, results, retention, schedule, versions
-from manager.backups.coverage import Target
-from manager.backups.repository import VERIFIED_BACKUPS, RemoteRepository, TaskFailed
-from manager.local_volumes.prepared import Progress
+from manager.backups import (
+    coverage,
+    loss_detection,
+    results,
+    retention,
+    schedule,
+    snapshot_selection,
+    writable_layers,
+)
+from manager.backups.coverage import BackupTarget
+from manager.backups.repository import VERIFIED_BACKUPS, BackupTaskFailed, RemoteRepository
 from manager.queries import nodes
 from manager.specs import extensions
-from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
+from manager.store.node_version_checks import REPOSITORY_BACKUPS, check_release
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import users
-from manager.volume_rules.nodes import names_of
+from manager.volume_operations.prepared_change import Progress
+from manager.volume_rules import consumers
+from manager.volume_rules.nodes_with_copies import format_copy_nodes
 
 log = logging.getLogger(__name__)
 
@@ -48,11 +56,11 @@ Before = Callable[[Service, str], Coroutine[Any, Any, None]]  # runs a command i
 FORGET_MAX = 500  # snapshots in one task
 
 
-class Stopped(Conflict):
+class BackupPreempted(Conflict):
     """A step has given way to something more urgent. That is no failure of the backups."""
 
 
-class Steps:
+class BackupSteps:
     """The public methods return their errors, each as a line for the user."""
 
     def __init__(
@@ -85,8 +93,8 @@ class Steps:
 
     # Backups
 
-    async def save(
-        self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str] = ()
+    async def back_up_volumes(
+        self, group: Sequence[BackupTarget], at: dt.datetime, may_be_empty: Collection[str] = ()
     ) -> list[str]:
         """Back up the volumes of one pause as the version `at`."""
         names = [target.name for target in group]
@@ -95,44 +103,44 @@ class Steps:
             async with contextlib.AsyncExitStack() as held:
                 for name in sorted(names):
                     if (lock := self._saving.setdefault(name, asyncio.Lock())).locked():
-                        self._tell(f"waiting for an earlier backup of {name}")
+                        self._notify(f"waiting for an earlier backup of {name}")
                     await held.enter_async_context(lock)
                 return await self._save(group, at, may_be_empty)
 
-        return await self._attempt(work(), names, partial(moving, group), self._failed)
+        return await self._attempt(work(), names, partial(blocking_operation, group), self._failed)
 
     async def _save(
-        self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str]
+        self, group: Sequence[BackupTarget], at: dt.datetime, may_be_empty: Collection[str]
     ) -> list[str]:
         node = self._home(group)
         earlier = await self._earlier_results(node, group)
-        for service in coverage.writers_of(group):
-            wishes = extensions.parse_stored(service.spec)
+        for service in coverage.writing_services(group):
+            settings = extensions.parse_stored(service.spec)
             # If the service has a job of its own, a second dump could spoil the one that it reads.
-            if (command := wishes.before_backup) and wishes.backup is None:
+            if (command := settings.before_backup) and settings.backup is None:
                 what = f"shoal.backup.before of {service.spec.name}"
-                self._tell(f"running {what}")
+                self._notify(f"running {what}")
                 try:
                     await self._before(service, command)
                 except ShoalError as error:
-                    raise Conflict(f"{what}: {describe(error)}") from error
+                    raise Conflict(f"{what}: {describe_error(error)}") from error
         async with self._turn:
             view, volumes = self._store.view(), []
             self._home(group)
             for target in group:
                 status = view.get(BackupStatus, target.name) or BackupStatus(id="")
                 is_free = target.name in may_be_empty or not status.size
-                volume = TaskVolume(name=target.name, stack=target.stack, key=target.record.key)
+                volume = BackupVolume(name=target.name, stack=target.stack, key=target.record.key)
                 volumes.append(replace(volume, may_be_empty=is_free))
             if self._is_scheduled and any(one.error for one in earlier.values()):
                 await self._do(node.id, actions.OPEN)  # retries must not pause a service in vain
-            self._tell(f"backing up {_names(group)} on {nodes.name_of(node)}")
+            self._notify(f"backing up {_names(group)} on {nodes.hostname_or_id(node)}")
             result = await self._write(
                 node.id,
                 actions.SAVE,
                 made_at=at,
                 volumes=tuple(volumes),
-                pause_s=coverage.pause_s(group),
+                pause_s=coverage.pause_limit_s(group),
             )
             await self._note(result, earlier)
         for name, reason in result.refused.items():
@@ -140,7 +148,7 @@ class Steps:
         return [f"{name}: {reason}" for name, reason in result.refused.items()]
 
     async def _earlier_results(
-        self, node: Node, group: Sequence[Target]
+        self, node: Node, group: Sequence[BackupTarget]
     ) -> dict[str, BackupStatus]:
         """Return the status of each volume. Only the repository remembers a removed namesake."""
         view = self._store.view()
@@ -154,21 +162,23 @@ class Steps:
 
     async def _write(self, node_id: str, action: str, **fields: Any) -> BackupResult:
         """Make new versions. In a damaged repository, they have to be read back."""
-        if verify := results.is_damaged(view := self._store.view()):
-            self._tell("warning: the repository is damaged, so the new version is read back")
+        if verify := results.is_repository_damaged(view := self._store.view()):
+            self._notify("warning: the repository is damaged, so the new version is read back")
         result = await self._do(node_id, action, verify=verify, **fields)
         if verify and (node := view.get(Node, node_id)) is not None:
             check_release(node, VERIFIED_BACKUPS)
         return result
 
-    async def save_cluster(self, at: dt.datetime) -> list[str]:
+    async def back_up_cluster(self, at: dt.datetime) -> list[str]:
         async def work() -> list[str]:
             async with self._turn:
-                self._tell("backing up the cluster's state and images")
+                self._notify("backing up the cluster's state and images")
                 result = await self._write(self._own_id, actions.SAVE_CLUSTER, made_at=at)
                 await self._note(result, {})
-            found = await layer_data.ask_nodes(self._store.view(), self._repository)
-            await self._store.update(lambda tx: results.note_layer_data(tx, self._plan, found))
+            found = await writable_layers.query_data_paths(self._store.view(), self._repository)
+            await self._store.update(
+                lambda tx: results.record_unmounted_data(tx, self._plan, found)
+            )
             return []
 
         return await self._attempt(work(), [CLUSTER], lambda _: "", self._failed)
@@ -177,37 +187,46 @@ class Steps:
         for one in result.snapshots:
             old = earlier.get(one.name, BackupStatus(id=one.name))
             age = result.ages.get(one.name, VolumeAge())
-            services = users.services_of(self._store.view(), one.name)
-            is_database = any(users.has_database_in(service, one.name) for service in services)
+            services = consumers.services_mounting(self._store.view(), one.name)
+            is_database = any(consumers.has_database_in(service, one.name) for service in services)
             # Nobody watches a scheduled backup, so it keeps the warning about an earlier loss.
-            loss = losses.lasting_loss(old, one.size, one.made_at) if self._is_scheduled else None
-            loss = loss or losses.new_loss(old, one.size, age, is_database=is_database)
+            loss = (
+                loss_detection.unresolved_loss(old, one.size, one.made_at)
+                if self._is_scheduled
+                else None
+            )
+            loss = loss or loss_detection.detect_loss(old, one.size, age, is_database=is_database)
             made = partial(
-                results.made, name=one.name, at=one.made_at, size=one.size, age=age, loss=loss
+                results.record_success,
+                name=one.name,
+                at=one.made_at,
+                size=one.size,
+                age=age,
+                loss=loss,
             )
             warning = "; ".join(result.notes)
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
-                self._tell(f"warning: {one.name}: {warning}")
+                self._notify(f"warning: {one.name}: {warning}")
         if result.snapshots:
             pause = f", paused for {result.paused_s:.2f} s" if result.paused_s else ""
-            self._tell(
-                f"saved version {version_of(result.snapshots[0].made_at)}: "
-                f"{byte_count(sum(one.size for one in result.snapshots))}, "
-                f"{byte_count(result.sent_bytes)} sent{pause}"
+            self._notify(
+                f"saved version {backup_version(result.snapshots[0].made_at)}: "
+                f"{format_bytes(sum(one.size for one in result.snapshots))}, "
+                f"{format_bytes(result.sent_bytes)} sent{pause}"
             )
 
     async def remove_expired(self, at: dt.datetime) -> list[str]:
         async def work() -> list[str]:
             try:
                 return await self._remove(at)
-            except TaskFailed as error:
+            except BackupTaskFailed as error:
                 if error.failure != actions.LOCKED:
                     raise
                 await self._failed([REPOSITORY], str(error))
-                self._tell(f"warning: expired versions are removed later: {error}")
+                self._notify(f"warning: expired versions are removed later: {error}")
                 return []
 
-        return await self._attempt(work(), [REPOSITORY], restoring, self._failed)
+        return await self._attempt(work(), [REPOSITORY], running_restore, self._failed)
 
     async def _remove(self, at: dt.datetime) -> list[str]:
         async with self._turn:
@@ -216,24 +235,24 @@ class Steps:
             # The user may have chosen to keep more while this step was waiting.
             plan = self._store.view().get(BackupPlan, self._plan.id) or self._plan
             statuses = self._store.view().all(BackupStatus)
-            ids = [one.id for one in retention.expired(plan, found, statuses)]
+            ids = [one.id for one in retention.expired_snapshots(plan, found, statuses)]
             for start in range(0, len(ids) or 1, FORGET_MAX):
                 some = tuple(ids[start : start + FORGET_MAX])
                 await self._do(self._own_id, actions.FORGET, snapshot_ids=some)
             if ids or status.error:
-                self._tell(f"freeing the space of {len(ids)} expired versions")
+                self._notify(f"freeing the space of {len(ids)} expired versions")
                 await self._do(self._own_id, actions.PRUNE)
 
         def write(tx: Tx) -> str:
-            results.drop_unused(tx)
+            results.prune_stale(tx)
             warning = _ahead(found, self._clock.now()) or _strays(self._plan, found, at)
-            return results.made(tx, self._plan, REPOSITORY, at, 0, warning)
+            return results.record_success(tx, self._plan, REPOSITORY, at, 0, warning)
 
         if warning := await self._store.update(write):
-            self._tell(f"warning: {warning}")
-        covered = {CLUSTER, *(target.name for target in coverage.targets(self._store.view()))}
+            self._notify(f"warning: {warning}")
+        covered = {CLUSTER, *(target.name for target in coverage.list_targets(self._store.view()))}
         if gone := sorted({one.name for one in found if not one.is_foreign} - covered):
-            self._tell(
+            self._notify(
                 f"note: {', '.join(gone[:20])}: no longer backed up, so the last versions never "
                 "expire; `restic forget ID` removes one that `shoal backup ls NAME` shows"
             )
@@ -241,17 +260,19 @@ class Steps:
 
     # Checks
 
-    async def check(self, group: Sequence[Target]) -> list[str]:
+    async def verify_volumes(self, group: Sequence[BackupTarget]) -> list[str]:
         names = [target.name for target in group]
         work = self._check(group)
-        return await self._attempt(work, names, partial(moving, group), self._check_failed)
+        return await self._attempt(
+            work, names, partial(blocking_operation, group), self._check_failed
+        )
 
-    async def _check(self, group: Sequence[Target]) -> list[str]:
+    async def _check(self, group: Sequence[BackupTarget]) -> list[str]:
         node, names = self._home(group), [target.name for target in group]
         async with self._turn:
-            self._tell(f"checking {_names(group)} on {nodes.name_of(node)}")
+            self._notify(f"checking {_names(group)} on {nodes.hostname_or_id(node)}")
             volumes = await self._newest(node.id, names)
-            tasks, unstarted, notes = trials(self._store.view(), group)
+            tasks, unstarted, notes = tasks_to_verify(self._store.view(), group)
             result = await self._do(
                 node.id,
                 actions.CHECK,
@@ -262,10 +283,10 @@ class Steps:
         await self._passed(names, volumes, (*result.notes, *notes))
         return []
 
-    async def check_cluster(self) -> list[str]:
+    async def verify_cluster_backup(self) -> list[str]:
         async def work() -> list[str]:
             async with self._turn:
-                self._tell("checking the cluster's state and images")
+                self._notify("checking the cluster's state and images")
                 volumes = await self._newest(self._own_id, [CLUSTER])
                 result = await self._do(self._own_id, actions.CHECK_CLUSTER, volumes=volumes)
             await self._passed([CLUSTER], volumes, result.notes)
@@ -276,31 +297,41 @@ class Steps:
     async def check_repository(self) -> list[str]:
         async def work() -> list[str]:
             async with self._turn:
-                self._tell("checking the repository")
-                is_routine = self._is_scheduled and not results.is_damaged(self._store.view())
-                subset = schedule.data_subset(self._clock.now()) if is_routine else "1/1"
+                self._notify("checking the repository")
+                is_routine = self._is_scheduled and not results.is_repository_damaged(
+                    self._store.view()
+                )
+                subset = schedule.weekly_check_subset(self._clock.now()) if is_routine else "1/1"
                 result = await self._do(self._own_id, actions.CHECK_REPOSITORY, data_subset=subset)
             await self._passed([REPOSITORY], (), result.notes or ("no errors",))
             return []
 
         return await self._attempt(work(), [REPOSITORY], lambda _: "", self._check_failed)
 
-    async def _newest(self, node_id: str, names: Sequence[str]) -> tuple[TaskVolume, ...]:
-        found = versions.choose(self._plan, await self._repository.snapshots(node_id), names)
-        versions.check_not_outdated(self._store.view(), found)
-        return tuple(TaskVolume(name=name, snapshot=found[name]) for name in names)
+    async def _newest(self, node_id: str, names: Sequence[str]) -> tuple[BackupVolume, ...]:
+        found = snapshot_selection.choose_snapshots(
+            self._plan, await self._repository.snapshots(node_id), names
+        )
+        snapshot_selection.check_not_outdated(self._store.view(), found)
+        return tuple(BackupVolume(name=name, snapshot=found[name]) for name in names)
 
     async def _passed(
-        self, names: Sequence[str], volumes: Sequence[TaskVolume], notes: Sequence[str]
+        self, names: Sequence[str], volumes: Sequence[BackupVolume], notes: Sequence[str]
     ) -> None:
-        read = {f"checked version {version_of(v.snapshot.made_at)}" for v in volumes if v.snapshot}
+        read = {
+            f"checked version {backup_version(v.snapshot.made_at)}" for v in volumes if v.snapshot
+        }
         result, now = "; ".join((*read, *notes)), self._clock.now()
-        await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, result, ""))
-        self._tell(result)
+        await self._store.update(
+            lambda tx: results.record_check(tx, self._plan, names, now, result, "")
+        )
+        self._notify(result)
 
     async def _check_failed(self, names: Sequence[str], error: str, _waits: bool) -> None:
         now = self._clock.now()
-        await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, "", error))
+        await self._store.update(
+            lambda tx: results.record_check(tx, self._plan, names, now, "", error)
+        )
 
     # For all steps
 
@@ -315,13 +346,15 @@ class Steps:
         try:
             async with race(work, self._hindered(hindrance), name="backup") as (working, rival):
                 return working.result() if working.done() else rival.result()
-        except Stopped as error:
+        except BackupPreempted as error:
             return [f"{', '.join(names)}: {error}"]
         except Exception as error:  # a fault here must not stop the leader
-            text = self._with_names(describe(error))
+            text = self._with_names(describe_error(error))
             trace = not isinstance(error, ShoalError)
             log.warning("backups of %s: %s", ", ".join(names), text, exc_info=trace)
-            await note_failure(names, text, isinstance(error, TaskFailed) and error.is_lasting)
+            await note_failure(
+                names, text, isinstance(error, BackupTaskFailed) and error.is_lasting
+            )
             return [f"{', '.join(names)}: {text}"]
 
     async def _hindered(self, hindrance: Callable[[View], str]) -> list[str]:
@@ -329,29 +362,31 @@ class Steps:
             while not (reason := hindrance(view := self._store.view())):
                 plan = view.get(BackupPlan, self._plan.id)
                 if plan is None or plan.kit != self._plan.kit:
-                    raise Stopped("stopped, because the settings of the backups have changed")
+                    raise BackupPreempted(
+                        "stopped, because the settings of the backups have changed"
+                    )
                 await watcher.wait()
-        raise Stopped(f"stopped for {reason}")
+        raise BackupPreempted(f"stopped for {reason}")
 
     async def _failed(self, names: Sequence[str], error: str, waits: bool = False) -> None:
         now = self._clock.now()
         await self._store.update(
-            lambda tx: results.failed(tx, self._plan, names, now, error, waits=waits)
+            lambda tx: results.record_failure(tx, self._plan, names, now, error, waits=waits)
         )
 
-    def _home(self, group: Sequence[Target]) -> Node:
+    def _home(self, group: Sequence[BackupTarget]) -> Node:
         """Return the node that has the right files of `group` now. Raises Conflict."""
         view, node_id = self._store.view(), group[0].record.home
         for target in group:
-            now = coverage.target_of(view, target.name)
+            now = coverage.find_target(view, target.name)
             if now is None or now.record.home != node_id:
-                raise Stopped("it has been moved or removed meanwhile")
-            if now.obstacle:
+                raise BackupPreempted("it has been moved or removed meanwhile")
+            if now.blocked_reason:
                 which = f"volume {now.name} is not backed up: " if len(group) > 1 else ""
-                raise Conflict(which + now.obstacle)
+                raise Conflict(which + now.blocked_reason)
         node = view.get(Node, node_id)
         if node is None or not nodes.is_ready(view, node_id):
-            home = names_of(filter(None, [group[0].record.on(node_id)]))
+            home = format_copy_nodes(filter(None, [group[0].record.find_copy(node_id)]))
             raise Conflict(f"its node {home} was not ready")
         check_release(node, REPOSITORY_BACKUPS)
         return node
@@ -362,67 +397,67 @@ class Steps:
                 self._say(Progress(copied=reply.copied_bytes))
 
         try:
-            return await self._repository.do(node_id, action, progress, **fields)
-        except TaskFailed as error:
+            return await self._repository.run_task(node_id, action, progress, **fields)
+        except BackupTaskFailed as error:
             if error.failure != actions.LOCKED:
                 raise
         await self._unlock()
-        await self._repository.do(node_id, actions.OPEN)  # before a service is paused again
-        return await self._repository.do(node_id, action, progress, **fields)
+        await self._repository.run_task(node_id, actions.OPEN)  # before a service is paused again
+        return await self._repository.run_task(node_id, action, progress, **fields)
 
     async def _unlock(self) -> None:
         """Have the nodes remove the locks that a crash has left. Each knows only its own."""
         view = self._store.view()
-        homes = {target.record.home for target in coverage.targets(view)}
+        homes = {target.record.home for target in coverage.list_targets(view)}
         for node in view.find(Node):
             if (node.id in homes or node.role is Role.MANAGER) and nodes.is_ready(view, node.id):
                 with contextlib.suppress(ShoalError):  # the next attempt reports the lock
-                    await self._repository.do(node.id, actions.UNLOCK)
+                    await self._repository.run_task(node.id, actions.UNLOCK)
 
-    def _tell(self, text: str) -> None:
+    def _notify(self, text: str) -> None:
         self._say(Progress(step=text))
 
     def _with_names(self, text: str) -> str:
         for node in self._store.view().all(Node):
-            text = text.replace(f"node {node.id}", f"node {nodes.name_of(node)}")
+            text = text.replace(f"node {node.id}", f"node {nodes.hostname_or_id(node)}")
         return text
 
 
-def moving(group: Sequence[Target], view: View) -> str:
+def blocking_operation(group: Sequence[BackupTarget], view: View) -> str:
     """Return the move or restore to which a backup of `group` has to give way, or ""."""
     held = (
         one.name
         for one in group
         for service in view.find(Service, moved_volume=one.name)
-        if service.volume_move is not None and service.volume_move.holds_tasks
+        if service.volume_move is not None and service.volume_move.blocks_tasks
     )
     return next((f"the move or restore of volume {name}" for name in held), "")
 
 
-def restoring(view: View) -> str:
+def running_restore(view: View) -> str:
     """Return the restore that may be reading an expired version, or ""."""
     changes = (service.volume_move for service in view.all(Service))
     return next((f"the restore of volume {c.volume}" for c in changes if c and c.swaps), "")
 
 
-def trials(
-    view: View, group: Sequence[Target]
+def tasks_to_verify(
+    view: View, group: Sequence[BackupTarget]
 ) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
     """Return the tasks of which a check starts copies, those that it only examines, and notes."""
     tasks, notes, unstarted = [], [], list[str]()
-    for service in coverage.writers_of(group):
-        wishes, home = extensions.parse_stored(service.spec), group[0].record.home
+    for service in coverage.writing_services(group):
+        settings, home = extensions.parse_stored(service.spec), group[0].record.home
         running = [
             task.id
             for task in view.find(Task, service_id=service.id)
             if task.node_id == home and task.status.state in (TaskState.STARTING, TaskState.RUNNING)
-            if any(users.uses(service, task, target.name) for target in group)
+            if any(consumers.task_mounts_volume(service, task, target.name) for target in group)
         ]
         if service.spec.mode.is_job:
             continue
-        if wishes.backup_check == "files":
+        if settings.backup_check == "files":
             notes.append(f"{service.spec.name} was not started, as its label says")
-        elif wishes.depends_on and wishes.backup_check != "start":
+        elif settings.depends_on and settings.backup_check != "start":
             notes.append(f"{service.spec.name} was not started, as it needs other services")
             unstarted += running[:1]
         elif not running:
@@ -432,15 +467,16 @@ def trials(
     return tuple(tasks), tuple(unstarted), notes
 
 
-def _names(group: Sequence[Target]) -> str:
+def _names(group: Sequence[BackupTarget]) -> str:
     return ", ".join(target.name for target in group)
 
 
 def _ahead(snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
-    if not (found := [one for one in snapshots if schedule.is_ahead(one.made_at, now)]):
+    if not (found := [one for one in snapshots if schedule.is_in_future(one.made_at, now)]):
         return ""
     return (
-        f"version {version_of(found[0].made_at)} is dated in the future, so restores and checks "
+        f"version {backup_version(found[0].made_at)} is dated in the future, so restores and "
+        "checks "
         "take it for the newest; if the leader's clock is right now, remove it with the kit: "
         f"restic forget {' '.join(one.id[:8] for one in found[:100])}"
     )
@@ -448,7 +484,10 @@ def _ahead(snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
 
 def _strays(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
     for one in snapshots:
-        if versions.is_stray(plan, one) and now - one.made_at < retention.RECENT:
+        if (
+            snapshot_selection.is_foreign_snapshot(plan, one)
+            and now - one.made_at < retention.RECENT
+        ):
             who, where = "a restored copy of this cluster", "there"
             parent = plan.recovery.snapshot.plan_id if plan.recovery else ""
             if one.plan_id in (parent, *plan.ancestors):
@@ -456,7 +495,7 @@ def _strays(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -
             elif plan.recovery is not None:
                 who, where = "another restored cluster", "on the one that is a drill"
             return (
-                f"{who} has made version {version_of(one.made_at)}, so `node add --restore` "
+                f"{who} has made version {backup_version(one.made_at)}, so `node add --restore` "
                 f"could take the copy's data; run {where}: shoal backup disable"
             )
     return ""

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.crypto.tls import Identity, fingerprint
 from common.errors import Forbidden, NodeRemoved, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeSpec, NodeState, Role
-from common.protocol.ca import Issued, IssueRequest, RenewRequest
+from common.protocol.ca import IssueCertRequest, IssuedCertificate, RenewCertRequest
 from common.to_process import run_in_process
 from manager.ca import certificates, external, join_tokens, revocation
-from manager.ca.external import Post, refuse_post
+from manager.ca.external import Post, unavailable_post
 from manager.store.store import Store, Tx, View
 
 log = logging.getLogger(__name__)
@@ -32,17 +32,17 @@ REVOKED_MAX = 1000
 Run = Callable[..., Awaitable[Any]]
 
 
-class Authority:
+class CertificateAuthority:
     """Issues the certificates of one cluster."""
 
     def __init__(
         self,
         store: Store,
         clock: Clock,
-        ids: Ids,
+        ids: IdGenerator,
         *,
         run: Run = run_in_process,
-        post: Post = refuse_post,
+        post: Post = unavailable_post,
     ) -> None:
         """`run` runs the signing in a child process.
 
@@ -62,21 +62,21 @@ class Authority:
         """
         return _cluster(self._store.view()).root_ca.certificate.encode()
 
-    def check(self, identity: Identity) -> None:
+    def check_not_removed(self, identity: Identity) -> None:
         """Raise Forbidden if the node with this certificate was removed from the cluster."""
         found = self._store.view().find(Cluster)
         if found and identity.node_id in found[0].removed_nodes:
-            raise removed(identity.node_id)
+            raise node_removed_error(identity.node_id)
 
-    def check_manager(self, identity: Identity) -> None:
+    def check_is_manager(self, identity: Identity) -> None:
         """Raise Forbidden if the node with this certificate is not a manager (any more).
 
         Only the leader can check other nodes like this. Another manager may not know yet that the
         node was promoted.
         """
-        self.check(identity)
+        self.check_not_removed(identity)
         if self._store.view().get(Node, identity.node_id) is None:
-            raise removed(identity.node_id)
+            raise node_removed_error(identity.node_id)
         self.check_not_demoted(identity)
 
     def check_not_demoted(self, identity: Identity) -> None:
@@ -95,7 +95,7 @@ class Authority:
         found = self._store.view().find(Cluster)
         return bool(found) and revocation.has_left_raft(found[0], identity.node_id)
 
-    def is_join_token(self, token: str) -> bool:
+    def is_valid_join_token(self, token: str) -> bool:
         """Whether `token` is valid as far as this manager knows. Only the leader knows for sure."""
         try:
             _role(_cluster(self._store.view()), token)
@@ -103,12 +103,12 @@ class Authority:
             return False
         return True
 
-    async def issue(self, asked: IssueRequest) -> Issued:
+    async def issue(self, asked: IssueCertRequest) -> IssuedCertificate:
         """Return a certificate for a new node, and add the node to the cluster.
 
         The join token alone decides about the node's role. Raises Forbidden for a wrong token,
-        Unavailable if the root certificate was just replaced, and the errors of `sign` and of
-        Store.update.
+        Unavailable if the root certificate was just replaced, and the errors of
+        `sign_node_certificate` and of Store.update.
         """
         cluster = _cluster(self._store.view())
         role = _role(cluster, asked.token)
@@ -135,23 +135,23 @@ class Authority:
         return issued
 
     async def renew(
-        self, identity: Identity, asked: RenewRequest, held: str = "", *, outdated: bool = False
-    ) -> Issued:
+        self, identity: Identity, asked: RenewCertRequest, held: str = "", *, outdated: bool = False
+    ) -> IssuedCertificate:
         """Return a new certificate for the node `identity`, with the node's current role.
 
         `held` is the fingerprint of the certificate that the node has, and `outdated` whether this
         one has expired or is not valid yet. An outdated certificate is accepted only if it is the
-        node's latest one, or if the node has not used its latest one yet (see `confirm`): the
-        answer with it may be lost, or the node's disk full.
+        node's latest one, or if the node has not used its latest one yet (see
+        `record_certificate_use`): the answer with it may be lost, or the node's disk full.
 
         Raises Forbidden for other outdated certificates, and for removed nodes. Also raises the
-        errors of `sign` and of Store.update.
+        errors of `sign_node_certificate` and of Store.update.
         """
         view = self._store.view()
         cluster = _cluster(view)
         node = view.get(Node, identity.node_id)
         if node is None or identity.node_id in cluster.removed_nodes:
-            raise removed(identity.node_id)
+            raise node_removed_error(identity.node_id)
         if outdated and held not in (node.certificate_digest, node.certificate_before):
             raise Forbidden(
                 f"the certificate of node {node.id} has expired, and is not its latest one: make "
@@ -163,14 +163,14 @@ class Authority:
 
         def note(tx: Tx) -> None:
             if (found := tx.get(Node, node.id)) is None:
-                raise removed(node.id)
+                raise node_removed_error(node.id)
             last = fingerprint(issued.certificate)
             tx.put(replace(found, certificate_digest=last, certificate_before=held))
 
         await self._store.update(note)
         return issued
 
-    async def confirm(self, identity: Identity, held: str) -> None:
+    async def record_certificate_use(self, identity: Identity, held: str) -> None:
         """Record that the node `identity` uses its valid certificate with the fingerprint `held`.
 
         The node's other certificates can then not be renewed any more after they have expired.
@@ -185,17 +185,18 @@ class Authority:
         if node and (node.certificate_digest, node.certificate_before) != (held, ""):
             await self._store.update(note)
 
-    async def renew_own(self, identity: Identity, asked: RenewRequest) -> Issued:
+    async def renew_own(self, identity: Identity, asked: RenewCertRequest) -> IssuedCertificate:
         """Return a new certificate for this manager itself, after the old one has expired.
 
         This is needed if the certificates of all managers have expired. In this case, the managers
         refuse each other's connections, so there is no leader that could renew certificates. Raises
-        Forbidden if this node is not a manager in the store, and the errors of `sign`.
+        Forbidden if this node is not a manager in the store, and the errors of
+        `sign_node_certificate`.
         """
-        self.check_manager(identity)
+        self.check_is_manager(identity)
         return await self._sign(_cluster(self._store.view()), asked.request, identity)
 
-    async def abandon(self, identity: Identity) -> None:
+    async def abort_join(self, identity: Identity) -> None:
         """Remove a node whose join was not completed, and revoke its certificate.
 
         A node that has had a session, and so has reported its hostname, is kept. So is a member of
@@ -209,32 +210,32 @@ class Authority:
                 return
             cluster = _cluster(tx)
             if node.status.state is NodeState.UNKNOWN and len(cluster.removed_nodes) < REVOKED_MAX:
-                tx.put(revocation.with_removed(cluster, node.id, now))
+                tx.put(revocation.revoke_removed_node(cluster, node.id, now))
                 tx.delete(Node, node.id)
 
         await self._store.update(forget)
 
-    async def _sign(self, cluster: Cluster, request: str, identity: Identity) -> Issued:
-        return await sign(
+    async def _sign(self, cluster: Cluster, request: str, identity: Identity) -> IssuedCertificate:
+        return await sign_node_certificate(
             cluster, request, identity, self._clock.now(), run=self._run, post=self._post
         )
 
 
-async def sign(
+async def sign_node_certificate(
     cluster: Cluster,
     request: str,
     identity: Identity,
     now: dt.datetime,
     *,
     run: Run = run_in_process,
-    post: Post = refuse_post,
-) -> Issued:
+    post: Post = unavailable_post,
+) -> IssuedCertificate:
     """Return a certificate that the root of `cluster` signed. Raises Invalid and Unavailable.
 
     `run` runs the signing in a child process. `post` sends requests to external authorities.
     """
     config, ca = cluster.spec.ca_config, cluster.root_ca
-    elsewhere = external.urls(ca, config.external_cas) if config.external_cas else []
+    elsewhere = external.signing_urls(ca, config.external_cas) if config.external_cas else []
     if elsewhere or not ca.key:
         signed = await external.sign(elsewhere, request, identity, post)
         given = ca.certificate.encode(), signed.encode(), request.encode(), identity
@@ -249,12 +250,12 @@ async def sign(
             now,
             dt.timedelta(microseconds=config.node_cert_expiry / 1000),
         )
-    return Issued(
+    return IssuedCertificate(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
         role=identity.role,
         certificate=certificate.decode(),
-        roots=ca.trusted,
+        roots=ca.trust_bundle,
     )
 
 
@@ -281,7 +282,7 @@ def _role(cluster: Cluster, token: str) -> Role:
     )
 
 
-def removed(node_id: str) -> NodeRemoved:
+def node_removed_error(node_id: str) -> NodeRemoved:
     return NodeRemoved(
         f"node {node_id} was removed from the cluster; "
         "run on it: shoal swarm leave --force, then join again"

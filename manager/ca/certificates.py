@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from common.crypto.csr import new_csr
-from common.crypto.tls import ROLES, Credentials, Identity, try_both_ends
+from common.crypto.tls import ROLES, Credentials, Identity, check_mutual_handshake
 from common.errors import Invalid
 
 # The functions below import `cryptography` when they are called, because most daemons sign no
@@ -54,7 +54,9 @@ def new_root(cluster_id: str, now: dt.datetime) -> tuple[bytes, bytes]:
     return certificate.public_bytes(serialization.Encoding.PEM), _pem(key)
 
 
-def root_of(cluster_id: str, now: dt.datetime, given: bytes, key: bytes) -> tuple[bytes, bytes]:
+def load_or_create_root(
+    cluster_id: str, now: dt.datetime, given: bytes, key: bytes
+) -> tuple[bytes, bytes]:
     """Check the root certificate `given` and its key, and return both as PEM.
 
     If `given` is empty, return a new root certificate with its key. If only `key` is empty, an
@@ -76,7 +78,7 @@ def root_of(cluster_id: str, now: dt.datetime, given: bytes, key: bytes) -> tupl
         own, request = new_csr()
         for role in ROLES:
             made = sign(issuer, _pem(signer), request, Identity("trial", role, cluster_id), now)
-            try_both_ends(Credentials(root=issuer, certificate=made, key=own))
+            check_mutual_handshake(Credentials(root=issuer, certificate=made, key=own))
     return given, _pem(private) if private else b""
 
 
@@ -199,7 +201,7 @@ def sign(
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def first(
+def create_root_and_leaf(
     identity: Identity,
     now: dt.datetime,
     life: dt.timedelta = NODE_LIFE,
@@ -211,7 +213,7 @@ def first(
     The result is (root, root key, certificate, its key), all as PEM. Raises Invalid if the root
     certificate `given` cannot be used.
     """
-    root, root_key = root_of(identity.cluster_id, now, given, given_key)
+    root, root_key = load_or_create_root(identity.cluster_id, now, given, given_key)
     key, request = new_csr()
     return root, root_key, sign(root, root_key, request, identity, now, life), key
 
@@ -243,7 +245,9 @@ def check_issued(root: bytes, certificate: bytes, request: bytes, identity: Iden
     with _trial("the external authority's certificate", "no unknown critical extension"):
         issuer, signer = _stand_in(x509.load_pem_x509_certificate(root))
         key = ec.generate_private_key(ec.SECP256R1())  # only the node has the real one
-        try_both_ends(Credentials(root=issuer, certificate=_copy(made, key, signer), key=_pem(key)))
+        check_mutual_handshake(
+            Credentials(root=issuer, certificate=_copy(made, key, signer), key=_pem(key))
+        )
     return made.public_bytes(serialization.Encoding.PEM)
 
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
-from common.config import Proxies
-from common.crypto.tls import Identity, is_certificate, root_digest
+from common.config import ProxyConfig
+from common.crypto.tls import Identity, is_certificate, root_ca_digest
 from common.errors import Invalid, NotSupported, ShoalError, Unavailable
 from common.model.cluster import ExternalCA, RootCA
 from common.wire import rpc
-from common.wire.proxies import proxy_for
+from common.wire.http_proxies import proxy_for
 
 TIMEOUT_S = 5.0
 ANSWER_LIMIT = 256 * 1024  # maximum size of an answer in bytes
@@ -28,7 +28,7 @@ ANSWER_LIMIT = 256 * 1024  # maximum size of an answer in bytes
 Post = Callable[[str, dict[str, Any]], Awaitable[bytes]]
 
 
-async def refuse_post(url: str, body: dict[str, Any]) -> bytes:
+async def unavailable_post(url: str, body: dict[str, Any]) -> bytes:
     """Raise Unavailable.
 
     Used in place of a real function where external authorities cannot be reached.
@@ -36,7 +36,7 @@ async def refuse_post(url: str, body: dict[str, Any]) -> bytes:
     raise Unavailable("external authorities cannot be reached from here")
 
 
-def make_post(client: rpc.Client, proxies: Proxies) -> Post:
+def make_post_function(client: rpc.Client, proxies: ProxyConfig) -> Post:
     """Return a function that sends requests to external authorities, through a proxy if needed.
 
     `client` has the certificates for TLS.
@@ -67,13 +67,13 @@ class _Result(msgspec.Struct):
     certificate: str = ""
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     success: bool = False
     result: _Result | None = None
     errors: tuple[_Error, ...] | None = None
 
 
-def check(authorities: Iterable[ExternalCA]) -> None:
+def check_external_cas(authorities: Iterable[ExternalCA]) -> None:
     """Check the settings of external authorities. Raises Invalid and NotSupported."""
     for one in authorities:
         if one.protocol not in ("", "cfssl") or one.options:
@@ -92,17 +92,17 @@ def check(authorities: Iterable[ExternalCA]) -> None:
             raise Invalid(f"external authority {one.url}: its root certificate is damaged")
 
 
-def urls(ca: RootCA, authorities: Iterable[ExternalCA], certificate: str = "") -> list[str]:
+def signing_urls(ca: RootCA, authorities: Iterable[ExternalCA], certificate: str = "") -> list[str]:
     """Return the URLs of the authorities that sign for the root `certificate`.
 
     The default is the cluster's current root. Authorities without a root certificate in their
     settings sign for the current root.
     """
-    wanted = root_digest((certificate or ca.certificate).encode())
+    wanted = root_ca_digest((certificate or ca.certificate).encode())
     return [
         one.url
         for one in authorities
-        if root_digest((one.ca_cert or ca.certificate).encode()) == wanted
+        if root_ca_digest((one.ca_cert or ca.certificate).encode()) == wanted
     ]
 
 
@@ -123,7 +123,7 @@ async def sign(addresses: Iterable[str], request: str, identity: Identity, post:
     trouble = "none is configured"
     for address in addresses:
         try:
-            answer = msgspec.json.decode(await post(address, asked), type=_Answer)
+            answer = msgspec.json.decode(await post(address, asked), type=_Response)
             if answer.success and answer.result is not None:
                 return answer.result.certificate
             trouble = f"{address} refused: {(answer.errors or (_Error(),))[0].message[:200]}"

@@ -12,33 +12,33 @@ import ssl
 import msgspec
 
 from common.crypto.der import from_pem
-from common.crypto.tls import root_digest
+from common.crypto.tls import root_ca_digest
 from common.errors import Invalid
-from common.ids import Ids
+from common.ids import IdGenerator
 
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _DIGEST_LENGTH = 50  # 256 bits in base 36
 _FORM = re.compile(r"^SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})\Z")
 
 
-class Token(msgspec.Struct, frozen=True):
+class JoinToken(msgspec.Struct, frozen=True):
     digest: str
     secret: str
 
 
 def new_token(root: bytes, rng: random.Random) -> str:
     """Return a join token with a new secret for the cluster with the certificate `root` (PEM)."""
-    return f"SWMTKN-1-{digest(root)}-{Ids(rng).new()}"
+    return f"SWMTKN-1-{digest(root)}-{IdGenerator(rng).new()}"
 
 
-def parse(text: str) -> Token:
+def parse(text: str) -> JoinToken:
     """Parse a join token. Raises Invalid, with a message that does not reveal the token."""
     match = _FORM.match(text.strip())
     if match is None:
         raise Invalid(
             "this is not a join token (SWMTKN-1-…); get one with: shoal swarm join-token worker"
         )
-    return Token(match[1], match[2])
+    return JoinToken(match[1], match[2])
 
 
 def digest(root: bytes) -> str:
@@ -47,7 +47,7 @@ def digest(root: bytes) -> str:
     Raises Invalid if `root` contains other text, too. It could be a second certificate, which a
     joining node would trust although the token does not confirm it.
     """
-    number = int.from_bytes(root_digest(root), "big")
+    number = int.from_bytes(root_ca_digest(root), "big")
     if root.split() != ssl.DER_cert_to_PEM_cert(from_pem(root)).encode().split():
         raise Invalid("something was added to the cluster's root certificate")
     digits = []

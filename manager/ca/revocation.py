@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from common.model.cluster import Cluster
 from common.model.node import Node, Role
-from common.protocol.dispatcher import Revoked
+from common.protocol.dispatcher import RevokedNodes
 from manager.ca.certificates import BACK_DATE, NODE_LIFE, ROOT_LIFE
 from manager.store.view import View
 
@@ -27,22 +27,22 @@ _LOST = "/lost"
 _ISSUED = "/issued"
 
 
-def with_removed(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+def revoke_removed_node(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
     """Return `cluster` with all certificates of the node revoked."""
     return _with_entry(cluster, node_id, now)
 
 
-def with_demoted(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+def revoke_demoted_manager(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
     """Return `cluster` with the node's certificates revoked for everything that managers do."""
     return _with_entry(cluster, node_id + _AS_MANAGER, now)
 
 
-def with_lost(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
-    """Like `with_demoted`, for a manager that is dropped without the consent of a majority."""
-    return _with_entry(with_demoted(cluster, node_id, now), node_id + _LOST, now)
+def revoke_lost_manager(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+    """Like `revoke_demoted_manager`, for a manager dropped without a majority's consent."""
+    return _with_entry(revoke_demoted_manager(cluster, node_id, now), node_id + _LOST, now)
 
 
-def with_replaced(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+def mark_manager_replaced(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
     """Return `cluster` with the record that a restored manager has taken this manager's place.
 
     Nothing is revoked, so that workers can return to the old cluster if the restored one is off.
@@ -56,7 +56,7 @@ def has_left_raft(cluster: Cluster, node_id: str) -> bool:
     return node_id in entries or (was_manager(cluster, node_id) and node_id + _LOST not in entries)
 
 
-def with_promoted(cluster: Cluster, node_id: str) -> Cluster:
+def clear_demotion(cluster: Cluster, node_id: str) -> Cluster:
     """Return `cluster` without the record that the node is a former manager."""
     entries = dict(cluster.removed_nodes)
     for kind in (_AS_MANAGER, _LOST):
@@ -68,7 +68,7 @@ def was_manager(cluster: Cluster, node_id: str) -> bool:
     return any(node_id + kind in cluster.removed_nodes for kind in (_AS_MANAGER, _LOST))
 
 
-def with_earlier_life(cluster: Cluster, before: Cluster, now: dt.datetime) -> Cluster:
+def record_previous_lifetime(cluster: Cluster, before: Cluster, now: dt.datetime) -> Cluster:
     """Return `cluster` with a record of longer certificates that were issued `before` a change."""
     if _life(cluster) >= _life(before):
         return cluster
@@ -94,11 +94,11 @@ def _is_external(cluster: Cluster) -> bool:
     return bool(cluster.spec.ca_config.external_cas) or not cluster.root_ca.key
 
 
-def revoked(view: View, now: dt.datetime) -> Revoked:
+def revocation_list(view: View, now: dt.datetime) -> RevokedNodes:
     """Return the list of revoked certificates that the leader sends to all nodes."""
     cluster = next(iter(view.find(Cluster)), None)
     if cluster is None or not cluster.removed_nodes:
-        return Revoked()
+        return RevokedNodes()
     removed, demoted = set(), set()
     for key in cluster.removed_nodes:
         node_id = key.partition("/")[0]
@@ -111,7 +111,7 @@ def revoked(view: View, now: dt.datetime) -> Revoked:
             demoted.add(node_id)
     # It is unknown how long before their issue the certificates of external authorities begin.
     is_external = _is_external(cluster)
-    return Revoked(
+    return RevokedNodes(
         removed=tuple(sorted(removed)),
         demoted=tuple(sorted(demoted - removed)),
         newest_start=(now if is_external else now - BACK_DATE).timestamp(),

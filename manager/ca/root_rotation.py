@@ -43,11 +43,11 @@ def trust_update(view: View, node: Node) -> TrustUpdate | None:
     """
     for cluster in view.find(Cluster):
         wait_s = 0.0 if node.role is Role.MANAGER else view.count(Node) / RENEWALS_PER_S
-        return TrustUpdate(roots=cluster.root_ca.trusted, renew_within_s=wait_s)
+        return TrustUpdate(roots=cluster.root_ca.trust_bundle, renew_within_s=wait_s)
     return None
 
 
-def issuer(certificate: str) -> tuple[str, str]:
+def issuer_subject_and_key(certificate: str) -> tuple[str, str]:
     """Return the subject and key of a root certificate.
 
     They have the form in which nodes report the issuer of their certificate.
@@ -59,7 +59,7 @@ def issuer(certificate: str) -> tuple[str, str]:
 def has_completed_step(ca: RootCA, signer: tuple[str, str], node: Node) -> bool:
     """Whether `node` has completed the current step of the replacement.
 
-    `signer` is the result of `issuer` for the current root certificate.
+    `signer` is the result of `issuer_subject_and_key` for the current root certificate.
     """
     told = node.description.tls_info
     if ca.next_certificate:
@@ -82,7 +82,7 @@ class RootRotation:
         self._behind: dict[str, None] = {}  # ids of nodes that have not completed the current step
         self._changed = False  # True: all nodes have to be checked again
 
-    def restore(self, view: View) -> Iterable[None]:
+    def load_state(self, view: View) -> Iterable[None]:
         self._check_all(view)
         return ()
 
@@ -91,7 +91,7 @@ class RootRotation:
         self._ca = cluster.root_ca if cluster and cluster.root_ca.is_rotating else None
         self._behind, self._changed = {}, False
         if self._ca is not None:
-            self._signer = issuer(self._ca.certificate)
+            self._signer = issuer_subject_and_key(self._ca.certificate)
             for node in view.find(Node):
                 self._check(self._ca, node)
 
@@ -101,7 +101,7 @@ class RootRotation:
         else:
             self._behind[node.id] = None
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object:
             case Cluster():
                 self._changed = True
@@ -112,7 +112,7 @@ class RootRotation:
                     self._check(self._ca, node)
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return self._changed or (self._ca is not None and not self._behind)
 
     @property

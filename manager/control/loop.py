@@ -13,11 +13,11 @@ from typing import Protocol
 
 from common.clock import Clock
 from common.model.task import Task
-from manager.control.chunked import STEP
+from manager.control.chunked_iteration import STEP
 from manager.store.store import Event, Store, Tx, View, Watcher, WatchLagged
 
 QUIET_S = 0.003  # a loop starts its pass after this many seconds without a commit
-PATIENCE_S = 0.1  # maximum delay of a pass in seconds, if there is no pause between commits
+MAX_PASS_DELAY_S = 0.1  # maximum delay of a pass in seconds, if there is no pause between commits
 # If a loop waits until a certain time, it reads the clock again after this many seconds at the
 # latest, because somebody may set the clock.
 RECHECK_S = 10.0
@@ -27,7 +27,7 @@ SET_BACK = dt.timedelta(seconds=5)
 PAUSE_S = 0.001
 
 # A function that chooses nodes for new tasks, before a loop writes the tasks to the store. See
-# `Scheduler.place_new`.
+# `Scheduler.place_new_tasks`.
 PlaceTasks = Callable[[Tx, Sequence[Task], dt.datetime], dict[str, Task]]
 
 
@@ -39,21 +39,21 @@ def leave_to_scheduler(tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[
 class Loop(Protocol):
     """The interface of a control loop."""
 
-    def restore(self, view: View) -> Iterable[None]:
+    def load_state(self, view: View) -> Iterable[None]:
         """Forget all data, and read the whole state from `view`, for example after an election.
 
-        This can happen in small steps (see `manager/control/chunked.py`). No other method is called
-        until all steps are done.
+        This can happen in small steps (see `manager/control/chunked_iteration.py`). No other method
+        is called until all steps are done.
         """
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Record which objects may have to change because of `event`.
 
         The same event may come twice.
         """
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         """Whether `reconcile` has anything to do."""
         ...
 
@@ -66,7 +66,7 @@ class Loop(Protocol):
         ...
 
 
-class LoopTurns:
+class LoopTurnLock:
     """Lets only one control loop calculate at a time, in small steps.
 
     Between two steps, the event loop handles timers and connections. So they wait for one step at
@@ -76,15 +76,15 @@ class LoopTurns:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
-    async def next(self) -> None:
+    async def wait_for_turn(self) -> None:
         """Wait until the caller may calculate. The caller's turn ends at its next `await`."""
         await self._lock.acquire()
         asyncio.get_running_loop().call_soon(self._lock.release)
 
 
-async def run(loop: Loop, store: Store, clock: Clock, turns: LoopTurns | None = None) -> None:
+async def run(loop: Loop, store: Store, clock: Clock, turns: LoopTurnLock | None = None) -> None:
     """Run `loop` until cancelled. Raises the errors of `loop` and of the store."""
-    turns = turns or LoopTurns()
+    turns = turns or LoopTurnLock()
     # If a loop has the attribute `kinds`, only changes of these kinds of objects wake it. Without
     # the attribute, every change does.
     with store.watch(kinds=getattr(loop, "kinds", None)) as watcher:
@@ -97,7 +97,7 @@ async def run(loop: Loop, store: Store, clock: Clock, turns: LoopTurns | None = 
             if before < was - SET_BACK:
                 await _restore(loop, store, watcher, turns)
             if _wanted(loop, clock):
-                await turns.next()
+                await turns.wait_for_turn()
                 wrote = await store.update(functools.partial(_reconcile, loop, clock))
                 await asyncio.sleep(0 if wrote or not _wanted(loop, clock) else PAUSE_S)
             else:
@@ -111,33 +111,33 @@ def _reconcile(loop: Loop, clock: Clock, tx: Tx) -> bool:
 
 
 def _wanted(loop: Loop, clock: Clock) -> bool:
-    return loop.dirty or (loop.wake_at is not None and loop.wake_at <= clock.now())
+    return loop.is_dirty or (loop.wake_at is not None and loop.wake_at <= clock.now())
 
 
-async def _restore(loop: Loop, store: Store, watcher: Watcher, turns: LoopTurns) -> None:
+async def _restore(loop: Loop, store: Store, watcher: Watcher, turns: LoopTurnLock) -> None:
     """Let `loop` read the whole state, including changes that are committed while it reads."""
     with contextlib.suppress(WatchLagged):
-        watcher.take()  # drop these events, because their changes are already in the view
-    steps = loop.restore(store.view())
-    await turns.next()
+        watcher.take_events()  # drop these events, because their changes are already in the view
+    steps = loop.load_state(store.view())
+    await turns.wait_for_turn()
     for _ in steps:
-        await turns.next()
+        await turns.wait_for_turn()
     await _observe(loop, store, watcher, turns)
 
 
-async def _observe(loop: Loop, store: Store, watcher: Watcher, turns: LoopTurns) -> None:
+async def _observe(loop: Loop, store: Store, watcher: Watcher, turns: LoopTurnLock) -> None:
     """Pass all new events to `loop`. If events were lost, let it read the whole state again."""
     while True:
         try:
-            events = watcher.take()
+            events = watcher.take_events()
         except WatchLagged:
             await _restore(loop, store, watcher, turns)
             return
         for first in range(0, len(events), STEP):
             if first:
-                await turns.next()
+                await turns.wait_for_turn()
             for event in events[first : first + STEP]:
-                loop.observe(event)
+                loop.on_event(event)
         # If there were more than STEP events, new ones may have been committed while `loop`
         # processed them.
         if len(events) <= STEP:
@@ -156,7 +156,7 @@ async def _wait(watcher: Watcher, loop: Loop, clock: Clock) -> None:
     if not await watcher.wait(seconds):
         return
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_PASS_DELAY_S):
             while await watcher.wait(QUIET_S):
                 pass
     except TimeoutError:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from common.compose.spec_diff import compose_keys, described
+from common.compose.spec_diff import changed_compose_keys, describe_changes
 from common.errors import Conflict
 from common.model import routes
 from common.model.base import Model, to_builtins
@@ -20,17 +20,18 @@ from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
-from common.model.stack import Stack, StackPart, StackSpec
-from manager.specs import extensions, pull_credentials, revisions
-from manager.specs.stacks import of_stack
+from common.model.stack import Stack, StackObjectChange, StackSpec
+from manager.queries import pull_credentials
+from manager.queries.stacks import stack_objects
+from manager.specs import extensions, revisions
 from manager.store.view import View
 
 
-class Contents(Model, frozen=True, kw_only=True):
+class DeploymentContents(Model, frozen=True, kw_only=True):
     """The stack as a deployment wants it, and what the deployment changes for that."""
 
     stack: StackSpec
-    parts: tuple[StackPart, ...] = ()
+    parts: tuple[StackObjectChange, ...] = ()
     author: str = ""
     # The services without a number of replicas in the file, and those that keep their current one
     unnumbered: tuple[str, ...] | None = None
@@ -38,35 +39,35 @@ class Contents(Model, frozen=True, kw_only=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Contents)
+_decoder = msgspec.msgpack.Decoder(DeploymentContents)
 
 
-def pack(contents: Contents) -> bytes:
+def pack(contents: DeploymentContents) -> bytes:
     return zlib.compress(_encoder.encode(contents))
 
 
-def of(deployment: Deployment) -> Contents:
+def unpack(deployment: Deployment) -> DeploymentContents:
     return _unpack(deployment.packed)
 
 
 @functools.lru_cache(maxsize=4)  # clients poll a running deployment
-def _unpack(packed: bytes) -> Contents:
+def _unpack(packed: bytes) -> DeploymentContents:
     return _decoder.decode(zlib.decompress(packed))
 
 
-def copy_of(view: View, name: str) -> StackSpec:
+def snapshot_stack(view: View, name: str) -> StackSpec:
     """Return the stack as it is in `view`."""
     stored = next(iter(view.find(Stack, name=name)), None)
-    services = sorted(of_stack(view, name, Service), key=lambda service: service.spec.name)
+    services = sorted(stack_objects(view, name, Service), key=lambda service: service.spec.name)
     return StackSpec(
         name=name,
         labels=stored.spec.labels if stored is not None else {},
         source=stored.source if stored is not None else "",
         inputs=stored.inputs if stored is not None else None,
         services=tuple(_by_name(view, service.spec) for service in services),
-        networks=tuple(network.spec for network in of_stack(view, name, Network)),
-        secrets=tuple(replace(one.spec, data=b"") for one in of_stack(view, name, Secret)),
-        configs=tuple(replace(one.spec, data=b"") for one in of_stack(view, name, Config)),
+        networks=tuple(network.spec for network in stack_objects(view, name, Network)),
+        secrets=tuple(replace(one.spec, data=b"") for one in stack_objects(view, name, Secret)),
+        configs=tuple(replace(one.spec, data=b"") for one in stack_objects(view, name, Config)),
     )
 
 
@@ -77,9 +78,9 @@ def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
 
     template = spec.task_template
     networks = tuple(
-        replace(wish, target=name_of(Network, wish.target, wish.target))
-        for wish in template.networks or spec.networks
-        if wish.target != routes.NETWORK_ID  # a service with a route joins it by itself
+        replace(attachment, target=name_of(Network, attachment.target, attachment.target))
+        for attachment in template.networks or spec.networks
+        if attachment.target != routes.NETWORK_ID  # a service with a route joins it by itself
     )
     if (container := template.container_spec) is not None:
         secrets = tuple(
@@ -95,17 +96,17 @@ def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task_template=template, networks=())
 
 
-def has_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:
+def matches_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:
     """Whether the tasks of `service` have the spec that they have in `copy`."""
     return _by_name(view, service.spec).task_template == copy.task_template
 
 
-def for_rollback(view: View, deployment: Deployment) -> StackSpec:
+def rollback_spec(view: View, deployment: Deployment) -> StackSpec:
     """Return the stack of `deployment`, with the data of its secrets and configs.
 
     Raises Conflict if somebody has removed one of them.
     """
-    stack = of(deployment).stack
+    stack = unpack(deployment).stack
 
     def data(kind: type[Secret | Config], name: str) -> bytes:
         for version in view.find(kind, versions_of=name):
@@ -127,22 +128,24 @@ def for_rollback(view: View, deployment: Deployment) -> StackSpec:
 
 def _lost_logins(view: View, stack: StackSpec) -> dict[str, RegistryAuth]:
     """Return for each removed service of `stack` the stack's latest login for its repository."""
-    present = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
+    present = {one.spec.name: one for one in stack_objects(view, stack.name, Service)}
     removed = {name: one for name, one in _repositories(stack).items() if name not in present}
     logins: dict[str, RegistryAuth] = {}
     for deployment in sorted(view.find(Deployment, stack=stack.name), key=lambda one: one.number):
         if removed and any(step.auth for step in deployment.steps):
-            repositories = _repositories(of(deployment).stack)
+            repositories = _repositories(unpack(deployment).stack)
             logins |= {repositories[step.name]: step.auth for step in deployment.steps if step.auth}
     logins |= {one.repository: one.auth for other in present.values() for one in other.credentials}
     return {name: logins[one] for name, one in removed.items() if one in logins}
 
 
 def _repositories(stack: StackSpec) -> dict[str, str]:
-    return {one.name: pull_credentials.repository_of(one.task_template) for one in stack.services}
+    return {
+        one.name: pull_credentials.image_repository(one.task_template) for one in stack.services
+    }
 
 
-def with_asked_scale(copy: StackSpec, asked: StackSpec) -> StackSpec:
+def with_requested_scale(copy: StackSpec, asked: StackSpec) -> StackSpec:
     """Leave out the replicas of the autoscaled services for which `asked` has no number.
 
     The autoscaler can change them while the service waits for a migration.
@@ -160,47 +163,49 @@ def _without_scale(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, mode=ServiceMode(replicated=ReplicatedService()))
 
 
-def changes_since(view: View, deployment: Deployment) -> Iterator[StackPart]:
+def changes_since(view: View, deployment: Deployment) -> Iterator[StackObjectChange]:
     """Yield what others have changed in the stack since `deployment`, such as `service update`."""
-    contents = of(deployment)
+    contents = unpack(deployment)
     wanted = {spec.name: spec for spec in contents.stack.services}
-    held = {step.name: step for step in deployment.steps if step.is_held}
+    held = {step.name: step for step in deployment.steps if step.is_pending}
     leaving = {part.id for part in contents.parts if part.action == "remove"}
-    for service in of_stack(view, deployment.stack, Service):
+    for service in stack_objects(view, deployment.stack, Service):
         name, spec = service.spec.name, wanted.pop(service.spec.name, None)
         step = held.get(name)
-        if service.id in leaving or (step and step.revision == revisions.present(service).number):
+        if service.id in leaving or (
+            step and step.revision == revisions.current_revision(service).number
+        ):
             continue
         if spec is None:
-            yield StackPart(kind="service", action="create", name=name, id=service.id)
+            yield StackObjectChange(kind="service", action="create", name=name, id=service.id)
             continue
         if name in (contents.unnumbered or ()):
             spec = replace(spec, mode=service.spec.mode)
         pair = [to_builtins(_without_scale(one)) for one in (spec, _by_name(view, service.spec))]
-        if texts := tuple(dict.fromkeys(described(*pair))):
-            yield StackPart(
+        if texts := tuple(dict.fromkeys(describe_changes(*pair))):
+            yield StackObjectChange(
                 kind="service",
                 action="update",
                 name=name,
                 id=service.id,
                 changed=texts,
-                keys=compose_keys(*pair),
+                keys=changed_compose_keys(*pair),
             )
     for name in wanted:
         if name not in held or held[name].service_id:
-            yield StackPart(kind="service", action="remove", name=name)
-    for file in files_of(view, deployment.stack):
+            yield StackObjectChange(kind="service", action="remove", name=name)
+    for file in secrets_and_configs(view, deployment.stack):
         if file.id not in deployment.files and file.id not in leaving:
             action = "update" if file.data_version > 1 else "create"
             kind = type(file).__name__.lower()
-            yield StackPart(kind=kind, action=action, name=file.spec.name, id=file.id)
+            yield StackObjectChange(kind=kind, action=action, name=file.spec.name, id=file.id)
 
 
-def files_of(view: View, stack: str) -> list[Secret | Config]:
+def secrets_and_configs(view: View, stack: str) -> list[Secret | Config]:
     """Return the current versions of the stack's secrets and configs."""
-    return [*of_stack(view, stack, Secret), *of_stack(view, stack, Config)]
+    return [*stack_objects(view, stack, Secret), *stack_objects(view, stack, Config)]
 
 
-def image_of(spec: ServiceSpec) -> str:
+def spec_image(spec: ServiceSpec) -> str:
     container = spec.task_template.container_spec
     return container.image if container is not None else ""

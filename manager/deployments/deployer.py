@@ -13,31 +13,33 @@ from common.model import extension_labels
 from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from common.model.task import Task
-from common.verdict import State
+from common.verdict import VerdictState
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.verdicts import progress
-from manager.verdicts.judge import Judge, Routes, pause_after
-from manager.verdicts.progress import Progress
-from manager.verdicts.setbacks import Failure, Setbacks
+from manager.verdicts.failure_tracker import FailureTracker, RolloutFailure
+from manager.verdicts.progress import ServiceProgress
+from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, poll_interval
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
 STEPS_PER_PASS = 50
 
 
-class Writes(Protocol):
+class DeploymentWriter(Protocol):
     """The changes of stacks that the deployer needs (`manager/api/deployments.py`)."""
 
-    def go_on(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
+    def apply_steps(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
         """Give these held services their specs. After a ShoalError, nothing has changed."""
 
-    def finish(self, tx: Tx, deployment: Deployment, state: str, failure: Failure) -> None: ...
+    def finish(
+        self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure
+    ) -> None: ...
 
 
 @dataclasses.dataclass(slots=True)
-class _Followed:
+class _TrackedDeployment:
     id: str
-    judge: Judge | None = None
+    judge: RolloutEvaluator | None = None
     is_stirred: bool = True
     checked_at: dt.datetime | None = None
     pause: dt.timedelta = dt.timedelta()
@@ -53,27 +55,29 @@ class Deployer:
 
     kinds: Kinds = frozenset({Deployment, Service, Task})
 
-    def __init__(self, writes: Writes, routes: Routes) -> None:
+    def __init__(self, writes: DeploymentWriter, routes: RouteChecker) -> None:
         self._writes = writes
         self._routes = routes
-        self._followed: dict[str, _Followed] = {}  # by stack; each has one running deployment
+        self._followed: dict[
+            str, _TrackedDeployment
+        ] = {}  # by stack; each has one running deployment
 
-    def restore(self, view: View) -> Iterable[None]:
+    def load_state(self, view: View) -> Iterable[None]:
         for stack in list(self._followed):
             self._drop(stack)
         for deployment in view.all(Deployment):
             if deployment.state == RUNNING:
-                self._followed[deployment.stack] = _Followed(deployment.id)
+                self._followed[deployment.stack] = _TrackedDeployment(deployment.id)
         return ()
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object:
             case Deployment() as deployment:
                 stack, known = deployment.stack, self._followed.get(deployment.stack)
                 is_new = known is None or known.id != deployment.id
                 if is_new and deployment.state == RUNNING and event.action != "remove":
                     self._drop(stack)
-                    self._followed[stack] = _Followed(deployment.id)
+                    self._followed[stack] = _TrackedDeployment(deployment.id)
             case Service() as service:
                 stack = service.spec.labels.get(extension_labels.STACK, "")
             case Task() as task:
@@ -84,7 +88,7 @@ class Deployer:
             followed.is_stirred = True
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return any(one.checked_at is None for one in self._followed.values())
 
     @property
@@ -101,31 +105,33 @@ class Deployer:
         if deployment is None or deployment.state != RUNNING:
             self._drop(stack)
             return
-        found = {step.name: progress.of_step(tx, step, now) for step in deployment.steps}
+        found = {
+            step.name: progress.evaluate_deploy_step(tx, step, now) for step in deployment.steps
+        }
         followed.is_stirred, followed.checked_at = False, now
-        followed.pause = pause_after(found)
+        followed.pause = poll_interval(found)
         if overtaken := next(filter(None, (one.overtaken for one in found.values())), ""):
-            self._writes.finish(tx, deployment, OVERTAKEN, Failure(overtaken))
+            self._writes.finish(tx, deployment, OVERTAKEN, RolloutFailure(overtaken))
             return
         if followed.judge is None:
-            followed.judge = Judge(self._routes, Setbacks(now), followed.id)
-        state, reason, task = followed.judge.look(found, now)
-        if state is not State.WAITING:
-            outcome = FAILED if state is State.FAILED else SUCCEEDED
-            self._writes.finish(tx, deployment, outcome, Failure(reason, task))
+            followed.judge = RolloutEvaluator(self._routes, FailureTracker(now), followed.id)
+        state, reason, task = followed.judge.evaluate(found, now)
+        if state is not VerdictState.WAITING:
+            outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
+            self._writes.finish(tx, deployment, outcome, RolloutFailure(reason, task))
         elif names := _due(deployment, found):
             try:
-                self._writes.go_on(tx, deployment, names)
+                self._writes.apply_steps(tx, deployment, names)
             except ShoalError as error:
-                self._writes.finish(tx, deployment, FAILED, Failure(str(error)))
+                self._writes.finish(tx, deployment, FAILED, RolloutFailure(str(error)))
 
     def _drop(self, stack: str) -> None:
         if (followed := self._followed.pop(stack, None)) is not None:
             self._routes.forget(followed.id)
 
 
-def _due(deployment: Deployment, found: dict[str, Progress]) -> list[str]:
+def _due(deployment: Deployment, found: dict[str, ServiceProgress]) -> list[str]:
     """Return the held services that can get their specs now."""
-    held = (step for step in deployment.steps if step.is_held)
+    held = (step for step in deployment.steps if step.is_pending)
     names = [step.name for step in held if all(found[name].is_ready for name in step.awaits)]
     return names[:STEPS_PER_PASS]

@@ -10,9 +10,9 @@ from common.model.deployment import SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
 from common.model.service import ServiceSpec
 from common.model.stack import StackSpec
-from common.model.stack_inputs import changed_names
+from common.model.stack_inputs import changed_variable_names
 from common.releases import is_older
-from common.verdict import State
+from common.verdict import VerdictState
 from manager.deployments import contents
 from manager.store.view import View
 
@@ -21,19 +21,23 @@ KEPT = 10
 KEPT_BYTES = 1 << 20  # of one stack's compressed deployments; a usual one has 2 KiB
 
 
-def is_kept(view: View) -> bool:
+def is_enabled(view: View) -> bool:
     """Whether the cluster works as a release that stores deployments."""
     return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
 
 
-def of(view: View, stack: str) -> list[Deployment]:
+def list_deployments(view: View, stack: str) -> list[Deployment]:
     """Return the deployments of a stack, newest first."""
     return sorted(view.find(Deployment, stack=stack), key=lambda one: -one.number)
 
 
-def expired(history: Sequence[Deployment]) -> list[Deployment]:
+def expired_deployments(history: Sequence[Deployment]) -> list[Deployment]:
     """Return the deployments to delete. No number of failures pushes out the last good one."""
-    needed = (history[0], last_good(history), next(iter(good(history)), None))
+    needed = (
+        history[0],
+        last_successful(history),
+        next(iter(successful_deployments(history)), None),
+    )
     found, size = [], 0
     for count, one in enumerate(history):
         size += len(one.packed)
@@ -42,7 +46,7 @@ def expired(history: Sequence[Deployment]) -> list[Deployment]:
     return found
 
 
-def last_good(history: Sequence[Deployment]) -> Deployment | None:
+def last_successful(history: Sequence[Deployment]) -> Deployment | None:
     """Return the deployment to which a rollback goes.
 
     After a rollback, the next one goes further back, and not to what the first one has left.
@@ -52,18 +56,20 @@ def last_good(history: Sequence[Deployment]) -> Deployment | None:
     by_number = {one.number: one for one in history}
     latest = history[0]
     if latest.state != SUCCEEDED:
-        return by_number.get(latest.rollback_to) or next(iter(good(history)), None)
+        return by_number.get(latest.rollback_to) or next(
+            iter(successful_deployments(history)), None
+        )
     origin = latest.number
     while origin in by_number and by_number[origin].rollback_to:
         origin = by_number[origin].rollback_to
-    earlier = (one for one in good(history) if one.number < origin)
+    earlier = (one for one in successful_deployments(history) if one.number < origin)
     return next((one for one in earlier if not _has_same_specs(one, latest)), None)
 
 
-def target(history: Sequence[Deployment], stack: str, number: int) -> Deployment:
+def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> Deployment:
     """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid."""
     found = next((one for one in history if one.number == number), None)
-    if found := found if number else last_good(history):
+    if found := found if number else last_successful(history):
         if left := [step.name for step in found.steps if step.is_one_time and not step.is_ready]:
             raise Invalid(
                 f"{left[0]} has not succeeded in deployment {found.number}, and a rollback would "
@@ -77,16 +83,16 @@ def target(history: Sequence[Deployment], stack: str, number: int) -> Deployment
     raise Invalid(f"stack {stack} has no {what}; kept: {kept}; see: shoal stack history {stack}")
 
 
-def good(history: Sequence[Deployment]) -> list[Deployment]:
+def successful_deployments(history: Sequence[Deployment]) -> list[Deployment]:
     """Return those that succeeded. Unverified ones count only if no recent one was verified."""
-    if any(one.verdict is State.READY for one in history[:KEPT]):
-        return [one for one in history if one.verdict is State.READY]
+    if any(one.verdict is VerdictState.READY for one in history[:KEPT]):
+        return [one for one in history if one.verdict is VerdictState.READY]
     return [one for one in history if one.state == SUCCEEDED]
 
 
 def _has_same_specs(one: Deployment, other: Deployment) -> bool:
-    first, second = contents.of(one).stack, contents.of(other).stack
-    if first.inputs and second.inputs and changed_names(first.inputs, second.inputs):
+    first, second = contents.unpack(one).stack, contents.unpack(other).stack
+    if first.inputs and second.inputs and changed_variable_names(first.inputs, second.inputs):
         return False
     return _services(first) == _services(second) and set(one.files) == set(other.files)
 

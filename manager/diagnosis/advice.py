@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from common.model.node import Node
-from common.model.remedy import OR, Words, command, joined, program
+from common.model.remedy import OR, Words, command, join_remedies, shell_command
 from common.model.service import Service
 from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.queries.nodes import name_of
+from manager.queries.nodes import hostname_or_id
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
 
@@ -31,7 +31,7 @@ class Advice(msgspec.Struct, frozen=True):
 
     @property
     def remedy(self) -> Words:
-        return joined(OR, self.ways)
+        return join_remedies(OR, self.ways)
 
     def to_problem(
         self, service: Service, text: str, since: dt.datetime | None = None, severity: str = "error"
@@ -40,40 +40,41 @@ class Advice(msgspec.Struct, frozen=True):
         return Problem.for_service(service, text, self.remedy, reasons, severity, since=since)
 
 
-def all_of(steps: Sequence[Advice]) -> Advice:
+def combine_advice(steps: Sequence[Advice]) -> Advice:
     """Return the advice for several obstacles, each of which has to be mended."""
     if len(steps) == 1:
         return steps[0]
     return Advice(
         tuple(reason for step in steps for reason in step.reasons),
-        (joined("; then ", (step.ways[0] for step in steps)),),
+        (join_remedies("; then ", (step.ways[0] for step in steps)),),
         all(step.passes for step in steps),
     )
 
 
-def update_command(service: Service, *flags: object) -> Words:
+def service_update_command(service: Service, *flags: object) -> Words:
     """Return the command that changes `service` with `flags`."""
     return command("service", "update", *flags, service.spec.name)
 
 
-def start(node: Node) -> Words:
+def start_node_remedy(node: Node) -> Words:
     """Return the way to get a node back that is down."""
     if node.status.reason is Reason.NODE_LEFT:
-        return f"let {name_of(node)} join again"
+        return f"let {hostname_or_id(node)} join again"
     if node.status.reached_by:
         return (
-            f"{name_of(node)} runs, and other nodes reach it: repair the network between it and "
-            "the leader; see there: " + program("journalctl", "-u", "shoald")
+            f"{hostname_or_id(node)} runs, and other nodes reach it: repair the network between "
+            "it and "
+            "the leader; see there: " + shell_command("journalctl", "-u", "shoald")
         )
     return (
-        f"start {name_of(node)}; if it runs, see there: "
-        + program("systemctl", "status", "shoald")
+        f"start {hostname_or_id(node)}; if it runs, see there: "
+        + shell_command("systemctl", "status", "shoald")
         + "; "
-        + program("journalctl", "-u", "shoald")
+        + shell_command("journalctl", "-u", "shoald")
     )
 
 
-def fewer(service: Service, missing: int) -> tuple[Words, ...]:
+def scale_down_remedies(service: Service, missing: int) -> tuple[Words, ...]:
     """Return the way to do without `missing` tasks, unless they have files or none would remain."""
     spec = service.spec
     if spec.mode.replicated is None or has_local_data(spec.task_template):
@@ -81,15 +82,15 @@ def fewer(service: Service, missing: int) -> tuple[Words, ...]:
     left = defaults.replicas(spec) - missing
     if left < 1 or extensions.parse_stored(spec).autoscale is not None:
         return ()
-    return ("run fewer tasks: " + update_command(service, "--replicas", left),)
+    return ("run fewer tasks: " + service_update_command(service, "--replicas", left),)
 
 
-def listed(names: Iterable[str], most: int = NAMES_MAX) -> str:
+def format_names(names: Iterable[str], most: int = NAMES_MAX) -> str:
     """Return a text such as "a, b, c and 4 more"."""
     unique = list(dict.fromkeys(names))
     more = f" and {len(unique) - most} more" if len(unique) > most else ""
     return ", ".join(unique[:most]) + more
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

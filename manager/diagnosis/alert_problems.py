@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from common.model.alert import Alert
 from common.model.remedy import OR, command
 from common.protocol.problem import Problem
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
 
-def alert_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+def alert_delivery_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     for alert in snapshot.view.find(Alert):
         if alert.error:
             yield Problem(

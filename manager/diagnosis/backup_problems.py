@@ -4,15 +4,15 @@ import datetime as dt
 from collections.abc import Iterator
 from functools import partial
 
-from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
+from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, backup_version
 from common.model.base import ZERO_TIME
 from common.model.remedy import OR, command
 from common.model.service import Service
 from common.protocol.problem import Problem
 from manager.backups import coverage, schedule
-from manager.backups.repository import plan_of
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.specs.local_volumes import names_of
+from manager.backups.repository import find_backup_plan
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.specs.local_volumes import volume_record_names
 from manager.store.view import View
 
 CHECK_LATE = dt.timedelta(days=1)
@@ -20,7 +20,7 @@ CHECK_LATE = dt.timedelta(days=1)
 
 def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
-    plan = plan_of(view)
+    plan = find_backup_plan(view)
     if plan is None:
         return
     if plan.is_recovering:
@@ -37,9 +37,9 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         return
     if plan.is_drill:
         return
-    found = coverage.targets(view)
+    found = coverage.list_targets(view)
     since = {target.name: target.record.created_at for target in found}
-    since |= {CLUSTER: coverage.newest_since(found), REPOSITORY: ZERO_TIME}
+    since |= {CLUSTER: coverage.newest_volume_created_at(found), REPOSITORY: ZERO_TIME}
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         yield from _problems(plan, status, schedule.due_at(plan, status, created_at), now)
@@ -47,12 +47,12 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
 
 def backups_needed_by(view: View, service: Service) -> set[str]:
     """Return the names of the backups whose problems affect `service`."""
-    plan = plan_of(view)
+    plan = find_backup_plan(view)
     if plan is None:
         return set()
     if plan.is_recovering:  # no task starts
         return {CLUSTER}
-    own = {name for name in names_of(service) if coverage.target_of(view, name)}
+    own = {name for name in volume_record_names(service) if coverage.find_target(view, name)}
     # A restore needs the repository, and after the loss of all machines also the cluster's state.
     return own | {REPOSITORY, CLUSTER} if own else own
 
@@ -64,7 +64,7 @@ def _problems(
     names = () if status.id == REPOSITORY else (status.id,)
     run, check = command("backup", "run", *names), command("backup", "check", *names)
     made_at = status.made_at
-    last = f"the last good one is {version_of(made_at)}" if made_at else "there is no good one"
+    last = f"the last good one is {backup_version(made_at)}" if made_at else "there is no good one"
     if status.id == REPOSITORY and status.error:
         yield problem(
             severity="warning",
@@ -91,7 +91,7 @@ def _problems(
     if status.warning:
         remedy = "if that is intended or corrected, run: " + run
         if status.loss:
-            version = version_of(status.loss.last_good)
+            version = backup_version(status.loss.last_good)
             restore = command("backup", "restore", "--version", version, status.id)
             remedy = "to get the data back, run: " + restore + "; then: " + run + OR + remedy
         yield problem(
@@ -111,7 +111,7 @@ def _problems(
             reasons=(status.check_error,),
             remedy="correct that, and run: " + run + "; then: " + check,
         )
-    elif now - CHECK_LATE > (check_at := schedule.check_at(plan, status)):
+    elif now - CHECK_LATE > (check_at := schedule.next_check_at(plan, status)):
         yield problem(
             severity="warning",
             text="the check of the backup is overdue",

@@ -7,11 +7,11 @@ from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.remedy import OR, command
 from common.model.service import Service
 from common.protocol.problem import Problem
-from manager.certificates import remedies, schedule
-from manager.certificates.hosts import routed_hosts, shown
-from manager.certificates.visits import troubles
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.routes.listing import routes_of
+from manager.acme import remedies, renewal_schedule
+from manager.acme.host_certificates import describe_certificate, routed_hosts
+from manager.acme.https_checks import find_https_problems
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.routes.listing import service_routes
 from manager.store.view import View
 
 _ENABLE = command("certificate", "enable")
@@ -25,14 +25,17 @@ def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
     account = view.get(AcmeAccount, ACCOUNT_ID)
     for routed in routed_hosts(view):
-        one = shown(view, routed, now)
+        one = describe_certificate(view, routed, now)
         end, start = one.not_after, one.not_before
-        is_urgent = end is None or start is None or schedule.is_urgent(start, end, now)
+        is_urgent = end is None or start is None or renewal_schedule.expires_soon(start, end, now)
         text = f"{one.host} has no certificate"
         if end is not None:
-            text = f"the certificate of {one.host} {'ends' if now < end else 'ended'} on {_at(end)}"
+            text = (
+                f"the certificate of {one.host} {'ends' if now < end else 'ended'} on "
+                f"{_format_time(end)}"
+            )
         if one.state == "failing" and (stored := view.get(Certificate, one.host)):
-            reason, remedy = one.reason, remedies.remedy(one.host, stored.cause)
+            reason, remedy = one.reason, remedies.suggest_remedy(one.host, stored.failure_cause)
         elif one.state == "own" and end is not None and is_urgent:
             reason = f"it is in secret {one.secret}, which the cluster does not renew"
             remedy = "store a new one: " + command("secret", "update", one.secret, "FILE")
@@ -55,14 +58,16 @@ def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
                 severity="error" if is_urgent else "warning",
                 text=text,
                 reasons=(reason,),
-                tried=f"the next attempt is on {_at(one.next_order)}" if one.next_order else "",
+                tried=f"the next attempt is on {_format_time(one.next_order)}"
+                if one.next_order
+                else "",
                 remedy=remedy,
             )
 
 
-async def visit_problems(whole: View, services: Sequence[Service]) -> list[Problem]:
+async def probe_public_hosts(whole: View, services: Sequence[Service]) -> list[Problem]:
     """Visit the host names of `services`. Return a problem for each service of one that fails."""
-    found = await troubles(whole, {service.spec.name for service in services})
+    found = await find_https_problems(whole, {service.spec.name for service in services})
     return [
         Problem.for_service(
             service,
@@ -71,10 +76,10 @@ async def visit_problems(whole: View, services: Sequence[Service]) -> list[Probl
             remedy=trouble.remedy,
         )
         for service in services
-        for host in sorted({route.host for route in routes_of(service)})
+        for host in sorted({route.host for route in service_routes(service)})
         if (trouble := found.get(host))
     ]
 
 
-def _at(moment: dt.datetime) -> str:
+def _format_time(moment: dt.datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M} UTC"

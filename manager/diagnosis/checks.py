@@ -4,28 +4,28 @@ import asyncio
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis.access_problems import access_problems
-from manager.diagnosis.alert_problems import alert_problems
+from manager.diagnosis.alert_problems import alert_delivery_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
-from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
+from manager.diagnosis.certificate_problems import certificate_problems, probe_public_hosts
+from manager.diagnosis.client_cert_problems import client_cert_problems
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.connectivity_problems import affects_service_network, connectivity_problems
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.manager_problems import manager_problems
 from manager.diagnosis.node_problems import host_name_problems, node_problems
-from manager.diagnosis.path_problems import concerns, path_problems
-from manager.diagnosis.route_problems import traffic_problems, tried_routes
+from manager.diagnosis.route_problems import probe_through_proxy, traffic_problems
 from manager.diagnosis.service_problems import service_problems
-from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
-from manager.routes.traffic import Traffic
+from manager.routes.traffic_history import TrafficHistory
 from manager.store.view import View
 
 # A check does no I/O. It may run in a thread, and for a console up to four times a second.
@@ -34,16 +34,16 @@ Check = Callable[[ClusterSnapshot], Iterable[Problem]]
 CHECKS: Sequence[Check] = (
     manager_problems,
     host_name_problems,
-    path_problems,
+    connectivity_problems,
     node_problems,
     service_problems,
     crash_problems,
     certificate_problems,
-    access_problems,
+    client_cert_problems,
     deployment_problems,
     volume_change_problems,
     backup_problems,
-    alert_problems,
+    alert_delivery_problems,
 )
 
 
@@ -59,7 +59,7 @@ async def diagnose(
     own_id: str,
     *,
     only: Service | None = None,
-    traffic: Traffic | None = None,
+    traffic: TrafficHistory | None = None,
 ) -> list[Problem]:
     """Run the checks, and probe the routes. With `only`, return what affects this service.
 
@@ -67,7 +67,7 @@ async def diagnose(
     """
     view = snapshot.view
     steps = view.count(Task) * view.count(Node)
-    found = await calculate(
+    found = await run_cpu_bound(
         steps, lambda: _run_checks_for(snapshot, only) if only else run_checks(snapshot)
     )
     routed = [only] if only else view.find(Service, routed=True)
@@ -98,7 +98,7 @@ def _affects(problem: Problem, service: Service, node_ids: set[str], backups: se
         or (problem.id in node_ids and problem.reason_code == Reason.DISK_FULL)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
         or (problem.kind == "backup" and problem.name in backups)
-        or concerns(problem.kind, problem.name, service)
+        or affects_service_network(problem.kind, problem.name, service)
     )
 
 
@@ -108,6 +108,6 @@ async def probe_routes(whole: View, routed: Sequence[Service], own_id: str) -> l
     Do not filter them by service: those of the proxy affect every route.
     """
     inside, outside = await asyncio.gather(
-        tried_routes(whole, routed, own_id), visit_problems(whole, routed)
+        probe_through_proxy(whole, routed, own_id), probe_public_hosts(whole, routed)
     )
     return inside + outside

@@ -3,18 +3,18 @@
 from common.model.remedy import command
 from common.model.task import Task
 from common.model.volume import ClusterVolume
-from manager.diagnosis.advice import Advice, all_of, fewer, listed
-from manager.diagnosis.survey import Case
-from manager.queries.nodes import name_of
+from manager.diagnosis.advice import Advice, combine_advice, format_names, scale_down_remedies
+from manager.diagnosis.placement_analyzer import PlacementFailure
+from manager.queries.cluster_volumes import GROUP, cluster_mounts, may_be_using_volumes
+from manager.queries.nodes import hostname_or_id
 from manager.scheduler import volume_set
-from manager.specs.cluster_volumes import GROUP, holds, mounts
 
 
-def unusable(case: Case) -> Advice:
+def explain_unusable_volumes(case: PlacementFailure) -> Advice:
     """Return the advice for each mount that gets no volume on the closest node."""
     volumes = case.view.find(ClusterVolume)
     found = []
-    for source in dict.fromkeys(mount.source for mount in mounts(case.task.spec)):
+    for source in dict.fromkeys(mount.source for mount in cluster_mounts(case.task.spec)):
         group = source.removeprefix(GROUP) if source.startswith(GROUP) else None
         own = [v for v in volumes if v.spec.group == group or v.name.lower() == source.lower()]
         if not own:
@@ -25,15 +25,15 @@ def unusable(case: Case) -> Advice:
         elif all(advice := [_volume(case, volume) for volume in own]):
             found += filter(None, advice[:1])
     if found:
-        return all_of(found)
-    reason = f"the plugin allows no more volumes on {case.names}"
+        return combine_advice(found)
+    reason = f"the plugin allows no more volumes on {case.node_names}"
     return Advice((reason,), ("add a node that has the plugin",))
 
 
-def _volume(case: Case, volume: ClusterVolume) -> Advice | None:
+def _volume(case: PlacementFailure, volume: ClusterVolume) -> Advice | None:
     """Return why the closest node cannot have `volume`, or None if it can."""
     node, name = case.nodes[0], volume.name
-    if text := volume_set.problem(volume):
+    if text := volume_set.unavailable_reason(volume):
         reasons = (f"volume {name} {text}",)
         if volume.pending_delete:
             return Advice(reasons, (f"mount another volume than {name}",))
@@ -42,29 +42,33 @@ def _volume(case: Case, volume: ClusterVolume) -> Advice | None:
             return Advice(reasons, (way,))
         allow = command("volume", "update", "--availability", "active", name)
         return Advice(reasons, ("allow its use: " + allow,))
-    if volume_set.info_of(volume, node) is None:
-        reason = f"the plugin {volume.driver} of volume {name} is missing on {name_of(node)}"
-        return Advice((reason,), (f"start the plugin {volume.driver} on {name_of(node)}",))
-    if not volume_set.can_have(volume, volume_set.Users(), node, writes=False):
-        reason = f"volume {name} is out of reach of {case.names}"
+    if volume_set.node_csi_info(volume, node) is None:
+        reason = f"the plugin {volume.driver} of volume {name} is missing on {hostname_or_id(node)}"
+        return Advice((reason,), (f"start the plugin {volume.driver} on {hostname_or_id(node)}",))
+    if not volume_set.can_use_volume(volume, volume_set.VolumeUsers(), node, writes=False):
+        reason = f"volume {name} is out of reach of {case.node_names}"
         return Advice((reason,), (f"add a node in a place that reaches volume {name}",))
     users = [
-        t for t in case.view.all(Task) if holds(t) and any(v.id == volume.id for v in t.volumes)
+        t
+        for t in case.view.all(Task)
+        if may_be_using_volumes(t) and any(v.id == volume.id for v in t.volumes)
     ]
-    booked = volume_set.Users()
+    booked = volume_set.VolumeUsers()
     for user in users:
-        booked.put(user.id, volume_set.Use(user.node_id, _writes(user, volume)))
-    if volume_set.can_have(volume, booked, node, writes=_writes(case.task, volume)):
+        booked.put(user.id, volume_set.VolumeUse(user.node_id, _writes(user, volume)))
+    if volume_set.can_use_volume(volume, booked, node, writes=_writes(case.task, volume)):
         return None
-    access = f"scope {volume.access.scope.value} and sharing {volume.access.sharing.value}"
-    by = listed(sorted(user.service_annotations.name for user in users))
+    access = (
+        f"scope {volume.access_mode.scope.value} and sharing {volume.access_mode.sharing.value}"
+    )
+    by = format_names(sorted(user.service_annotations.name for user in users))
     reasons = (f"volume {name} has {access}" + (f", and is in use by {by}" if by else ""),)
     if users and not any(user.desired_state.to_run for user in users):
         return Advice(reasons, ("wait: the task that has the volume is stopping",), passes=True)
     way = "mount it as its sharing allows, or give each task a volume of its own"
-    return Advice(reasons, (way, *fewer(case.service, len(case.tasks))))
+    return Advice(reasons, (way, *scale_down_remedies(case.service, len(case.tasks))))
 
 
 def _writes(task: Task, volume: ClusterVolume) -> bool:
     sources = (volume.name.lower(), f"{GROUP}{volume.spec.group}".lower())
-    return any(m.source.lower() in sources and not m.read_only for m in mounts(task.spec))
+    return any(m.source.lower() in sources and not m.read_only for m in cluster_mounts(task.spec))

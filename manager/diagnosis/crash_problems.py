@@ -10,11 +10,11 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.problem import Problem
 from manager.diagnosis.advice import Advice
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.diagnosis.task_advice import after_end
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.task_advice import explain_task_exit
 from manager.history.incidents import FAILURES, describe
 from manager.orchestrator.reconcile_state import Slot, TaskPlan
-from manager.specs.revisions import present
+from manager.specs.revisions import current_revision
 from manager.store.view import View
 from manager.verdicts import crash_loops
 
@@ -31,7 +31,7 @@ def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             continue
         tasks = view.find(Task, service_id=id)
         if loop := crash_loops.find(service, tasks, now):
-            advice = after_end(view, service, loop.tasks, loop.tasks[-2])
+            advice = explain_task_exit(view, service, loop.tasks, loop.tasks[-2])
         elif crashes := _loop_of_deleted_tasks(
             view, service, TaskPlan(tasks).slots().values(), now
         ):
@@ -51,9 +51,11 @@ def _loop_of_deleted_tasks(
     if not any(0 <= limit <= crash_loops.CRASHES for limit in limits):
         return None
     for one in view.find(Incident, subject=service.id):
-        if one.kind not in FAILURES or one.end is None or one.end < present(service).at:
+        if one.kind not in FAILURES or one.end is None or one.end < current_revision(service).at:
             continue
-        successors = [slot.latest for slot in slots if slot.latest.created_at >= one.start]
+        successors = [
+            slot.latest_task for slot in slots if slot.latest_task.created_at >= one.start
+        ]
         if not successors or any(t.status.state is not TaskState.RUNNING for t in successors):
             continue  # the missing task is reported
         each = one.count / len(successors)

@@ -7,11 +7,11 @@ import datetime as dt
 from collections.abc import Iterator
 
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
-from common.model.remedy import OR, command, joined
+from common.model.remedy import OR, command, join_remedies
 from common.protocol.problem import Problem
 from manager.deployments import history
-from manager.diagnosis.advice import listed
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.advice import format_names
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.store.view import View
 from manager.verdicts import progress
 
@@ -22,20 +22,25 @@ def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
     stacks = {one.stack for one in view.all(Deployment) if one.state != SUCCEEDED}
     for stack in sorted(stacks):
-        found = history.of(view, stack)
+        found = history.list_deployments(view, stack)
         latest = found[0]
         is_recent = latest.state == RUNNING and now - latest.created_at < SLOW
         if latest.state != SUCCEEDED and not is_recent:
-            yield from _problems(view, latest, history.last_good(found), now)
+            yield from _problems(view, latest, history.last_successful(found), now)
 
 
 def _problems(
     view: View, latest: Deployment, good: Deployment | None, now: dt.datetime
 ) -> Iterator[Problem]:
     has_ended = latest.state != RUNNING
-    steps = [(one, progress.of_step(view, one, now, has_ended=has_ended)) for one in latest.steps]
-    held = [step.name for step, one in steps if step.is_held and not one.overtaken]
-    left = [f"{step.name}: {one.text}" for step, one in steps if not (one.is_ready or step.is_held)]
+    steps = [
+        (one, progress.evaluate_deploy_step(view, one, now, has_ended=has_ended))
+        for one in latest.steps
+    ]
+    held = [step.name for step, one in steps if step.is_pending and not one.overtaken]
+    left = [
+        f"{step.name}: {one.text}" for step, one in steps if not (one.is_ready or step.is_pending)
+    ]
     own = [one for step, one in steps if step.is_changed]
     if latest.state == FAILED:
         # It may have come to run by itself, or somebody has replaced all that it had changed.
@@ -53,7 +58,7 @@ def _problems(
         if good
         else []
     )
-    reasons = [latest.error or listed(left), held and f"not deployed: {listed(held)}"]
+    reasons = [latest.error or format_names(left), held and f"not deployed: {format_names(held)}"]
     state = {RUNNING: "has not ended", FAILED: "has failed"}.get(latest.state, "was overtaken")
     yield Problem(
         severity="error" if latest.state == FAILED else "warning",
@@ -63,5 +68,5 @@ def _problems(
         text=f"deployment {latest.number} {state}",
         since=latest.finished_at or latest.created_at,
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
-        remedy=joined(OR, [*back, "correct the cause, and " + again]),
+        remedy=join_remedies(OR, [*back, "correct the cause, and " + again]),
     )

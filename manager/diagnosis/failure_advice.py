@@ -2,19 +2,19 @@
 
 import re
 
-from common.model.remedy import OR, Words, command, program
-from common.model.routes import is_proxy
+from common.model.remedy import OR, Words, command, shell_command
+from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from common.reasons import Reason
-from manager.diagnosis.advice import update_command
-from manager.diagnosis.placement_advice import other_ports
-from manager.scheduler.task_demand import demand
+from manager.diagnosis.advice import service_update_command
+from manager.diagnosis.placement_advice import dynamic_ports_remedy
+from manager.scheduler.task_resources import required_resources
 
 _MIB = 1 << 20
 
 
-def ways_out(service: Service, task: Task, node: str) -> tuple[Words, ...]:
+def failure_remedies(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     """Return the ways to prevent the end that `task` had on the node named `node`."""
     reason = task.status.reason
     tail = command("service", "logs", "--tail", 50, service.spec.name)
@@ -27,7 +27,7 @@ def ways_out(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         container = task.spec.container_spec
         check = container.healthcheck if container is not None else None
         seconds = max(2 * check.start_period // SECOND if check is not None else 0, 60)
-        longer = update_command(service, "--health-start-period", f"{seconds}s")
+        longer = service_update_command(service, "--health-start-period", f"{seconds}s")
         return logs, "give them more time to start: " + longer
     if reason is Reason.CRASHED:
         return (logs,)
@@ -40,7 +40,7 @@ def _more_memory(service: Service, task: Task, node: str) -> Words:
         cause = f"it has no limit, so {node} itself lacks memory"
         return f"{cause}; see what uses it: " + command("top")
     limit = -(-limits.memory_bytes // _MIB)
-    return f"raise its limit of {limit} MiB: " + update_command(
+    return f"raise its limit of {limit} MiB: " + service_update_command(
         service, "--limit-memory", f"{2 * limit}M"
     )
 
@@ -51,15 +51,19 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     if reason is Reason.BAD_COMMAND:
         return ("correct the command, or make its file executable in the image",)
     if reason is Reason.PORT_TAKEN:
-        ports = set(demand(task).ports)
+        ports = set(required_resources(task).ports)
         # matches text: the port's number, whatever the words around it
         named = {port for port in ports if re.search(rf"\b{port[1]}\b", task.status.err)} or ports
-        other = (other_ports(service, task, named),) if named and not is_proxy(task) else ()
-        find = program("ss", "-tulpn")
+        other = (
+            (dynamic_ports_remedy(service, task, named),)
+            if named and not is_proxy_task(task)
+            else ()
+        )
+        find = shell_command("ss", "-tulpn")
         return f"stop the program that has the port on {node}; to find it: " + find, *other
     if reason is Reason.HAPROXY_MISSING:
-        image = update_command(service, "--image", "haproxy:lts")
-        install = program("apt", "install", "haproxy")
+        image = service_update_command(service, "--image", "haproxy:lts")
+        install = shell_command("apt", "install", "haproxy")
         return f"run on {node}: " + install, "use an image on all nodes: " + image
     if reason is Reason.BIND_SOURCE_MISSING:
         return (f"put the directory on {node}, with its files if another node has them",)
@@ -69,14 +73,17 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         )
     if reason is Reason.REGISTRY_UNREACHABLE:
         return (f"check the image's name, and whether {node} can reach its registry",)
-    image = "correct the image's name or tag: " + update_command(service, "--image", "IMAGE")
+    image = "correct the image's name or tag: " + service_update_command(
+        service, "--image", "IMAGE"
+    )
     if reason is Reason.REGISTRY_DENIED:
         # Registries also answer like this for a repository that does not exist.
-        return "log in to the registry, then: " + update_command(
+        return "log in to the registry, then: " + service_update_command(
             service, "--with-registry-auth"
         ), image
     if reason is Reason.IMAGE_MISSING:
         return (image,)
     return (
-        f"correct what the error names; {node} logs more: " + program("journalctl", "-u", "shoald"),
+        f"correct what the error names; {node} logs more: "
+        + shell_command("journalctl", "-u", "shoald"),
     )

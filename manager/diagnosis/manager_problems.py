@@ -8,10 +8,10 @@ from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Words, command
 from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis.advice import listed
+from manager.diagnosis.advice import format_names
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.node_problems import full_disk_warnings
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.queries.nodes import name_of
+from manager.queries.nodes import hostname_or_id
 
 _problem = partial(Problem, kind="cluster", name="managers")
 
@@ -27,14 +27,16 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """
     managers, nodes = snapshot.managers, snapshot.nodes
     voters = [one for one in managers if one.votes]
-    names = {node.id: name_of(node) for node in nodes}
+    names = {node.id: hostname_or_id(node) for node in nodes}
     lost_ids = [one.node_id for one in voters if one.reachability == "unreachable"]
     lost = [names.get(id, id) for id in lost_ids]
     quorum = len(voters) // 2 + 1
     if voters and not any(one.leader for one in managers):
         # Without a leader, a manager cannot report its pause. But it has warned before.
-        full = [name_of(n) for n in nodes if n.role is Role.MANAGER and full_disk_warnings(n)]
-        free = f"free space on {listed(full)}, whose disk was full" + OR if full else ""
+        full = [
+            hostname_or_id(n) for n in nodes if n.role is Role.MANAGER and full_disk_warnings(n)
+        ]
+        free = f"free space on {format_names(full)}, whose disk was full" + OR if full else ""
         yield _problem(
             severity="error",
             text="there is no leader; nothing in the cluster can be changed",
@@ -52,17 +54,19 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     effect = "" if spare > 0 else "; if one more is lost, nothing in the cluster can be changed"
     if spare < 0:
         effect = "; nothing in the cluster can be changed"
-    full = [name_of(node) for node in nodes if name_of(node) in lost and _is_paused(node)]
+    full = [
+        hostname_or_id(node) for node in nodes if hostname_or_id(node) in lost and _is_paused(node)
+    ]
     hung = [names.get(one.node_id, one.node_id) for one in voters if one.disk_hangs]
     silent = [name for name in lost if name not in (*full, *hung)]
     reasons = [f"{name} has no space for its Raft log" for name in full]
-    ways = [f"free space on {listed(full)}"] if full else []
+    ways = [f"free space on {format_names(full)}"] if full else []
     if hung:
         reasons += (f"{name} answers, but its disk hangs or is too slow" for name in hung)
-        ways.append(f"check the disk and the kernel's log of {listed(hung)}")
+        ways.append(f"check the disk and the kernel's log of {format_names(hung)}")
     if silent:
         reasons.append(f"no contact with {', '.join(silent)}")
-        ways.append(f"start {listed(silent)}")
+        ways.append(f"start {format_names(silent)}")
     counts = Counter(names.values())  # a machine that has joined again has two entries
     typed = [name if counts[name] < 2 else id for id, name in zip(lost_ids, lost, strict=True)]
     yield _problem(
@@ -79,9 +83,12 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
 def _too_few_managers(count: int, nodes: Sequence[Node]) -> Iterator[Problem]:
     """Yield a warning if there are two managers, or one among three nodes."""
     ready = (node for node in nodes if node.status.state is not NodeState.DOWN)
-    workers = sorted((node for node in ready if node.spec.role is Role.WORKER), key=name_of)
-    missing, names = 3 - count, [name_of(node) for node in nodes]
-    chosen = [name_of(n) if names.count(name_of(n)) == 1 else n.id for n in workers[:missing]]
+    workers = sorted((node for node in ready if node.spec.role is Role.WORKER), key=hostname_or_id)
+    missing, names = 3 - count, [hostname_or_id(node) for node in nodes]
+    chosen = [
+        hostname_or_id(n) if names.count(hostname_or_id(n)) == 1 else n.id
+        for n in workers[:missing]
+    ]
     way: Words = "make it three: " + command("node", "promote", *chosen)
     if count == 1 and len(chosen) == missing:
         text, lost = "there is one manager", "it"
@@ -97,5 +104,5 @@ def _too_few_managers(count: int, nodes: Sequence[Node]) -> Iterator[Problem]:
 
 def _is_paused(node: Node) -> bool:
     """Whether the node runs, but its manager waits for space on the disk."""
-    is_paused = bool(node.description.warnings_of(Reason.MANAGER_PAUSED))
+    is_paused = bool(node.description.warnings_with_reason(Reason.MANAGER_PAUSED))
     return is_paused and node.status.state is not NodeState.DOWN

@@ -8,12 +8,10 @@ from common.model.node import Node, NodeState, Role
 from common.model.remedy import Words, command
 from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis import (
-    label_advice,
-)
-from manager.diagnosis.advice import REASONS_MAX, listed, start
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.queries.nodes import name_of, successor, to_type
+from manager.diagnosis import constraint_advice
+from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.queries.nodes import hostname_or_id, node_reference, replacement_node
 from manager.store.view import View
 from manager.volume_rules import homes
 
@@ -22,7 +20,7 @@ _KEEP = "do not remove it before its files are rescued or restored; see: " + _HO
 
 
 def host_name_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
-    names = Counter(name_of(n) for n in snapshot.nodes if n.status.state is NodeState.READY)
+    names = Counter(hostname_or_id(n) for n in snapshot.nodes if n.status.state is NodeState.READY)
     for name in sorted(name for name, count in names.items() if count > 1):
         yield Problem(
             severity="warning",
@@ -40,21 +38,21 @@ def node_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
 
 def check_node(view: View, node: Node) -> Iterator[Problem]:
     """Yield a problem if the node is down, has reported warnings, or has mistyped labels."""
-    name = name_of(node)
+    name = hostname_or_id(node)
     problem = partial(Problem, kind="node", id=node.id, name=name)
     full = full_disk_warnings(node)
     others = [one for one in node.description.warnings if one not in full]
-    if found := label_advice.slips_of(view, node):
+    if found := constraint_advice.mistyped_labels(view, node):
         yield problem(
             severity="warning",
             text="has a label that looks mistyped",
             reasons=tuple(slip.text for slip in found[:REASONS_MAX]),
-            remedy=label_advice.correction(view, node, found),
+            remedy=constraint_advice.fix_labels_command(view, node, found),
         )
     if node.status.state is NodeState.DOWN:
-        kept = listed(homes.only_on(view, node), REASONS_MAX)
+        kept = format_names(homes.volumes_only_on(view, node), REASONS_MAX)
         volumes = f"it has the only files of {kept}" if kept else ""
-        again = successor(view, node.id, name)
+        again = replacement_node(view, node.id, name)
         if not kept and again is not None and again.status.addr == node.status.addr:
             yield problem(
                 severity="warning",
@@ -72,7 +70,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
             tried="its tasks move to other nodes, as soon as their services allow that",
-            remedy=start(node)
+            remedy=start_node_remedy(node)
             + ". If it is permanently gone: "
             + (_KEEP if kept else _removal(view, node)),
         )
@@ -88,7 +86,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
     if others:
         warnings = tuple(others[:REASONS_MAX])
-        has_copy = bool(node.description.warnings_of(Reason.NODE_CLONED))
+        has_copy = bool(node.description.warnings_with_reason(Reason.NODE_CLONED))
         yield problem(
             severity="warning",
             text="has a copy" if has_copy else "reports what does not work there",
@@ -101,10 +99,10 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
 
 
 def _removal(view: View, node: Node) -> Words:
-    name = to_type(view, node.id)
+    name = node_reference(view, node.id)
     demote = command("node", "demote", name) + "; " if node.role is Role.MANAGER else ""
     return demote + command("node", "rm", "--force", name)
 
 
 def full_disk_warnings(node: Node) -> list[str]:
-    return node.description.warnings_of(Reason.DISK_FULL, Reason.MANAGER_PAUSED)
+    return node.description.warnings_with_reason(Reason.DISK_FULL, Reason.MANAGER_PAUSED)

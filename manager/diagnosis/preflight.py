@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from common.docker.docker_values import means_all
+from common.docker.value_syntax import is_wildcard_address
 from common.model import project_mounts
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.extension_labels import API, STACK
 from common.model.host_paths import NodePaths
 from common.model.mounts import TIME_ZONE_FILES
@@ -23,27 +23,30 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 from common.volumes import databases
-from manager.deployments.order import is_one_time
-from manager.queries.nodes import name_of
-from manager.scheduler.filters import Need, filters
+from manager.deployments.service_order import is_one_time_job
+from manager.queries import visibility
+from manager.queries.nodes import hostname_or_id
+from manager.queries.stacks import stack_objects
+from manager.scheduler.filters import FilterKind, filters_for_task
 from manager.scheduler.nodeset import NodeSet, is_ready
-from manager.scheduler.task_demand import demand
-from manager.specs import defaults, extensions, local_volumes, sight
-from manager.specs.stacks import of_stack
+from manager.scheduler.task_resources import required_resources
+from manager.specs import defaults, extensions, local_volumes
 from manager.store.view import View
 from manager.volume_rules import records
 
 # For images with unknown names: MySQL, PostgreSQL, Redis, Elasticsearch, Memcached, MongoDB
 _DATABASE_PORTS = (3306, 5432, 6379, 9200, 11211, 27017)
 _REMEDIES = {
-    Need.CONSTRAINTS: (
+    FilterKind.CONSTRAINTS: (
         "correct deploy: placement: constraints:, or label a node: "
         + str(command("node", "update", "--label-add", "NAME=VALUE", "NODE"))
     ),
-    Need.PLUGINS: "install the plugin on a node, or remove the driver: of its volume or logging",
-    Need.PLATFORM: "correct platform:, or use an image for the platform of the nodes",
-    Need.RESOURCES: "lower deploy: resources: reservations:, or add a node that has enough",
-    Need.RIGHTS: (
+    FilterKind.PLUGINS: (
+        "install the plugin on a node, or remove the driver: of its volume or logging"
+    ),
+    FilterKind.PLATFORM: "correct platform:, or use an image for the platform of the nodes",
+    FilterKind.RESOURCES: "lower deploy: resources: reservations:, or add a node that has enough",
+    FilterKind.RIGHTS: (
         "on a node, write service_rights = {rights} in shoald.toml, and run: systemctl reload "
         "shoald"
     ),
@@ -51,7 +54,7 @@ _REMEDIES = {
 
 
 @dataclasses.dataclass
-class Findings:
+class PreflightReport:
     """`problems` make the deployment fail unless the nodes change, and `refusals` in any case."""
 
     refusals: list[str] = dataclasses.field(default_factory=list)
@@ -63,25 +66,28 @@ class Findings:
         return [*self.refusals, *self.problems]
 
 
-def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Findings:
-    """`paths` says which nodes have the `needed_paths`. It is empty if they were not asked."""
-    found, nodes = Findings(), _Nodes(view, stack.name, paths)
-    deployed = {one.spec.name: one.spec for one in of_stack(view, stack.name, Service)}
+def check_stack(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> PreflightReport:
+    """`paths` says which nodes have the `required_host_paths`.
+
+    It is empty if they were not asked.
+    """
+    found, nodes = PreflightReport(), _Nodes(view, stack.name, paths)
+    deployed = {one.spec.name: one.spec for one in stack_objects(view, stack.name, Service)}
     found.risks += _dropped_routes(stack, deployed)
     without_socket = []
     for spec in filter(_has_tasks, stack.services):
         old = deployed.get(spec.name)
-        problems = [*nodes.obstacles(spec), *_missing_directories(view, nodes, spec, old)]
+        problems = [*nodes.blockers(spec), *_missing_directories(view, nodes, spec, old)]
         # A service that is stuck already must not keep the rest of its stack from being deployed.
-        known = set(nodes.obstacles(old)) if problems and old and _has_tasks(old) else set()
+        known = set(nodes.blockers(old)) if problems and old and _has_tasks(old) else set()
         for text in problems:
             (found.risks if text in known else found.problems).append(f"{spec.name}: {text}")
         # Each risk is named once: in the deployment that brings it.
         known = set(_risks(view, nodes, old)) if old else set()
         found.risks += [text for text in _risks(view, nodes, spec) if text not in known]
-        for path in set(DOCKER_SOCKETS) & set(needed_paths(spec)):
+        for path in set(DOCKER_SOCKETS) & set(required_host_paths(spec)):
             flag = f"--docker-socket {_socket_node(view, stack.name)}"
-            if old and path in needed_paths(old):
+            if old and path in required_host_paths(old):
                 if not nodes.with_path(view.find(Node), path):
                     found.risks.append(f"{spec.name}: no node has {path}; to grant it, add: {flag}")
             elif any(path in row.found or row.unknown == "old" for row in paths):
@@ -102,8 +108,8 @@ def examine(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> Finding
 
 def _dropped_routes(stack: StackSpec, deployed: dict[str, ServiceSpec]) -> Iterator[str]:
     """Routes are often in a second file, which is easy to forget."""
-    wishes = [extensions.parse_stored(spec) for spec in stack.services]
-    kept = {name for one in wishes for name in (*one.redirect, *(r.name for r in one.routes))}
+    settings = [extensions.parse_stored(spec) for spec in stack.services]
+    kept = {name for one in settings for name in (*one.redirect, *(r.name for r in one.routes))}
     for old in (deployed[spec.name] for spec in stack.services if spec.name in deployed):
         for route in extensions.parse_stored(old).routes:
             if route.name not in kept:
@@ -113,10 +119,10 @@ def _dropped_routes(stack: StackSpec, deployed: dict[str, ServiceSpec]) -> Itera
                 )
 
 
-def needed_paths(spec: ServiceSpec) -> list[str]:
+def required_host_paths(spec: ServiceSpec) -> list[str]:
     """Return the paths that a node has to have for `spec`, and does not provide by itself."""
     container = _container(spec)
-    created = {one.target for one in project_mounts.of(container) if one.kind == "host"}
+    created = {one.target for one in project_mounts.from_spec(container) if one.kind == "host"}
     sources = [
         mount.source
         for mount in container.mounts
@@ -129,7 +135,7 @@ def needed_paths(spec: ServiceSpec) -> list[str]:
     return [path for path in dict.fromkeys(sources) if path.startswith("/") and "{{" not in path]
 
 
-def bound_directories(spec: ServiceSpec) -> dict[str, str]:
+def bind_volume_paths(spec: ServiceSpec) -> dict[str, str]:
     """Return the `device` of each volume that binds a directory of its node."""
     found = {}
     for mount in local_volumes.volume_mounts(spec.task_template):
@@ -158,13 +164,13 @@ class _Nodes:
             if service.spec.labels.get(STACK) != stack
             for task in view.find(Task, service_id=service.id)
             if task.desired_state is TaskState.RUNNING
-            for port in demand(task).ports
+            for port in required_resources(task).ports
         }
 
-    def obstacles(self, spec: ServiceSpec) -> Iterator[str]:
-        nodes, reasons = self.suitable(spec)
+    def blockers(self, spec: ServiceSpec) -> Iterator[str]:
+        nodes, reasons = self.eligible_nodes(spec)
         yield from reasons
-        for path in needed_paths(spec):
+        for path in required_host_paths(spec):
             if path not in DOCKER_SOCKETS and not self.with_path(nodes, path):
                 yield (
                     f"no node that can run it has {path}; put it there, or remove it from the "
@@ -174,7 +180,7 @@ class _Nodes:
         ports = [port for port in ports if port[1]]
         for port in ports:
             if nodes and all((node.id, port) in self._port_users for node in nodes):
-                user = sight.named(self._port_users[nodes[0].id, port])
+                user = visibility.describe_if_visible(self._port_users[nodes[0].id, port])
                 yield f"port {port[1]} is in use on each node, as by {user}; publish another port"
                 break
         placement = spec.task_template.placement
@@ -183,17 +189,21 @@ class _Nodes:
             why = f"port {ports[0][1]} of a node" if ports else "max_replicas_per_node"
             yield f"not all replicas fit, because of {why}; remove that, or write replicas: {most}"
 
-    def suitable(self, spec: ServiceSpec) -> tuple[list[Node], list[str]]:
+    def eligible_nodes(self, spec: ServiceSpec) -> tuple[list[Node], list[str]]:
         """Return the nodes for `spec`, and the requirements that none of them meets."""
-        wishes = extensions.parse_stored(spec)
-        container = replace(_container(spec), devices=wishes.devices, privileged=wishes.privileged)
+        settings = extensions.parse_stored(spec)
+        container = replace(
+            _container(spec), devices=settings.devices, privileged=settings.privileged
+        )
         task = Task(
             id="trial",
             spec=replace(spec.task_template, container_spec=container),
             status=TaskStatus(state=TaskState.NEW),
             desired_state=TaskState.RUNNING,
         )
-        by_need = {one.need: one for one in filters(task, demand(task), self._set)}
+        by_need = {
+            one.need: one for one in filters_for_task(task, required_resources(task), self._set)
+        }
         nodes, reasons = self._all, []
         for need, remedy in _REMEDIES.items():
             if (rule := by_need.get(need)) is None or not nodes:
@@ -202,7 +212,7 @@ class _Nodes:
                 nodes = passed
             else:
                 why = rule.explain([self._infos[node.id] for node in nodes])
-                advice = remedy.format(rights=json.dumps(sorted(container.rights)))
+                advice = remedy.format(rights=json.dumps(sorted(container.required_privileges)))
                 reasons.append(f"no suitable node ({why}); {advice}")
         return nodes, reasons
 
@@ -214,9 +224,9 @@ class _Nodes:
 def _missing_directories(
     view: View, nodes: _Nodes, spec: ServiceSpec, old: ServiceSpec | None
 ) -> Iterator[str]:
-    for name, path in bound_directories(spec).items():
+    for name, path in bind_volume_paths(spec).items():
         # A volume that exists keeps its options, whatever checkout deploys it.
-        exists = records.get(view, name).copies or (old and name in bound_directories(old))
+        exists = records.get(view, name).copies or (old and name in bind_volume_paths(old))
         if not exists and not nodes.with_path(view.find(Node), path):
             yield (
                 f"no node has {path}, the device: of volume {name}; create it there. For a "
@@ -225,27 +235,31 @@ def _missing_directories(
 
 
 def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
-    is_database = databases.served_by(_container(spec)) is not None
+    is_database = databases.detect_database(_container(spec)) is not None
     for port in defaults.endpoint_ports(spec):
-        if (is_database or port.target_port in _DATABASE_PORTS) and means_all(port.host_ip):
+        if (is_database or port.target_port in _DATABASE_PORTS) and is_wildcard_address(
+            port.host_ip
+        ):
             yield (
                 f"{spec.name}: database port {port.target_port} is open to everybody who can reach "
                 "a node. Other services do not need that: remove it from ports:, or write "
                 f'"127.0.0.1:{port.published_port or port.target_port}:{port.target_port}"'
             )
             break
-    for path in needed_paths(spec):
-        suitable, _ = nodes.suitable(spec)
+    for path in required_host_paths(spec):
+        suitable, _ = nodes.eligible_nodes(spec)
         if 0 < len(having := nodes.with_path(suitable, path)) < len(suitable):
             yield (
                 f"{spec.name} fails on the nodes that lack {path}; write deploy: {{placement: "
-                f"{{constraints: [node.hostname == {name_of(having[0])}]}}}}"
+                f"{{constraints: [node.hostname == {hostname_or_id(having[0])}]}}}}"
             )
     # Others must not learn which volumes exist.
     for mount in local_volumes.volume_mounts(spec.task_template) if not restricted_caller() else ():
         is_external = not (mount.volume_options and STACK in mount.volume_options.labels)
         if is_external and "{{" not in mount.source and not records.get(view, mount.source).copies:
-            names = (one.id for one in records.every(view) if one.copies and not one.is_path)
+            names = (
+                one.id for one in records.list_all(view) if one.copies and not one.is_bind_mount
+            )
             similar = _similar_names(mount.source, [*names])
             yield (
                 f"{spec.name}: no node has the external volume {mount.source}, so it starts empty; "
@@ -264,21 +278,26 @@ def _socket_node(view: View, stack: str) -> str:
     """Suggest the node with the stack's volumes, or else a worker, whose socket can do less."""
     homes = {
         copy.node_id
-        for service in of_stack(view, stack, Service)
-        for record in records.of_service(view, service)
-        for copy in records.in_use(view, record)
+        for service in stack_objects(view, stack, Service)
+        for record in records.list_for_service(view, service)
+        for copy in records.copies_in_use(view, record)
     }
 
     def rank(node: Node) -> tuple[bool, bool, bool, str]:
-        return node.id not in homes, not is_ready(node), bool(node.manager_status), name_of(node)
+        return (
+            node.id not in homes,
+            not is_ready(node),
+            bool(node.manager_status),
+            hostname_or_id(node),
+        )
 
-    return name_of(min(view.find(Node), key=rank))
+    return hostname_or_id(min(view.find(Node), key=rank))
 
 
 def _has_tasks(spec: ServiceSpec) -> bool:
     """Whether a deployment waits for tasks of `spec`."""
     if spec.mode.is_job:
-        return is_one_time(spec)
+        return is_one_time_job(spec)
     return spec.mode.global_ is not None or defaults.replicas(spec) > 0
 
 

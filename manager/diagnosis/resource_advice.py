@@ -4,11 +4,11 @@ import bisect
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from manager.diagnosis.advice import Advice, listed, update_command
-from manager.diagnosis.survey import Case, Refusal
-from manager.queries.nodes import name_of
+from manager.diagnosis.advice import Advice, format_names, service_update_command
+from manager.diagnosis.placement_analyzer import NodeRejection, PlacementFailure
+from manager.queries.nodes import hostname_or_id
 from manager.scheduler.nodeinfo import NodeInfo
-from manager.scheduler.task_demand import Amount, demand
+from manager.scheduler.task_resources import ResourceAmount, required_resources
 
 _MIB = 1 << 20
 _CPU = 10**9
@@ -29,10 +29,10 @@ class _Resource(NamedTuple):
         return max(self.total(info) - self.used(info), 0) // self.unit * self.unit
 
 
-def too_little(case: Case) -> Advice:
+def explain_resource_shortage(case: PlacementFailure) -> Advice:
     """Return what the nodes have free, and the largest reservations with which the tasks fit."""
     service, tasks, first, refusals = case.service, case.tasks, case.task, case.refusals
-    need = demand(first)
+    need = required_resources(first)
     most = first.spec.placement.max_replicas if first.spec.placement is not None else 0
     if first.node_id or need.ports:
         most = 1
@@ -49,9 +49,9 @@ def too_little(case: Case) -> Advice:
         if amount < resource.asked:
             flags += resource.flags(amount)
         room = _room(free, room, amount)
-    ways = ("reserve less: " + update_command(service, *flags),) if flags else ()
-    others = f"let other services reserve less on {case.names}"
-    return Advice(tuple(reasons), (*ways, *case.more_nodes, others))
+    ways = ("reserve less: " + service_update_command(service, *flags),) if flags else ()
+    others = f"let other services reserve less on {case.node_names}"
+    return Advice(tuple(reasons), (*ways, *case.add_node_remedies, others))
 
 
 def _room(free: Sequence[int], room: Sequence[int], amount: int) -> list[int]:
@@ -69,16 +69,19 @@ def _largest(resource: _Resource, free: Sequence[int], room: Sequence[int], want
     return amounts[too_large - 1]
 
 
-def _free_text(resource: _Resource, refusals: Sequence[Refusal]) -> str:
+def _free_text(resource: _Resource, refusals: Sequence[NodeRejection]) -> str:
     shown = resource.shown
     each = (
-        f"{shown(resource.free(r.info))} of {shown(resource.total(r.info))} on {name_of(r.node)}"
+        f"{shown(resource.free(r.info))} of {shown(resource.total(r.info))} on "
+        f"{hostname_or_id(r.node)}"
         for r in sorted(refusals, key=lambda r: -resource.free(r.info))
     )
-    return f"a task reserves {shown(resource.asked)} {resource.name}; available: {listed(each)}"
+    return (
+        f"a task reserves {shown(resource.asked)} {resource.name}; available: {format_names(each)}"
+    )
 
 
-def _resources(asked: Amount) -> Iterator[_Resource]:
+def _resources(asked: ResourceAmount) -> Iterator[_Resource]:
     if asked.memory_bytes:
         yield _Resource(
             name="of memory",

@@ -15,25 +15,35 @@ from common.model.task import Task, TaskState
 from common.probes.http_probe import RESPONSE_S
 from common.protocol.problem import Problem
 from common.waiting import at_most
-from manager.diagnosis.advice import REASONS_MAX, listed, update_command
-from manager.queries.nodes import name_of
+from manager.diagnosis.advice import REASONS_MAX, format_names, service_update_command
+from manager.queries.nodes import hostname_or_id
 from manager.routes import proxy_service
-from manager.routes.listing import routes_of
-from manager.routes.status import RouteStatus, hanging_proxies, representatives, statuses, tried
-from manager.routes.traffic import Traffic
+from manager.routes.listing import service_routes
+from manager.routes.status import (
+    RouteStatus,
+    probe_routes,
+    route_statuses,
+    sample_routes,
+    unresponsive_proxies,
+)
+from manager.routes.traffic_history import TrafficHistory
 from manager.store.view import View
 
 RETRIES, RETRY_S = 2, 1.0  # a single response with an error is no outage
 TOTAL_S = 22.0  # other managers wait 30 seconds for the leader's answer
 
 
-async def tried_routes(view: View, services: Sequence[Service], own_id: str) -> list[Problem]:
+async def probe_through_proxy(
+    view: View, services: Sequence[Service], own_id: str
+) -> list[Problem]:
     """Try some routes for each port of each of `services`. Return the problems."""
-    some = representatives(statuses(view, (one for of in services for one in routes_of(of))))
+    some = sample_routes(
+        route_statuses(view, (one for of in services for one in service_routes(of)))
+    )
     if not some and all(service.spec.name != routes.PROXY for service in services):
         return []
     answers, hanging = await asyncio.gather(
-        _try_with_retries(view, some, own_id), hanging_proxies(view)
+        _try_with_retries(view, some, own_id), unresponsive_proxies(view)
     )
     return [*route_problems(view, answers), *_proxy_problems(view, hanging)]
 
@@ -41,7 +51,7 @@ async def tried_routes(view: View, services: Sequence[Service], own_id: str) -> 
 async def _try_with_retries(view: View, some: list[RouteStatus], own_id: str) -> list[RouteStatus]:
     clock = asyncio.get_running_loop().time
     start = clock()
-    answers = {one.name: one for one in await tried(view, some, own_id)}
+    answers = {one.name: one for one in await probe_routes(view, some, own_id)}
     # Silence has lasted by now, but a connection can also break at once.
     is_early = clock() - start < RESPONSE_S
     async with at_most(start + TOTAL_S - clock()):
@@ -49,18 +59,19 @@ async def _try_with_retries(view: View, some: list[RouteStatus], own_id: str) ->
             failing = [
                 one
                 for one in answers.values()
-                if not one.works and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
+                if not one.is_working
+                and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
             ]
             if failing:
                 await asyncio.sleep(RETRY_S)
-                answers |= {one.name: one for one in await tried(view, failing, own_id)}
+                answers |= {one.name: one for one in await probe_routes(view, failing, own_id)}
     return [*answers.values()]
 
 
 def traffic_problems(
     view: View,
     services: Iterable[Service],
-    traffic: Traffic,
+    traffic: TrafficHistory,
     known: Iterable[Problem],
     now: dt.datetime,
 ) -> Iterator[Problem]:
@@ -71,14 +82,14 @@ def traffic_problems(
         starts = [one.updated_at for one in tasks if one.status.state is TaskState.RUNNING]
         failing = {
             route.name: found
-            for route in routes_of(service)
+            for route in service_routes(service)
             if starts and route.check != routes.CHECK_OFF
-            if (found := traffic.lasting_errors(route.name, min(starts), now))
+            if (found := traffic.persistent_errors(route.name, min(starts), now))
         }
         if failing:
             yield Problem.for_service(
                 service,
-                text=f"answers with errors at {listed(failing)}",
+                text=f"answers with errors at {format_names(failing)}",
                 since=min(one.at for one in failing.values()),
                 reasons=tuple(
                     f"{one.errors} of {one.requests} recent requests for {name} got a 5xx status"
@@ -99,9 +110,9 @@ def _proxy_problems(view: View, hanging: list[Node]) -> Iterator[Problem]:
             kind="service",
             id=proxy.id,
             name=routes.PROXY,
-            text=f"does not answer on {listed(map(name_of, hanging))}",
+            text=f"does not answer on {format_names(map(hostname_or_id, hanging))}",
             reasons=("its task takes connections there, but hangs or is overloaded",),
-            remedy="replace its tasks: " + update_command(proxy, "--force"),
+            remedy="replace its tasks: " + service_update_command(proxy, "--force"),
         )
 
 
@@ -116,11 +127,11 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
         what = "answers with errors" if own[0].status else "does not answer"
         what = "is in maintenance" if own[0].maintenance else what
         yield Problem(
-            severity="warning" if own[0].works else "error",
+            severity="warning" if own[0].is_working else "error",
             kind="service",
             id=id,
             name=own[0].service,
-            text=f"{what} at {listed(route.name for route in own)}",
+            text=f"{what} at {format_names(route.name for route in own)}",
             reasons=(reason,),
             remedy=remedy,
         )
@@ -129,7 +140,9 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
 def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     """Return the reason why `route` does not answer, and the remedy; or None."""
     if (proxy := proxy_service.find(view)) is None:
-        return f"service {routes.PROXY} was removed", "create it again: " + update_command(service)
+        return f"service {routes.PROXY} was removed", "create it again: " + service_update_command(
+            service
+        )
     if not route.proxies:
         return "no proxy runs on any node", "see why: " + command("why", routes.PROXY)
     if route.answer == routes.NO_ROUTE:
@@ -139,7 +152,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + command("service", "logs", routes.PROXY)
             + OR
             + "replace the proxy's tasks: "
-            + update_command(proxy, "--force"),
+            + service_update_command(proxy, "--force"),
         )
     if route.answer == routes.NO_TASK:
         return (
@@ -150,18 +163,18 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
         )
     if route.answer == routes.NO_RESPONSE:
         return (
-            route.result,
+            route.result_text,
             "see its log: "
             + command("service", "logs", service.spec.name)
             + OR
             + "if it hangs, add a health check, and replace its tasks: "
-            + update_command(service, "--force"),
+            + service_update_command(service, "--force"),
         )
     if route.maintenance:
-        return f"{route.result} with Retry-After", "end the application's maintenance mode"
-    if route.status and not route.works:
+        return f"{route.result_text} with Retry-After", "end the application's maintenance mode"
+    if route.status and not route.is_working:
         return (
-            route.result,
+            route.result_text,
             "see its log, and those of the services behind it: "
             + command("service", "logs", service.spec.name)
             + OR

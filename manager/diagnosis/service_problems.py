@@ -9,50 +9,53 @@ from msgspec.structs import replace
 from common.model.node import Node, NodeState
 from common.model.remedy import command
 from common.model.service import Service
-from common.model.stack_run import is_run
+from common.model.stack_run import is_one_off_run
 from common.model.task import Task, TaskState
-from common.problem_order import causes_first
+from common.problem_order import sort_causes_first
 from common.protocol.problem import Problem
-from manager.api.services import ServiceStatus, status_of
-from manager.diagnosis import job_advice, outage, update_advice, volume_problems
-from manager.diagnosis.advice import REASONS_MAX, counted
-from manager.diagnosis.placement_advice import nowhere
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, waits
+from manager.api.services import ServiceStatus, count_service_tasks
+from manager.diagnosis import job_problems, outage_timing, update_advice, volume_problems
+from manager.diagnosis.advice import REASONS_MAX, format_count
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.placement_advice import explain_no_eligible_node
+from manager.diagnosis.placement_analyzer import PlacementAnalyzer
+from manager.diagnosis.task_advice import explain_missing_tasks, is_waiting_to_run
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies, rebalance
-from manager.orchestrator.global_services import takes_new
+from manager.orchestrator.global_services import accepts_new_task
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
-from manager.queries.nodes import name_of
-from manager.specs import extensions, unnamed_volumes
+from manager.queries import ephemeral_data
+from manager.queries.nodes import hostname_or_id
+from manager.specs import extensions
 from manager.specs.local_volumes import has_local_data
-from manager.specs.servers import is_server
+from manager.specs.long_running import must_keep_running
 from manager.store.view import View
 from manager.verdicts import progress
-from manager.volume_rules import hazards, sharing
+from manager.volume_rules import data_risks, sharing
 
-CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
+MAX_CLOCK_SKEW = dt.timedelta(
+    seconds=5
+)  # tasks have the times of nodes, events those of the leader
 
 
 def service_problems(snapshot: ClusterSnapshot) -> list[Problem]:
-    view, survey, found = snapshot.view, Survey(snapshot.view), list[Problem]()
+    view, survey, found = snapshot.view, PlacementAnalyzer(snapshot.view), list[Problem]()
     down = {node.id for node in snapshot.nodes if node.status.state is NodeState.DOWN}
     for service in snapshot.focus or view.find(Service):
         tasks = view.find(Task, service_id=service.id)
-        status = status_of(service, tasks, down)
+        status = count_service_tasks(service, tasks, down)
         found += check_service(survey, service, tasks, status, snapshot.history)
-    return in_order(found)
+    return sort_problems(found)
 
 
-def in_order(problems: Sequence[Problem]) -> list[Problem]:
+def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
     """Return errors before warnings, and each cause before the services that wait for it."""
-    return causes_first(problems, lambda one: (one.severity, one.name, one.waits_for))
+    return sort_causes_first(problems, lambda one: (one.severity, one.name, one.waits_for))
 
 
 def check_service(
-    survey: Survey,
+    survey: PlacementAnalyzer,
     service: Service,
     tasks: Sequence[Task],
     status: ServiceStatus,
@@ -61,18 +64,19 @@ def check_service(
     """Yield a problem if an update or rollback is paused or stuck, or if too few tasks are running.
 
     Tasks that wait for their files, or run without them, are a problem of their own. Jobs need no
-    running tasks; `job_advice.py` has their problems.
+    running tasks; `job_problems.py` has their problems.
     """
-    if service.pending_delete or is_run(service):  # the client of a run hears of its problems
+    # The client of a run hears of its problems.
+    if service.pending_delete or is_one_off_run(service):
         return
     for problem in _of_service(survey, service, tasks, status, history):
-        unmet = dependencies.unmet(survey.view, service)
+        unmet = dependencies.find_unmet(survey.view, service)
         names = tuple(other.spec.name for _, other in unmet if other is not None)
         yield replace(problem, waits_for=names)
 
 
 def _of_service(
-    survey: Survey,
+    survey: PlacementAnalyzer,
     service: Service,
     tasks: Sequence[Task],
     status: ServiceStatus,
@@ -81,63 +85,67 @@ def _of_service(
     view, state = survey.view, service.update_status
     if state is not None and state.state in ("paused", "rollback_paused"):
         text = f"its {'update' if state.state == 'paused' else 'rollback'} is paused"
-        advice = update_advice.paused(survey, service, tasks)
+        advice = update_advice.explain_paused_update(survey, service, tasks)
         yield advice.to_problem(service, text, state.started_at)
     explained = 0  # number of tasks that wait for their volumes
     if has_local_data(service.spec.task_template):
         waiting: dict[Problem, dt.datetime] = {}
-        for task in filter(waits, tasks):
-            if problem := volume_problems.waiting(view, service, task):
+        for task in filter(is_waiting_to_run, tasks):
+            if problem := volume_problems.check_waiting_task(view, service, task):
                 waiting.setdefault(problem, task.created_at)
                 explained += 1
         for problem, since in islice(waiting.items(), REASONS_MAX):
             yield replace(problem, since=since)
-        yield from islice(hazards.lasting(view, service), REASONS_MAX)
-        if problem := volume_problems.without_backups(service):
+        yield from islice(data_risks.find_volume_hazards(view, service), REASONS_MAX)
+        if problem := volume_problems.check_backup_coverage(service):
             yield problem
-    if problem := volume_problems.without_backup_job(view, service):
+    if problem := volume_problems.check_backup_job(view, service):
         yield problem
-    yield from unnamed_volumes.of_tasks(service, tasks)
+    yield from ephemeral_data.task_data_loss_risks(service, tasks)
     if service.spec.mode.global_ is not None and status.desired_tasks:
-        desired = status.desired_tasks + _abandoned(view, service, tasks)
+        desired = status.desired_tasks + _count_abandoned_nodes(view, service, tasks)
         status = replace(status, desired_tasks=desired)
     running, wanted = status.running_tasks, status.desired_tasks
     if service.spec.mode.is_job:
-        yield from job_advice.check_job(survey, service, tasks, explained)
+        yield from job_problems.check_job(survey, service, tasks, explained)
     elif running + explained < wanted:
-        problem = _too_few(survey, service, tasks, status, history)
-        # The judge excuses replicas whose node is away, and commands that are meant to end.
-        is_ready = progress.of_service(view, service, None).is_ready
+        problem = _missing_tasks_problem(survey, service, tasks, status, history)
+        # The verdict excuses replicas whose node is away, and commands that are meant to end.
+        is_ready = progress.evaluate_service(view, service, None).is_ready
         yield replace(problem, severity="warning") if is_ready else problem
     elif not wanted and service.spec.mode.global_ is not None:
-        if not (advice := nowhere(survey, service)).passes:
-            severity = "error" if is_server(service) else "warning"
+        if not (advice := explain_no_eligible_node(survey, service)).passes:
+            severity = "error" if must_keep_running(service) else "warning"
             yield advice.to_problem(service, "runs on no node", severity=severity)
-        elif not (advice := advice_for(survey, service, tasks)).passes:
+        elif not (advice := explain_missing_tasks(survey, service, tasks)).passes:
             yield advice.to_problem(service, "runs on no node")
-    elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):
+    elif (
+        state
+        and not explained
+        and (stuck := update_advice.explain_stuck_update(survey, service, tasks))
+    ):
         what = "rollback" if state.state == "rollback_started" else "update"
         yield stuck.to_problem(service, f"its {what} waits", state.started_at)
     elif crowded := _replicas_on_one_node(survey, service, tasks):
         yield crowded
 
 
-def _abandoned(view: View, service: Service, tasks: Sequence[Task]) -> int:
+def _count_abandoned_nodes(view: View, service: Service, tasks: Sequence[Task]) -> int:
     """Count the nodes whose failed task of a global service is not replaced.
 
     As in Docker, the service's status leaves them out of the desired tasks.
     """
     return sum(
-        takes_new(service.spec, node)
+        accepts_new_task(service.spec, node)
         for slot in TaskPlan(tasks).slots().values()
-        if not slot.active and has_exited(slot.latest)
-        if slot.latest.status.state is not TaskState.COMPLETE or is_server(service)
-        if (node := view.get(Node, slot.latest.node_id)) is not None
+        if not slot.active and has_exited(slot.latest_task)
+        if slot.latest_task.status.state is not TaskState.COMPLETE or must_keep_running(service)
+        if (node := view.get(Node, slot.latest_task.node_id)) is not None
     )
 
 
-def _too_few(
-    survey: Survey,
+def _missing_tasks_problem(
+    survey: PlacementAnalyzer,
     service: Service,
     tasks: Sequence[Task],
     status: ServiceStatus,
@@ -145,22 +153,24 @@ def _too_few(
 ) -> Problem:
     """Return a problem that explains why fewer tasks run than the service should have."""
     failures = [one for one in history if one.id == service.id and one.node_id]
-    since = outage.start(survey.view, service, tasks, failures)
-    text = f"{status.running_tasks} of {counted(status.desired_tasks, 'task')} running"
-    found = advice_for(survey, service, tasks).to_problem(service, text, since)
+    since = outage_timing.outage_start(survey.view, service, tasks, failures)
+    text = f"{status.running_tasks} of {format_count(status.desired_tasks, 'task')} running"
+    found = explain_missing_tasks(survey, service, tasks).to_problem(service, text, since)
     count = sum(one.count for one in failures)
-    if not count or (since is not None and all(one.at < since - CLOCKS_APART for one in failures)):
+    if not count or (
+        since is not None and all(one.at < since - MAX_CLOCK_SKEW for one in failures)
+    ):
         return found  # earlier failures have nothing to do with this problem
-    tried = f"{counted(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
+    tried = f"{format_count(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
     return replace(found, tried=tried)
 
 
 def _after_failures(service: Service, tasks: Iterable[Task]) -> str:
     """Return what follows the failures of `tasks`, as the end of a sentence."""
-    slots = [slot for slot in TaskPlan(tasks).slots().values() if has_exited(slot.latest)]
+    slots = [slot for slot in TaskPlan(tasks).slots().values() if has_exited(slot.latest_task)]
     allowed = set()
     for slot in slots:
-        last = slot.latest
+        last = slot.latest_task
         context = ServiceContext(service, lambda _: None, now=last.updated_at, new_id=str)
         allowed.add(may_restart(context, slot, last, last.updated_at))
     if False in allowed:
@@ -169,28 +179,36 @@ def _after_failures(service: Service, tasks: Iterable[Task]) -> str:
 
 
 def _replicas_on_one_node(
-    survey: Survey, service: Service, tasks: Sequence[Task]
+    survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]
 ) -> Problem | None:
     """Return a warning if all replicas share a node, and one could move."""
     view = survey.view
     places = [task.node_id for task in tasks if task.desired_state is TaskState.RUNNING]
-    if len(places) < 2 or len(set(places)) > 1 or survey.is_spent or rebalance.is_busy(service):
+    if (
+        len(places) < 2
+        or len(set(places)) > 1
+        or survey.is_work_limit_reached
+        or rebalance.has_unfinished_update(service)
+    ):
         return None
     needs_force = not rebalance.is_movable(service)
-    if (needs_force and not _may_force(service)) or sharing.stays(view, service):
+    if (needs_force and not _may_force(service)) or sharing.is_pinned_to_home(view, service):
         return None
     node = view.get(Node, places[0])
-    if node is None or not survey.can_spread(rebalance.movable_tasks(view, service)):
+    if node is None or not survey.can_rebalance(rebalance.movable_tasks(view, service)):
         return None
     way = "spread them" + ", if the other nodes have the files that it mounts" * needs_force
     spread = command("service", "rebalance", *["--force"] * needs_force, service.spec.name)
     reason = "if that node fails, the service is down until new tasks have started"
-    text = f"all its replicas run on {name_of(node)}"
+    text = f"all its replicas run on {hostname_or_id(node)}"
     return Problem.for_service(service, text, f"{way}: " + spread, (reason,), "warning")
 
 
 def _may_force(service: Service) -> bool:
     """Whether only read-only mounts keep the service's tasks from moving."""
-    wishes, spec = extensions.parse_stored(service.spec), service.spec.task_template.container_spec
+    settings, spec = (
+        extensions.parse_stored(service.spec),
+        service.spec.task_template.container_spec,
+    )
     writes = spec is not None and any(not m.read_only and m.type != "tmpfs" for m in spec.mounts)
-    return not (writes or wishes.pack or wishes.rebalance is False)
+    return not (writes or settings.pack or settings.rebalance is False)

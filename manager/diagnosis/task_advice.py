@@ -12,33 +12,40 @@ from collections.abc import Iterator, Sequence
 from common.model import extension_labels, route_label
 from common.model.network import Network
 from common.model.node import Node, NodeState
-from common.model.remedy import OR, Words, command, joined
+from common.model.remedy import OR, Words, command, join_remedies
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reasons import START_OVERDUE, Reason
-from manager.control.chunked import by_age
+from manager.control.chunked_iteration import by_age
 from manager.diagnosis import failure_advice, placement_advice
-from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update_command
-from manager.diagnosis.survey import Survey
-from manager.diagnosis.volume_change_advice import remedy_for_delay
-from manager.local_volumes import changes
+from manager.diagnosis.advice import (
+    Advice,
+    format_count,
+    format_names,
+    scale_down_remedies,
+    service_update_command,
+    start_node_remedy,
+)
+from manager.diagnosis.placement_analyzer import PlacementAnalyzer
+from manager.diagnosis.volume_move_advice import stalled_change_remedy
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     TaskPlan,
     has_completed,
     has_exited,
-    key_of,
     node_is_down,
+    slot_key,
 )
-from manager.orchestrator.restart import has_given_up, stop_limit
-from manager.queries.nodes import name_of
+from manager.orchestrator.restart import has_exhausted_restarts, stop_timeout
+from manager.queries.nodes import hostname_or_id
 from manager.specs import extensions
-from manager.specs.backup_names import restore_name
+from manager.specs.backup_job_names import restore_job_name
 from manager.specs.local_volumes import has_local_data
-from manager.specs.servers import is_server
-from manager.specs.task_dirty import is_dirty
+from manager.specs.long_running import must_keep_running
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
+from manager.volume_operations import change_types
 
 CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
 LONG_DELAY = dt.timedelta(seconds=30)  # a shorter restart delay is not worth a command
@@ -48,12 +55,14 @@ _LISTEN = (
 )
 
 
-def waits(task: Task) -> bool:
+def is_waiting_to_run(task: Task) -> bool:
     """Whether `task` should run, but does not run yet."""
     return task.desired_state.to_run and task.status.state < TaskState.RUNNING
 
 
-def advice_for(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+def explain_missing_tasks(
+    survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]
+) -> Advice:
     """Return why `tasks`, which are all tasks of `service`, do not all run, and what to do."""
     found = [*_causes(survey, service, tasks)]
     found = [cause for cause in found if not cause.passes] or found
@@ -63,9 +72,9 @@ def advice_for(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advic
     return Advice(tuple(reasons), found[0].ways, found[0].passes)
 
 
-def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
+def _causes(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
     view = survey.view
-    waiting = [task for task in tasks if waits(task)]
+    waiting = [task for task in tasks if is_waiting_to_run(task)]
     held: dict[tuple[object, ...], list[Task]] = {}
     for task in waiting:
         if task.status.err and not task.status.state.has_node:
@@ -73,51 +82,57 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
             held.setdefault(step, []).append(task)
     for group in sorted(held.values(), key=len, reverse=True)[:2]:
         found = _before_node(survey, service, group)
-        said = f"{group[0].status.err} ({counted(len(group), 'task')})"
+        said = f"{group[0].status.err} ({format_count(len(group), 'task')})"
         yield Advice((said, *found.reasons), found.ways, found.passes)
     yield from _on_lost_nodes(view, service, tasks)
-    if (ended := last_ended(view, service, tasks)) is not None:
-        yield after_end(view, service, tasks, ended)
+    if (ended := last_exited_task(view, service, tasks)) is not None:
+        yield explain_task_exit(view, service, tasks, ended)
     if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
-        said = f"{closed[0].status.err} ({counted(len(closed), 'task')})"
+        said = f"{closed[0].status.err} ({format_count(len(closed), 'task')})"
         yield Advice((said,), _LISTEN)
     if failing := [task for task in waiting if task.status.reason is Reason.BAD_RESPONSE]:
-        said = f"{failing[0].status.err} ({counted(len(failing), 'task')})"
+        said = f"{failing[0].status.err} ({format_count(len(failing), 'task')})"
         yield Advice((said,), ("see its log: " + command("service", "logs", service.spec.name),))
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
     if coming:
         steps = Counter(_step(view, task) for task in coming)
-        reasons = (f"{counted(count, 'task')} {step}" for step, count in steps.most_common())
+        reasons = (f"{format_count(count, 'task')} {step}" for step, count in steps.most_common())
         yield Advice(tuple(reasons), (_watch(service),), passes=True)
 
 
-def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+def _before_node(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) -> Advice:
     task, move = tasks[0], service.volume_move
     if move is not None and task.status.reason is Reason.VOLUME_MOVING:
         if move.error:
-            return Advice((), (remedy_for_delay(survey.view, changes.read(move)),))
-        follow = command("volume", "wait", move.volumes[0])
+            return Advice((), (stalled_change_remedy(survey.view, change_types.from_stored(move)),))
+        follow = command("volume", "wait", move.volume_names[0])
         return Advice(
             (), ("wait: the tasks start when the volume is ready; see: " + follow,), passes=True
         )
     if task.waits_for:
-        return for_dependencies(survey.view, service)
+        return explain_dependencies(survey.view, service)
     if task.status.state is TaskState.NEW:
         return _without_addresses(survey.view, service, tasks)
-    return placement_advice.without_node(survey, service, tasks)
+    return placement_advice.explain_unscheduled(survey, service, tasks)
 
 
-def for_dependencies(view: View, service: Service) -> Advice:
+def explain_dependencies(view: View, service: Service) -> Advice:
     """Return the advice for a service whose tasks or update wait for other services."""
-    wishes = extensions.parse_stored(service.spec)
-    if wishes.backup_of and wishes.before_backup and not dependencies.is_prepared(service):
+    settings = extensions.parse_stored(service.spec)
+    if (
+        settings.backup_of
+        and settings.before_backup
+        and not dependencies.has_backup_hook_succeeded(service)
+    ):
         if service.prepared_run is None or not service.prepared_run.error:
             return Advice((), ("wait: the backup starts when the command has ended",), passes=True)
-        return Advice((), (f"correct the command --backup-before of service {wishes.backup_of}",))
-    unmet = dict(dependencies.unmet(view, service))
-    kept = ",".join(f"{d.name}:{d.condition}" for d in wishes.depends_on if d not in unmet)
-    without = "do not wait for it: " + update_command(service, "--depends-on", kept)
-    if missing := listed(shlex.quote(dep.name) for dep, found in unmet.items() if found is None):
+        return Advice((), (f"correct the command --backup-before of service {settings.backup_of}",))
+    unmet = dict(dependencies.find_unmet(view, service))
+    kept = ",".join(f"{d.name}:{d.condition}" for d in settings.depends_on if d not in unmet)
+    without = "do not wait for it: " + service_update_command(service, "--depends-on", kept)
+    if missing := format_names(
+        shlex.quote(dep.name) for dep, found in unmet.items() if found is None
+    ):
         return Advice((), (f"create the service {missing}", without))
     queue, seen = deque(filter(None, unmet.values())), {service.id}
     while queue and len(seen) <= CHAIN_MAX:
@@ -125,7 +140,7 @@ def for_dependencies(view: View, service: Service) -> Advice:
         if other.id in seen:
             continue
         seen.add(other.id)
-        further = [found for _, found in dependencies.unmet(view, other)]
+        further = [found for _, found in dependencies.find_unmet(view, other)]
         if None in further or _is_stuck(view, other):
             name = other.spec.name
             way = f"fix {name} first; see: " + command("why", name)
@@ -134,7 +149,7 @@ def for_dependencies(view: View, service: Service) -> Advice:
             ways = (way,) if is_needed else (way, without)
             return Advice((f"{name} will not become ready by itself",), ways)
         queue += filter(None, further)
-    names = listed(found.spec.name for found in unmet.values() if found is not None)
+    names = format_names(found.spec.name for found in unmet.values() if found is not None)
     return Advice((), (f"wait until {names or 'the other service'} is ready",), passes=True)
 
 
@@ -146,34 +161,38 @@ def _is_stuck(view: View, service: Service) -> bool:
         not task.desired_state.to_run or task.status.state.has_ended for task in tasks
     ):
         return True
-    return last_ended(view, service, tasks) is not None or any(
+    return last_exited_task(view, service, tasks) is not None or any(
         task.status.reason in START_OVERDUE or not task.status.state.has_node
         for task in tasks
-        if waits(task) and task.status.err and not task.waits_for
+        if is_waiting_to_run(task) and task.status.err and not task.waits_for
     )
 
 
 def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> Advice:
     """Return the advice for tasks to which the allocator cannot give addresses or ports."""
     task = tasks[0]
-    wishes = task.spec.networks or service.spec.networks
-    networks = [(wish, network) for wish in wishes if (network := view.get(Network, wish.target))]
-    for wish, network in networks:
+    attachments = task.spec.networks or service.spec.networks
+    networks = [
+        (attachment, network)
+        for attachment in attachments
+        if (network := view.get(Network, attachment.target))
+    ]
+    for attachment, network in networks:
         name = network.spec.name
-        if network.allocation_error or task.status.subject == name:
+        if network.allocation_error or task.status.blocking_resource == name:
             new = f"{name}-2"
-            aliases = "".join(f",alias={alias}" for alias in wish.aliases)
+            aliases = "".join(f",alias={alias}" for alias in attachment.aliases)
             added = f"name={new}{aliases}" if aliases else new
             steps = (
                 command("network", "create", "--driver", "overlay", *_flags_of(network), new),
-                update_command(service, "--network-rm", name, "--network-add", added),
+                service_update_command(service, "--network-rm", name, "--network-add", added),
             )
-            way = "move it, and the services that it talks to, to a new network: " + joined(
+            way = "move it, and the services that it talks to, to a new network: " + join_remedies(
                 "; ", steps
             )
             if network.allocation_error:
                 return Advice((), (f"remove the network that is in the way of {name}", way))
-            return Advice((), (way, *fewer(service, len(tasks))))
+            return Advice((), (way, *scale_down_remedies(service, len(tasks))))
     ports = service.spec.endpoint_spec.ports if service.spec.endpoint_spec is not None else ()
     used = {
         (port.protocol, port.published_port)
@@ -184,7 +203,9 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
     for port in ports:
         if port.publish_mode != "host" and (port.protocol, port.published_port) in used:
             target = f"{port.target_port}/{port.protocol}"
-            change = update_command(service, "--publish-rm", target, "--publish-add", target)
+            change = service_update_command(
+                service, "--publish-rm", target, "--publish-add", target
+            )
             return Advice((), ("let the cluster choose a free port: " + change,))
     return Advice((), ("free what is named, or change the service's networks or ports",))
 
@@ -198,7 +219,7 @@ def _flags_of(network: Network) -> list[str]:
         "--ipv6": spec.enable_ipv6,
     }
     flags = [flag for flag, is_on in wanted.items() if is_on]
-    return [*flags, "--opt", "encrypted"] if spec.encrypted else flags
+    return [*flags, "--opt", "encrypted"] if spec.is_encrypted else flags
 
 
 def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
@@ -206,50 +227,53 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
     ids = {t.node_id for t in tasks if t.desired_state.to_run and t.status.state.on_node}
     nodes = (view.get(Node, id) for id in sorted(ids))
     if down := [n for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
-        ways = [start(down[0])]
+        ways = [start_node_remedy(down[0])]
         if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
             ways.append(
-                "replace them without waiting: " + update_command(service, "--loss-grace", "0s")
+                "replace them without waiting: "
+                + service_update_command(service, "--loss-grace", "0s")
             )
-        names = listed(map(name_of, down))
+        names = format_names(map(hostname_or_id, down))
         yield Advice((f"it has tasks on a node that is down: {names}",), tuple(ways))
 
 
-def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:
+def last_exited_task(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:
     """Return the last task that ended by itself, and that no task has followed that ran.
 
     If the service has been changed since, and a new task is on its way, the end does not count.
     Failures come first, because an end with exit code 0 may be intended.
     """
-    newest = {key_of(task): task for task in sorted(tasks, key=by_age) if not waits(task)}
-    coming = {key_of(task) for task in tasks if waits(task)}
+    newest = {
+        slot_key(task): task for task in sorted(tasks, key=by_age) if not is_waiting_to_run(task)
+    }
+    coming = {slot_key(task) for task in tasks if is_waiting_to_run(task)}
     run = service.job_status.job_iteration if service.job_status is not None else None
     ended = [
         task
         for key, task in newest.items()
         if has_exited(task) and not has_completed(task) and task.job_iteration == run
         if task.desired_state is not TaskState.REMOVE
-        if key not in coming or not is_dirty(service, task, view.get(Node, task.node_id))
+        if key not in coming or not is_task_outdated(service, task, view.get(Node, task.node_id))
     ]
     failed = [task for task in ended if task.status.state is not TaskState.COMPLETE]
     return max(failed or ended, key=lambda task: task.status.timestamp, default=None)
 
 
-def start_again(service: Service) -> Words:
+def restart_remedy(service: Service) -> Words:
     """Return how to start a service or job that has given up."""
     of = extensions.parse_stored(service.spec).backup_of
-    if of and service.spec.name == restore_name(of):  # by itself, it would replace no volume
+    if of and service.spec.name == restore_job_name(of):  # by itself, it would replace no volume
         remove = command("service", "rm", service.spec.name)
         return (
             f"if the cause is gone, repeat the restore of {of}" + OR + "leave it at that: " + remove
         )
-    return "if the cause is gone, start it again: " + update_command(service, "--force")
+    return "if the cause is gone, start it again: " + service_update_command(service, "--force")
 
 
-def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
+def explain_task_exit(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
     """Return the advice for the task `ended`, and for the restart that follows it, or does not."""
     node = view.get(Node, ended.node_id)
-    place = name_of(node) if node is not None else "a removed node"
+    place = hostname_or_id(node) if node is not None else "a removed node"
     is_done = ended.status.state is TaskState.COMPLETE
     error = ended.status.err or ended.status.message or "no reason was reported"
     reasons = [
@@ -257,21 +281,25 @@ def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) 
         if is_done
         else f"the last task that failed, on {place}: {error}"
     ]
-    ways = failure_advice.ways_out(service, ended, place)
-    slot = TaskPlan(task for task in tasks if key_of(task) == key_of(ended)).slots()[key_of(ended)]
+    ways = failure_advice.failure_remedies(service, ended, place)
+    slot = TaskPlan(task for task in tasks if slot_key(task) == slot_key(ended)).slots()[
+        slot_key(ended)
+    ]
     context = ServiceContext(
         service, lambda id: view.get(Node, id), now=ended.updated_at, new_id=str
     )
-    again = update_command(service, "--force")
-    delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
-    if has_given_up(context, slot):
-        if is_done and is_server(service):
-            always = update_command(service, "--restart-condition", "any", "--force")
+    again = service_update_command(service, "--force")
+    delays = [
+        t.start_after - t.created_at for t in slot.active if t.start_after and is_waiting_to_run(t)
+    ]
+    if has_exhausted_restarts(context, slot):
+        if is_done and must_keep_running(service):
+            always = service_update_command(service, "--restart-condition", "any", "--force")
             return Advice(tuple(reasons), ("start it now, and whenever it ends: " + always,))
         if is_done:  # as its restart policy wants it
             return Advice(tuple(reasons), ("to run it again: " + again,), passes=True)
-        ways += (start_again(service),)
-    elif delays and delays[0] >= LONG_DELAY and slot.latest.desired_state is TaskState.READY:
+        ways += (restart_remedy(service),)
+    elif delays and delays[0] >= LONG_DELAY and slot.latest_task.desired_state is TaskState.READY:
         reasons.append(f"the next task waits for the restart delay of {_seconds(delays[0])}")
         ways += ("if the cause is gone, start it now: " + again,)
     return Advice(tuple(reasons), ways)
@@ -282,7 +310,7 @@ def _step(view: View, task: Task) -> str:
     state, node = task.status.state, view.get(Node, task.node_id)
     if node is None or not state.has_node:
         return state.value
-    where = f"on {name_of(node)}"
+    where = f"on {hostname_or_id(node)}"
     if task.status.reason is Reason.VOLUME_IN_USE:
         return f"{where}: {task.status.err}"
     if state is TaskState.PREPARING:
@@ -290,14 +318,16 @@ def _step(view: View, task: Task) -> str:
     if task.status.reason in (Reason.AWAITING_RESPONSE, Reason.BAD_RESPONSE):
         return f"starting {where}: it counts as running when it answers with a status below 500"
     if task.status.reason is Reason.AWAITING_PORT:
-        ports = listed(map(str, sorted(route_label.ports(task.service_annotations.labels))))
+        ports = format_names(
+            map(str, sorted(route_label.target_ports(task.service_annotations.labels)))
+        )
         return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"
-    for old in view.find(Task, slot=(task.service_id, key_of(task))):
+    for old in view.find(Task, slot=(task.service_id, slot_key(task))):
         stops = not old.desired_state.to_run and old.status.state.on_node
         if state is TaskState.READY and stops and not node_is_down(view.get(Node, old.node_id)):
-            limit = _seconds(stop_limit(old))
+            limit = _seconds(stop_timeout(old))
             return f"ready {where}: the earlier task stops first, within {limit}"
     return f"{state.value} {where}"
 

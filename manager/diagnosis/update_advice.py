@@ -7,45 +7,53 @@ from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from manager.diagnosis import failure_advice, task_advice
-from manager.diagnosis.advice import Advice, update_command
-from manager.diagnosis.survey import Survey
+from manager.diagnosis.advice import Advice, service_update_command
+from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import has_exited
-from manager.orchestrator.update import is_under_way
-from manager.queries.nodes import name_of
-from manager.specs.task_dirty import is_dirty
+from manager.orchestrator.update import is_in_progress
+from manager.queries.nodes import hostname_or_id
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 
 
-def paused(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+def explain_paused_update(
+    survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]
+) -> Advice:
     """Return the advice for a paused update or rollback, from the task that has paused it."""
     view, status = survey.view, service.update_status
-    new = [task for task in tasks if not is_dirty(service, task, view.get(Node, task.node_id))]
+    new = [
+        task for task in tasks if not is_task_outdated(service, task, view.get(Node, task.node_id))
+    ]
     reasons: tuple[str, ...] = (status.message,) if status is not None and status.message else ()
     ways: tuple[Words, ...] = ()
     if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
-        ways = failure_advice.ways_out(service, failed, _place(view, failed))
-    elif not (found := task_advice.advice_for(survey, service, new)).passes:
+        ways = failure_advice.failure_remedies(service, failed, _place(view, failed))
+    elif not (found := task_advice.explain_missing_tasks(survey, service, new)).passes:
         reasons, ways = (*reasons, *found.reasons), found.ways
-    again = "if the cause is gone, try again: " + update_command(service, "--force")
-    return Advice(reasons, (*ways, again, *_back(service)))
+    again = "if the cause is gone, try again: " + service_update_command(service, "--force")
+    return Advice(reasons, (*ways, again, *_rollback_remedies(service)))
 
 
-def stuck(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice | None:
+def explain_stuck_update(
+    survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]
+) -> Advice | None:
     """Return the advice for an update that does not go on by itself, or None."""
-    if not is_under_way(service):
+    if not is_in_progress(service):
         return None
-    if any(map(task_advice.waits, tasks)):
-        found = task_advice.advice_for(survey, service, tasks)
-    elif waits := dependencies.waits(survey.view, service).update:
-        found = task_advice.for_dependencies(survey.view, service)
+    if any(map(task_advice.is_waiting_to_run, tasks)):
+        found = task_advice.explain_missing_tasks(survey, service, tasks)
+    elif waits := dependencies.wait_reasons(survey.view, service).update:
+        found = task_advice.explain_dependencies(survey.view, service)
         found = Advice((waits, *found.reasons), found.ways, found.passes)
     else:
         return None
-    return None if found.passes else Advice(found.reasons, (*found.ways, *_back(service)))
+    return (
+        None if found.passes else Advice(found.reasons, (*found.ways, *_rollback_remedies(service)))
+    )
 
 
-def _back(service: Service) -> tuple[Words, ...]:
+def _rollback_remedies(service: Service) -> tuple[Words, ...]:
     """Return the way back, if there is one. That of a rollback would lead to the failed spec."""
     status = service.update_status
     if service.previous_spec is None or status is None or status.rebalancing:
@@ -57,4 +65,4 @@ def _back(service: Service) -> tuple[Words, ...]:
 
 def _place(view: View, task: Task) -> str:
     node = view.get(Node, task.node_id)
-    return name_of(node) if node is not None else "a removed node"
+    return hostname_or_id(node) if node is not None else "a removed node"

@@ -3,28 +3,28 @@
 import shlex
 from collections.abc import Iterator
 
-from common.model.remedy import OR, command, program
+from common.model.remedy import OR, command, shell_command
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume_outcome import VolumeOutcome
+from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
 from common.reasons import Reason
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.diagnosis.volume_change_advice import remedy_for_delay
-from manager.local_volumes import changes, outcomes
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.volume_move_advice import stalled_change_remedy
 from manager.store.view import View
+from manager.volume_operations import change_types, outcomes
 
 
 def volume_change_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view = snapshot.view
-    for outcome in filter(outcomes.is_news, view.find(VolumeOutcome)):
+    for outcome in filter(outcomes.is_unreported_failure, view.find(VolumeOutcome)):
         yield from _failed(view, outcome)
     for service in view.all(Service):
         if (stored := service.volume_move) is None:
             continue
         tasks = view.find(Task, service_id=service.id)
         if not any(task.status.reason is Reason.VOLUME_MOVING for task in tasks):
-            yield _running(view, service, changes.read(stored))
+            yield _running(view, service, change_types.from_stored(stored))
 
 
 def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
@@ -32,7 +32,7 @@ def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
     services = [one for name in outcome.services for one in view.find(Service, name=name.lower())]
     subjects = [("service", one.id, one.spec.name) for one in services]
     words = shlex.split(outcome.command)  # the cluster has stored it with `shlex.join`
-    again = "try again: " + program(*words) if words else "repeat the command"
+    again = "try again: " + shell_command(*words) if words else "repeat the command"
     for kind, id, name in subjects or [("volume", outcome.id, volume)]:
         yield Problem(
             severity="warning",
@@ -46,8 +46,8 @@ def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
         )
 
 
-def _running(view: View, service: Service, change: changes.Change) -> Problem:
-    is_hidden, volume = service.id == change.id, change.names[0]
+def _running(view: View, service: Service, change: change_types.Change) -> Problem:
+    is_hidden, volume = service.id == change.id, change.volume_names[0]
     return Problem(
         severity="warning",
         kind="volume" if is_hidden else "service",
@@ -55,7 +55,7 @@ def _running(view: View, service: Service, change: changes.Change) -> Problem:
         name=volume if is_hidden else service.spec.name,
         text=f"the {change.noun} of volume {volume} has not ended",
         reasons=(change.error,) if change.error else (),
-        remedy=remedy_for_delay(view, change)
+        remedy=stalled_change_remedy(view, change)
         if change.error
         else "wait for it: " + command("volume", "wait", volume),
     )

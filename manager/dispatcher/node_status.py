@@ -11,8 +11,8 @@ from common.model.node import GONE, Node, NodeState, NodeStatus, Role
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
 from common.reasons import Reason
-from manager.dispatcher.requests import attachments
-from manager.orchestrator.node_return import keep_tasks
+from manager.dispatcher.requests import network_attachments
+from manager.orchestrator.node_reconnect import keep_unreplaced_tasks
 from manager.store.store import Tx, View
 
 HEARTBEAT_FAILURE = "heartbeat failure"
@@ -20,12 +20,12 @@ LEFT = "the node was shut down or left the cluster"
 MESSAGE_MAX = 1000  # maximum number of characters that are stored of a node's warnings
 
 
-def ingress(view: View) -> str:
+def ingress_network_name(view: View) -> str:
     """Return the name of the ingress network, or "" if it was removed."""
     return next((one.ingress.name if one.ingress else "" for one in view.find(Cluster)), INGRESS)
 
 
-def all_unknown(tx: Tx) -> bool:
+def set_all_unknown(tx: Tx) -> bool:
     """Set all nodes to UNKNOWN, except those that are down, for a new leader.
 
     The new leader has not heard from these nodes yet. Return True if some nodes are left for
@@ -69,7 +69,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
         )
         tx.put(told)
         if node.index and node.status.state is NodeState.DOWN:
-            keep_tasks(tx, replace(told, status=node.status))
+            keep_unreplaced_tasks(tx, replace(told, status=node.status))
 
 
 def set_warnings(tx: Tx, node_id: str, warnings: tuple[str, ...]) -> None:
@@ -107,16 +107,16 @@ def set_down(
             tx.put(replace(node, status=status))
 
 
-def left(tx: Tx, node_id: str, now: dt.datetime) -> None:
+def set_down_on_leave(tx: Tx, node_id: str, now: dt.datetime) -> None:
     """Set a node to DOWN, because it leaves the cluster or its machine shuts down.
 
     Also delete the network attachments of the node's containers that are not tasks.
     """
     set_down(tx, [node_id], now, LEFT)
-    attachments.delete_all(tx, node_id)
+    network_attachments.delete_node_attachments(tx, node_id)
 
 
-def gone(tx: Tx, node_id: str) -> None:
+def mark_left_permanently(tx: Tx, node_id: str) -> None:
     """Record that a node which is down has left for good, so that the others refuse its packets."""
     node = tx.get(Node, node_id)
     if node is not None and node.status.state is NodeState.DOWN:
@@ -130,13 +130,13 @@ def gone(tx: Tx, node_id: str) -> None:
         tx.put(replace(node, status=status))
 
 
-def orphan(tx: Tx, node_id: str, now: dt.datetime) -> bool:
+def mark_tasks_orphaned(tx: Tx, node_id: str, now: dt.datetime) -> bool:
     """Mark the unfinished tasks of a node as ORPHANED, because it has been down for too long.
 
     Also delete the network attachments of the node's containers that are not tasks. Return True if
     some tasks are left for another call.
     """
-    attachments.delete_all(tx, node_id)
+    network_attachments.delete_node_attachments(tx, node_id)
     for task in tx.find(Task, node_id=node_id):
         if tx.is_full:
             return True
@@ -151,7 +151,7 @@ def orphan(tx: Tx, node_id: str, now: dt.datetime) -> bool:
     return False
 
 
-def manager_of(node: Node) -> Manager | None:
+def manager_on_node(node: Node) -> Manager | None:
     """Return the id and address of the manager on `node`.
 
     Return None if the node is not a manager, or if the manager's address is not known.
@@ -162,6 +162,6 @@ def manager_of(node: Node) -> Manager | None:
     return Manager(node_id=node.id, address=status.addr)
 
 
-def managers(view: View) -> tuple[Manager, ...]:
-    found = (manager_of(node) for node in view.find(Node))
+def list_managers(view: View) -> tuple[Manager, ...]:
+    found = (manager_on_node(node) for node in view.find(Node))
     return tuple(manager for manager in found if manager is not None)

@@ -15,9 +15,9 @@ from itertools import islice
 import msgspec
 
 from common.model.task import Task, TaskState, TaskStatus
-from common.protocol import validate
+from common.protocol import validate_reports
 from common.protocol.dispatcher import StatusReport
-from common.protocol.timing import GATHER_S
+from common.protocol.timeouts import GATHER_S
 from common.reasons import RUN_STOPPED, Cause, Reason
 from common.waiting import at_most
 from manager.store.store import Store, Tx
@@ -28,7 +28,7 @@ TEXT_MAX = 4096
 _UNPLANNED_ENDS = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
-def newer(old: TaskStatus, new: TaskStatus) -> bool:
+def is_newer_status(old: TaskStatus, new: TaskStatus) -> bool:
     """Whether the task status `new` differs from `old`, and may replace it.
 
     The state of a task only moves forward, and a final state is never replaced.
@@ -46,7 +46,9 @@ def _mark_restart(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     return msgspec.structs.replace(new, state=old.state, reason_code=Reason.RESTARTING.value)
 
 
-def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]) -> list[str]:
+def store_statuses(
+    tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
+) -> list[str]:
     """Store the reported statuses that are still valid.
 
     A status is ignored if its task was deleted, is on another node, has ended, or is already in a
@@ -57,7 +59,11 @@ def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
             return list(statuses)[count:]
         task = tx.get(Task, id)
         status = _mark_restart(task.status, reported) if task is not None else reported
-        if task is not None and task.node_id == node_of[id] and newer(task.status, status):
+        if (
+            task is not None
+            and task.node_id == node_of[id]
+            and is_newer_status(task.status, status)
+        ):
             old = task.status
             has_error = old.err and old.reason is not Reason.VOLUME_IN_USE
             if status.state is TaskState.SHUTDOWN and not status.err and has_error:
@@ -69,7 +75,7 @@ def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
     return []
 
 
-class StatusIntake:
+class StatusUpdateQueue:
     """Collects the reports of agents, writes them, and confirms them to the agents."""
 
     def __init__(
@@ -96,7 +102,7 @@ class StatusIntake:
         self._ended: set[str] = set()  # pending tasks that have ended, but may still get requests
         self._awaited: set[str] = set()  # nodes for whose reports the next write waits
 
-    def take(self, node_id: str, session_id: str, report: StatusReport) -> list[str]:
+    def enqueue(self, node_id: str, session_id: str, report: StatusReport) -> list[str]:
         """Add a report to the next write.
 
         Return the tasks whose status is refused: it is invalid, or the task is on another node.
@@ -105,11 +111,11 @@ class StatusIntake:
         for update in report.updates:
             id, status = update.task_id, _bounded(update.status)
             owner = self._node_of(id)
-            if (owner and owner != node_id) or not validate.may_report(status):
+            if (owner and owner != node_id) or not validate_reports.is_valid_agent_status(status):
                 refused.append(id)
             elif owner:  # a task without a node was deleted, so its status is not needed
                 pending = self._pending.get(id)
-                if pending is None or newer(pending, status):
+                if pending is None or is_newer_status(pending, status):
                     self._pending[id] = status
                     self._nodes[id] = node_id
                     if status.state in _UNPLANNED_ENDS:
@@ -152,9 +158,9 @@ class StatusIntake:
         nodes = {id: self._nodes.pop(id) for id in statuses}
         numbers, more = dict(self._numbers), bool(self._pending)
         if statuses:
-            for id in await self._store.update(lambda tx: write(tx, statuses, nodes)):
+            for id in await self._store.update(lambda tx: store_statuses(tx, statuses, nodes)):
                 more = True
-                if id not in self._pending or not newer(statuses[id], self._pending[id]):
+                if id not in self._pending or not is_newer_status(statuses[id], self._pending[id]):
                     self._pending[id], self._nodes[id] = statuses[id], nodes[id]
         self._ended = {id for id in self._ended if id in self._pending}
         if more:  # some statuses are not written yet, so their reports cannot be confirmed

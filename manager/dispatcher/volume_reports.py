@@ -12,21 +12,21 @@ from common.errors import ShoalError, Unavailable
 from common.model.cluster import Cluster
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
-from common.model.volume import VolumeHome, VolumeRecord, origin_of
+from common.model.volume import VolumeHome, VolumeRecord, original_volume_name
 from common.protocol.local_volumes import (
     MARK,
     MARKS_MAX,
     ReportedVolume,
-    VolumeMark,
+    VolumeCopyMetadata,
     VolumeReport,
     VolumeRequest,
 )
-from common.protocol.timing import retries
+from common.protocol.timeouts import retry_backoff
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.specs import local_volumes
 from manager.store.store import Event, Store, Tx, View, WatchLagged
 from manager.store.watch import Kinds
-from manager.volume_rules import earlier_homes, records, reports
+from manager.volume_rules import legacy_format, node_reports, records
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,9 @@ class VolumeReports:
         self._to_mark: dict[str, None] = {}
         self._reported, self._changed = asyncio.Event(), asyncio.Event()
 
-    async def connect(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
+    async def on_node_connected(
+        self, node_id: str, report: VolumeReport | VolumeInventory | None
+    ) -> None:
         """Store the volumes in a node's hello. It must get no task before that.
 
         Nodes of release 0.3.0 send an inventory, and older ones nothing. Raises the errors of the
@@ -70,22 +72,28 @@ class VolumeReports:
                 await self._store.update(partial(_set_unreported, node_id))
             return
         disk = self._disks[node_id] = _Disk(report)
-        known = {one.id for one in view.find(VolumeRecord, node_id=node_id) if not one.is_path}
-        names = iter(sorted(known | earlier_homes.names(view, node_id) | disk.volumes.keys()))
+        known = {
+            one.id for one in view.find(VolumeRecord, node_id=node_id) if not one.is_bind_mount
+        }
+        names = iter(
+            sorted(known | legacy_format.volume_names(view, node_id) | disk.volumes.keys())
+        )
         while some := list(itertools.islice(names, PER_TX)):
             # Usually nothing has changed, and a transaction would wait for the other managers.
-            view, is_stored = self._store.view(), records.are_stored(view)
+            view, is_stored = self._store.view(), records.is_fully_supported(view)
             if not is_stored or any(
                 self._noted(view, node, disk, name, was_away=True) != view.get(VolumeRecord, name)
                 for name in some
             ):
                 await self._store.update(partial(self._note, node_id, disk, some, was_away=True))
             await asyncio.sleep(0)
-        if node.volumes != VolumeInventory() or (disk.volumes and not records.are_stored(view)):
+        if node.volumes != VolumeInventory() or (
+            disk.volumes and not records.is_fully_supported(view)
+        ):
             await self._store.update(partial(_set_reported, node_id, disk))
         self._check_marks(node_id, disk.volumes)
 
-    def take(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
+    def on_report(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
         """Take note of a change that a connected node reports."""
         disk = self._disks.get(node_id)
         if disk is None or report is None:
@@ -102,10 +110,12 @@ class VolumeReports:
         self._to_store[node_id] = None
         self._reported.set()
 
-    def disconnect(self, node_id: str, hello: VolumeReport | VolumeInventory | None = None) -> None:
+    def on_node_disconnected(
+        self, node_id: str, hello: VolumeReport | VolumeInventory | None = None
+    ) -> None:
         """Forget what a node has reported. Its next hello has all that is not stored yet.
 
-        `hello` is what `connect` got, in case the node has begun another session since.
+        `hello` is what `on_node_connected` got, in case the node has begun another session since.
         """
         if (disk := self._disks.get(node_id)) is not None and (
             hello is None or disk.hello is hello
@@ -145,26 +155,32 @@ class VolumeReports:
         node = tx.get(Node, node_id)
         if node is None or self._disks.get(node_id) is not disk:
             return
-        renamed = {origin_of(name) for name in names if name in disk.volumes and not was_away}
+        renamed = {
+            original_volume_name(name) for name in names if name in disk.volumes and not was_away
+        }
         for name in names:
             # The late report of a move or restore. The volume may be on its way back by now.
             if name not in disk.volumes and name in renamed and _is_used(tx, name, node_id):
                 continue
-            reports.store(tx, node, self._noted(tx, node, disk, name, was_away=was_away))
-        if records.are_stored(tx):
+            node_reports.store_record(
+                tx, node, self._noted(tx, node, disk, name, was_away=was_away)
+            )
+        if records.is_fully_supported(tx):
             if node.volumes is not None:  # what is left there has not been migrated yet
-                tx.put(replace(node, volumes=earlier_homes.without(node.volumes, set(names))))
+                tx.put(
+                    replace(node, volumes=legacy_format.without_volumes(node.volumes, set(names)))
+                )
         elif not was_away:
             change = VolumeReport(
                 volumes=tuple(disk.volumes[name] for name in names if name in disk.volumes),
                 removed=tuple(names),
             )
-            earlier_homes.note_report(tx, node_id, change, is_complete=False)
+            legacy_format.update_inventory(tx, node_id, change, is_complete=False)
 
     def _noted(
         self, view: View, node: Node, disk: _Disk, name: str, *, was_away: bool
     ) -> VolumeRecord:
-        return reports.noted(
+        return node_reports.apply_report(
             view,
             node,
             name,
@@ -229,24 +245,26 @@ class VolumeReports:
 
     async def _mark(self, node_id: str, disk: _Disk) -> None:
         """Send the node the marks that differ from its own, until none is left to check."""
-        backoff = retries()
+        backoff = retry_backoff()
         try:
             while disk.unmarked and self._disks.get(node_id) is disk:
                 marks = self._differing(node_id, disk, _take(disk.unmarked, MARKS_MAX))
                 try:
                     if marks:
                         request = VolumeRequest(request_id="", action=MARK, marks=marks)
-                        await self._asks.ask(node_id, request)
+                        await self._asks.request(node_id, request)
                     await asyncio.sleep(0)
                 except ShoalError as error:
                     level = logging.INFO if isinstance(error, Unavailable) else logging.WARNING
                     log.log(level, "cannot mark the volumes of node %s: %s", node_id, error)
                     disk.unmarked |= dict.fromkeys(marks)
-                    await asyncio.sleep(backoff.next_s())
+                    await asyncio.sleep(backoff.next_delay_s())
         finally:
             disk.is_marking = False
 
-    def _differing(self, node_id: str, disk: _Disk, names: list[str]) -> dict[str, VolumeMark]:
+    def _differing(
+        self, node_id: str, disk: _Disk, names: list[str]
+    ) -> dict[str, VolumeCopyMetadata]:
         view = self._store.view()
         node, found = view.get(Node, node_id), {}
         for name in names:
@@ -254,8 +272,8 @@ class VolumeReports:
             # A mark would hide a loss that is not stored yet. The name is checked again after that.
             if node is None or reported is None or name in disk.unstored or name in disk.storing:
                 continue
-            if (mark := reports.wanted_mark(view, node, reported)) != (
-                reported.mark or VolumeMark()
+            if (mark := node_reports.desired_mark(view, node, reported)) != (
+                reported.mark or VolumeCopyMetadata()
             ):
                 found[name] = mark
         return found
@@ -279,12 +297,12 @@ def _volumes_of(report: VolumeReport | VolumeInventory) -> Iterable[ReportedVolu
 
 
 def _is_used(tx: Tx, name: str, node_id: str) -> bool:
-    return any(copy.node_id == node_id for copy in records.in_use(tx, records.get(tx, name)))
+    return any(copy.node_id == node_id for copy in records.copies_in_use(tx, records.get(tx, name)))
 
 
 def _set_reported(node_id: str, disk: _Disk, tx: Tx) -> None:
-    volumes = () if records.are_stored(tx) else tuple(disk.volumes.values())
-    earlier_homes.note_report(tx, node_id, VolumeReport(volumes=volumes), is_complete=True)
+    volumes = () if records.is_fully_supported(tx) else tuple(disk.volumes.values())
+    legacy_format.update_inventory(tx, node_id, VolumeReport(volumes=volumes), is_complete=True)
 
 
 def _set_unreported(node_id: str, tx: Tx) -> None:

@@ -14,30 +14,30 @@ import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Model
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState
-from manager.control.chunked import by_age
+from manager.control.chunked_iteration import by_age
 from manager.dry_run.simulation import Simulation
 from manager.orchestrator import dependencies
-from manager.orchestrator.reconcile_state import Key, is_active, key_of
+from manager.orchestrator.reconcile_state import SlotKey, should_run, slot_key
 from manager.specs import defaults
-from manager.specs.local_volumes import has_local_data, volumes_of
-from manager.specs.servers import is_server
-from manager.specs.task_dirty import is_dirty
+from manager.specs.local_volumes import has_local_data, task_volumes
+from manager.specs.long_running import must_keep_running
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import records, sharing, users
+from manager.volume_rules import consumers, records, sharing
 
 ACTIONS = ("create", "replace", "move", "stop", "wait")
 Warnings = Callable[[View, Service], Iterable[str]]
 
 
-class Step(Model, frozen=True, kw_only=True):
+class SlotChange(Model, frozen=True, kw_only=True):
     """A planned change of one slot of a service.
 
     `action` is one of: create (the slot had no task on a node), replace (on the same node), move
@@ -55,11 +55,11 @@ class Step(Model, frozen=True, kw_only=True):
     leaves_volumes: tuple[str, ...] = ()  # local volumes whose files the new task will not have
 
 
-class Plan(Model, frozen=True, kw_only=True):
+class DryRunPlan(Model, frozen=True, kw_only=True):
     """The result of a dry run. `counts` maps each action to its number of steps."""
 
     # These fields have no defaults, because the API leaves out fields that equal their default.
-    steps: tuple[Step, ...]
+    steps: tuple[SlotChange, ...]
     counts: dict[str, int]
     warnings: tuple[str, ...] = ()  # those that the real change would give
 
@@ -74,7 +74,7 @@ class Planner:
         self._clock = clock
         self._alone = asyncio.Lock()
 
-    async def plan(self, change: Callable[[Tx], object]) -> Plan:
+    async def plan(self, change: Callable[[Tx], object]) -> DryRunPlan:
         """Return the effect of the transaction `change` on tasks, if all tasks start successfully.
 
         Raises the errors of `change`, and Unavailable if the calculation takes too long.
@@ -93,38 +93,40 @@ class Planner:
                 stop.set()
                 await asyncio.wait([work])
 
-    def _calculate(self, view: View, change: Callable[[Tx], object], stop: threading.Event) -> Plan:
-        ids = Ids(random.Random(view.version))
+    def _calculate(
+        self, view: View, change: Callable[[Tx], object], stop: threading.Event
+    ) -> DryRunPlan:
+        ids = IdGenerator(random.Random(view.version))
         simulation = Simulation(view=view, ids=ids, now=self._clock.now(), stop=stop)
-        written = simulation.attempt(lambda tx: self._store.run(change, tx))
+        written = simulation.preview_change(lambda tx: self._store.run_authorized(change, tx))
         # First start the tasks that already wait for a node: `change` does not cause their start.
         simulation.run()
         before = simulation.view
         simulation.services.clear()
-        simulation.write(lambda tx: _repeat(tx, written))
+        simulation.apply_change(lambda tx: _repeat(tx, written))
         changed = _changed(before, simulation.view)
-        shown = self._store.shown
+        shown = self._store.visible_view
         wanted = shown(simulation.view)
         services = filter(None, (wanted.get(Service, id) for id in changed))
         warnings = [text for one in services for text in self._warnings(wanted, one)]
         simulation.speed_up_updates(changed)
         simulation.run()
-        plan = compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
+        plan = diff_tasks(shown(before), shown(simulation.view), {*simulation.services, *changed})
         warnings += _unfinished_jobs(shown(simulation.view), written)
         warnings += _avoidable_gaps(shown(before), written)
         return replace(plan, warnings=tuple(warnings))
 
 
-def compare(before: View, after: View, service_ids: Iterable[str]) -> Plan:
+def diff_tasks(before: View, after: View, service_ids: Iterable[str]) -> DryRunPlan:
     """Return how the tasks of these services differ between two states of the cluster."""
-    steps: list[Step] = []
+    steps: list[SlotChange] = []
     for id in service_ids:
         old, new = _filled(before, id), {**_completed(before, after, id), **_filled(after, id)}
         made = (_step(before, after, old.get(key), new.get(key)) for key in {**old, **new})
         steps += [step for step in made if step is not None]
     steps.sort(key=lambda step: (step.service, step.slot, step.to_node, step.from_node))
     counts = Counter(step.action for step in steps)
-    return Plan(steps=tuple(steps), counts={name: counts[name] for name in ACTIONS})
+    return DryRunPlan(steps=tuple(steps), counts={name: counts[name] for name in ACTIONS})
 
 
 def _unfinished_jobs(view: View, written: Iterable[Event]) -> list[str]:
@@ -144,7 +146,7 @@ def _avoidable_gaps(view: View, written: Iterable[Event]) -> list[str]:
         "stop-first; if it may run twice, choose start-first"
         for service, task in _on_drained_nodes(view, written)
         if (config := service.spec.update_config) is not None and config.order == "stop-first"
-        if task.slot and defaults.replicas(service.spec) == 1 and is_server(service)
+        if task.slot and defaults.replicas(service.spec) == 1 and must_keep_running(service)
         if (container := task.spec.container_spec) is not None
         if all(mount.read_only or not mount.source for mount in container.mounts)
     }
@@ -157,7 +159,7 @@ def _on_drained_nodes(view: View, written: Iterable[Event]) -> list[tuple[Servic
         for event in written
         if isinstance(node := event.object, Node) and node.spec.availability is Availability.DRAIN
         for task in view.find(Task, node_id=node.id)
-        if is_active(task) and task.status.state.on_node
+        if should_run(task) and task.status.state.on_node
         if (service := view.get(Service, task.service_id)) is not None
     ]
 
@@ -179,31 +181,31 @@ def _repeat(tx: Tx, events: Iterable[Event]) -> None:
             tx.put(event.object)
 
 
-def _filled(view: View, service_id: str) -> Mapping[Key, Task]:
+def _filled(view: View, service_id: str) -> Mapping[SlotKey, Task]:
     """Return, for each slot, the newest task that should run or has completed."""
     tasks = sorted(view.find(Task, service_id=service_id), key=by_age)
-    return {key_of(task): task for task in tasks if is_active(task)}
+    return {slot_key(task): task for task in tasks if should_run(task)}
 
 
-def _completed(before: View, after: View, service_id: str) -> Mapping[Key, Task]:
+def _completed(before: View, after: View, service_id: str) -> Mapping[SlotKey, Task]:
     """Return the new tasks that have run to their end, by slot."""
     tasks = after.find(Task, service_id=service_id)
     done = (task for task in tasks if task.status.state is TaskState.COMPLETE)
-    return {key_of(task): task for task in done if before.get(Task, task.id) is None}
+    return {slot_key(task): task for task in done if before.get(Task, task.id) is None}
 
 
-def _held_back(view: View, task: Task) -> Step | None:
+def _held_back(view: View, task: Task) -> SlotChange | None:
     """Return the step for a task that stays only because the update of its service waits."""
     service = view.get(Service, task.service_id)
     if service is None or service.spec.mode.is_job or not task.status.state.on_node:
         return None
-    if not is_dirty(service, task, view.get(Node, task.node_id)):
+    if not is_task_outdated(service, task, view.get(Node, task.node_id)):
         return None
-    why = dependencies.waits(view, service).update
+    why = dependencies.wait_reasons(view, service).update
     return _made("wait", task, _host(view, task), "", f"its update {why}") if why else None
 
 
-def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step | None:
+def _step(before: View, after: View, old: Task | None, new: Task | None) -> SlotChange | None:
     if new is None:
         if old is None or old.status.state.has_ended:
             return None  # there was no task to stop
@@ -223,25 +225,31 @@ def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step
     return _with_volumes(before, after, old, new, _made(action, new, here, there))
 
 
-def _with_volumes(before: View, after: View, old: Task | None, new: Task, step: Step) -> Step:
+def _with_volumes(
+    before: View, after: View, old: Task | None, new: Task, step: SlotChange
+) -> SlotChange:
     """Return `step` with a warning if `new` lacks the files of its volumes, or shares them."""
     service = after.get(Service, new.service_id)
     if service is None or not has_local_data(new.spec):
         return step
-    names = [v.name for v in volumes_of(service, new.slot, new.spec) if v.is_plain]
-    kept = [name for name in names if old is not None and users.uses(service, old, name)]
+    names = [v.name for v in task_volumes(service, new.slot, new.spec) if v.is_plain]
+    kept = [
+        name
+        for name in names
+        if old is not None and consumers.task_mounts_volume(service, old, name)
+    ]
     left = dict.fromkeys(kept, step.from_node) if step.action == "move" else {}
-    for name in sharing.with_homes(after, service, new.slot, new.spec):
+    for name in sharing.pinned_volumes(after, service, new.slot, new.spec):
         left.pop(name, None)
-        was = {copy.node_id for copy in records.get(before, name).having(CopyState.LEFT)}
-        for copy in records.get(after, name).having(CopyState.LEFT):
+        was = {copy.node_id for copy in records.get(before, name).copies_in_state(CopyState.LEFT)}
+        for copy in records.get(after, name).copies_in_state(CopyState.LEFT):
             if copy.node_id not in was:
                 left[name] = copy.hostname
     if left:
         reason = ", ".join(f"volume {name} stays on {node}" for name, node in left.items())
         reason = f"starts without its files: {reason}"
         return replace(step, reason=reason, leaves_volumes=tuple(left))
-    if step.action == "replace" and (shared := sharing.shared_at_update(after, service)):
+    if step.action == "replace" and (shared := sharing.shared_during_update(after, service)):
         return replace(step, reason=f"start-first: old and new task both use volume {shared[0]}")
     return step
 
@@ -250,8 +258,8 @@ def _ended(task: Task) -> bool:
     return task.status.state.has_ended
 
 
-def _made(action: str, task: Task, here: str, there: str, reason: str = "") -> Step:
-    return Step(
+def _made(action: str, task: Task, here: str, there: str, reason: str = "") -> SlotChange:
+    return SlotChange(
         action=action,
         service=task.service_annotations.name,
         slot=task.slot,

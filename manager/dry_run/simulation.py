@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from msgspec.structs import replace
 
 from common.errors import Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.node import Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import Task, TaskState
@@ -23,9 +23,9 @@ from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.dependencies import runs_to_completion
-from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
-from manager.orchestrator.reconcile_state import is_active
+from manager.orchestrator.reconcile_state import should_run
+from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.scheduler.scheduler import Scheduler
 from manager.specs import defaults
 from manager.store.change import PROVISIONAL, Event
@@ -41,11 +41,13 @@ _YIELD_S = 0.0005  # seconds of a short break, in which the daemon's event loop 
 class Simulation:
     """A simulated cluster.
 
-    Call `write` with a change, then `run`, and read the result from `view`. If another thread sets
-    `stop`, the calculation ends soon with Unavailable.
+    Call `apply_change` with a change, then `run`, and read the result from `view`. If another
+    thread sets `stop`, the calculation ends soon with Unavailable.
     """
 
-    def __init__(self, *, view: View, ids: Ids, now: dt.datetime, stop: threading.Event) -> None:
+    def __init__(
+        self, *, view: View, ids: IdGenerator, now: dt.datetime, stop: threading.Event
+    ) -> None:
         self._stop = stop
         self._tables = view.fork()
         self._version = view.version
@@ -57,16 +59,16 @@ class Simulation:
         self._loops: tuple[Loop, ...] = (
             orchestrator := Orchestrator(ids),
             ConstraintEnforcer(),
-            HomeReconciler(),
+            VolumeHomeReconciler(),
             allocator := Allocator(),
             scheduler := Scheduler(),
         )
         self._tasks: dict[str, None] = {}  # ids of tasks for which a node may have work to do
         self.services: dict[str, None] = {}  # ids of services whose tasks have changed
         for _ in itertools.chain(
-            orchestrator.restore_dependencies(view),
-            allocator.restore(self.view),
-            scheduler.restore(self.view),
+            orchestrator.load_dependencies(view),
+            allocator.load_state(self.view),
+            scheduler.load_state(self.view),
         ):
             self._pause()
 
@@ -75,20 +77,20 @@ class Simulation:
         """Return the current state of the simulated cluster."""
         return View(self._tables.fork(), self._version)
 
-    def write(self, change: Callable[[Tx], object]) -> None:
+    def apply_change(self, change: Callable[[Tx], object]) -> None:
         """Apply `change`, and inform the loops. Raises the errors of `change`."""
         tx = Tx(self._tables.fork(), self._version, self._now, PROVISIONAL + 1)
         change(tx)
         self._tables, self._version = tx.fork(), self._version + 1
-        tx.committed(self._version)
+        tx.set_commit_index(self._version)
         for event in tx.events:
             if isinstance(event.object, Task):
                 self._tasks[event.object.id] = None
                 self.services[event.object.service_id] = None
             for loop in self._loops:
-                loop.observe(event)
+                loop.on_event(event)
 
-    def attempt(self, change: Callable[[Tx], object]) -> list[Event]:
+    def preview_change(self, change: Callable[[Tx], object]) -> list[Event]:
         """Return the changes that `change` would write now, without writing them.
 
         Raises the errors of `change`.
@@ -104,9 +106,9 @@ class Simulation:
         """
         for _ in range(ROUNDS_MAX):
             self._pause()
-            wanted = [loop for loop in self._loops if loop.dirty or self._due(loop)]
+            wanted = [loop for loop in self._loops if loop.is_dirty or self._due(loop)]
             for loop in wanted:
-                self.write(functools.partial(_reconcile, loop, self._now))
+                self.apply_change(functools.partial(_reconcile, loop, self._now))
             if not wanted and not self._run_nodes() and not self._advance_clock():
                 return
         raise _too_long()
@@ -124,9 +126,9 @@ class Simulation:
                 service = tx.get(Service, id)
                 if service is not None and not service.spec.mode.is_job:
                     tasks = tx.find(Task, service_id=id)
-                    tx.put(_with_fast_updates(service, sum(map(is_active, tasks))))
+                    tx.put(_with_fast_updates(service, sum(map(should_run, tasks))))
 
-        self.write(change)
+        self.apply_change(change)
 
     def _due(self, loop: Loop) -> bool:
         return loop.wake_at is not None and loop.wake_at <= self._now
@@ -145,7 +147,7 @@ class Simulation:
                 tx.put(replace(task, status=replace(task.status, state=state, timestamp=self._now)))
 
         before = len(self._tasks)
-        self.write(report)
+        self.apply_change(report)
         return len(self._tasks) > before
 
     def _advance_clock(self) -> bool:

@@ -1,4 +1,4 @@
-"""Stores incidents for a week, and describes them. `incident_watch.py` finds them."""
+"""Stores incidents for a week, and describes them. `incident_detector.py` finds them."""
 
 import datetime as dt
 from collections import defaultdict
@@ -9,7 +9,7 @@ from common.model.alert import Incident, IncidentKind
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.releases import is_older
-from manager.specs.revisions import present
+from manager.specs.revisions import current_revision
 from manager.store.store import Tx
 
 AGE_MAX = dt.timedelta(days=7)
@@ -31,7 +31,7 @@ _TEXTS = {  # when it is over, and while it lasts
 }
 
 
-def can_store(cluster: Cluster) -> bool:
+def is_supported(cluster: Cluster) -> bool:
     return not is_older(cluster.release, "0.5.0")
 
 
@@ -51,7 +51,7 @@ def _repeats(tx: Tx, new: Incident, last_end: dt.datetime) -> bool:
     if new.kind not in FAILURES:
         return new.start - last_end < _REPEAT
     service = tx.get(Service, new.subject)
-    has_changed = service is not None and present(service).at > last_end
+    has_changed = service is not None and current_revision(service).at > last_end
     return abs(new.start - last_end) < _REPEATED_FAILURE and not has_changed
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
-from common.disk import files, stored
+from common.disk import files, state_files
 from common.errors import ShoalError
 from manager.history.timeline import KINDS, Timeline, TimelineEntry
 from manager.raft.keyring import Keyring
@@ -58,7 +58,7 @@ class HistoryRecorder:
         objects would be recorded as new ones.
         """
         with self._store.watch(since=self._version or self._store.version, kinds=KINDS) as watcher:
-            self._store.keep_only_unread()
+            self._store.drop_read_history()
             try:
                 while True:
                     await self._record(watcher)
@@ -75,14 +75,14 @@ class HistoryRecorder:
             await asyncio.sleep(PAUSE_S)
             self._version = self._store.version
             try:
-                for event in watcher.take():
-                    self.timeline.observe(event)
+                for event in watcher.take_events():
+                    self.timeline.record_event(event)
             except WatchLagged:
                 log.info(
                     "the timeline of the cluster is incomplete, because this manager was too slow, "
                     "or not running for a while"
                 )
-        self.timeline.expire(self._clock.now())
+        self.timeline.drop_expired(self._clock.now())
 
     async def _save(self) -> None:
         saved = _Saved(self._version, tuple(self.timeline))
@@ -92,7 +92,7 @@ class HistoryRecorder:
     def _load(self) -> _Saved:
         """Return the saved timeline. If it cannot be read, return an empty one."""
         try:
-            plain = self._keyring.open(self._path, self._path.read_bytes())
+            plain = self._keyring.unseal(self._path, self._path.read_bytes())
             return msgspec.msgpack.decode(plain, type=_Saved)
         except FileNotFoundError:
             pass
@@ -101,7 +101,7 @@ class HistoryRecorder:
             reason = "it cannot be decrypted" if isinstance(error, ShoalError) else error
             remedy = "The timeline of the last hour begins anew; there is nothing to do."
             try:
-                stored.put_aside(self._path, reason, remedy)
+                state_files.quarantine(self._path, reason, remedy)
             except OSError:
                 log.warning("cannot read the timeline in %s: %s. %s", self._path, reason, remedy)
         return _Saved(0, ())
@@ -110,7 +110,7 @@ class HistoryRecorder:
         try:
             sealed = self._keyring.seal(self._path.name, msgspec.msgpack.encode(saved))
             files.replace(self._path, sealed, sync=False, mode=0o600)
-            self._keyring.sealed(self._path.name)
+            self._keyring.on_file_sealed(self._path.name)
             self._entries = saved.entries
         except OSError as error:
             log.warning("cannot save the timeline in %s: %s", self._path, error.strerror)

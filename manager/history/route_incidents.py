@@ -6,35 +6,37 @@ import datetime as dt
 from msgspec.structs import replace
 
 from common.clock import Clock
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import routes
 from common.model.alert import Incident, IncidentKind
 from common.model.cluster import Cluster
 from common.model.service import Service
-from common.model.task import stack_of
+from common.model.task import stack_from_labels
 from manager.history import incidents
-from manager.routes.listing import routes_of
-from manager.routes.traffic import STEP, WINDOW, Traffic
+from manager.routes.listing import service_routes
+from manager.routes.traffic_history import STEP, WINDOW, TrafficHistory
 from manager.store.store import Store, Tx, View
 
 
-async def run(store: Store, traffic: Traffic, clock: Clock, ids: Ids) -> None:
+async def run(store: Store, traffic: TrafficHistory, clock: Clock, ids: IdGenerator) -> None:
     """Run on the leader until cancelled. Raises the errors of the store."""
 
     def write(tx: Tx) -> None:
-        for one in changes(tx, traffic, clock.now(), ids):
+        for one in detect_incidents(tx, traffic, clock.now(), ids):
             incidents.record(tx, one)
         incidents.prune(tx, clock.now())
 
     while True:
         await asyncio.sleep(STEP.total_seconds())
-        if changes(store.view(), traffic, clock.now(), ids):
+        if detect_incidents(store.view(), traffic, clock.now(), ids):
             await store.update(write)
 
 
-def changes(view: View, traffic: Traffic, now: dt.datetime, ids: Ids) -> list[Incident]:
+def detect_incidents(
+    view: View, traffic: TrafficHistory, now: dt.datetime, ids: IdGenerator
+) -> list[Incident]:
     """Return the incidents that begin or end now."""
-    if not all(map(incidents.can_store, view.all(Cluster))):
+    if not all(map(incidents.is_supported, view.all(Cluster))):
         return []
     failing = {
         service.id: Incident(
@@ -42,14 +44,14 @@ def changes(view: View, traffic: Traffic, now: dt.datetime, ids: Ids) -> list[In
             kind=IncidentKind.SERVER_ERRORS,
             subject=service.id,
             name=service.spec.name,
-            stack=stack_of(service.spec.labels, service.spec.task_template),
+            stack=stack_from_labels(service.spec.labels, service.spec.task_template),
             start=errors.at,
             detail=route.name,
         )
         for service in view.find(Service, routed=True)
-        for route in routes_of(service)
+        for route in service_routes(service)
         if route.check != routes.CHECK_OFF
-        and (errors := traffic.lasting_errors(route.name, now - WINDOW, now))
+        and (errors := traffic.persistent_errors(route.name, now - WINDOW, now))
     }
     ended = []
     for one in view.all(Incident):

@@ -20,7 +20,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeHome, VolumeRecord
-from manager.specs.revisions import present
+from manager.specs.revisions import current_revision
 from manager.store.store import Event
 from manager.store.watch import Kinds
 
@@ -83,7 +83,7 @@ class Timeline:
         for entry in entries:
             self._put(entry)
 
-    def observe(self, event: Event) -> None:
+    def record_event(self, event: Event) -> None:
         """Add the entries for one committed change."""
         new, old = event.object, event.old
         if event.action != "remove":
@@ -114,7 +114,7 @@ class Timeline:
                     verb = "created" if event.action == "create" else "deployed again"
                     self._add(new, "stack", new.spec.name, "info", verb)
 
-    def expire(self, now: dt.datetime) -> None:
+    def drop_expired(self, now: dt.datetime) -> None:
         """Remove entries that are older than an hour."""
         # If the clock was set back, old entries can be in the future. Remove them, too.
         for key in [key for key, entry in self._entries.items() if abs(now - entry.at) > AGE_MAX]:
@@ -125,7 +125,7 @@ class Timeline:
             return
         service = task.service_annotations.name
         if task.status.state is TaskState.RUNNING:
-            self.start_delay.add((task.updated_at - task.created_at).total_seconds())
+            self.start_delay.observe((task.updated_at - task.created_at).total_seconds())
         elif task.status.state in _FAILED and service:
             self.failures[service] += 1
             verb = "failed" if task.status.state is TaskState.FAILED else "was rejected"
@@ -154,9 +154,9 @@ class Timeline:
         text = f"deployment {new.number}" + (new.by and f" by {new.by}")
         text += f", a rollback to {new.rollback_to}" if new.rollback_to else ""
         text += new.message and f": {new.message}"
-        applied = {step.name for step in old.steps if not step.is_held} if old else set()
+        applied = {step.name for step in old.steps if not step.is_pending} if old else set()
         for step in new.steps:
-            if step.is_changed and not step.is_held and step.name not in applied:
+            if step.is_changed and not step.is_pending and step.name not in applied:
                 self._entries.pop((step.service_id, _SPEC_CHANGED, str(new.version.index)), None)
                 self._add(new, "service", step.name, "info", text, step.service_id)
 
@@ -182,9 +182,9 @@ class Timeline:
             self._add(new, "node", name, severity, text)
 
     def _volume(self, new: VolumeRecord, old: VolumeRecord) -> None:
-        for left in new.having(CopyState.LEFT):
-            before = old.on(left.node_id)
-            for now in new.having(CopyState.USED) if before and before.users else ():
+        for left in new.copies_in_state(CopyState.LEFT):
+            before = old.find_copy(left.node_id)
+            for now in new.copies_in_state(CopyState.USED) if before and before.users else ():
                 for user in sorted(set(now.users).intersection(before.users if before else ())):
                     where = f"on {now.hostname}; its files stay on {left.hostname}"
                     text = f"starts without volume {new.id} {where}"
@@ -243,7 +243,7 @@ def spec_changes(old: Service, new: Service) -> list[str]:
     if before != after and before is not None and after is not None:
         said.append(f"scaled from {before} to {after} replicas")
     if not said:
-        cause = present(new).cause
+        cause = current_revision(new).cause
         said.append(_SPEC_CHANGED + (f" by a {cause}" if cause == "rollback" else ""))
     return said
 

@@ -20,12 +20,12 @@ from msgspec.structs import replace
 
 from common.model.service import AutoscaleStatus, ReplicatedService, Service, ServiceMode
 from common.model.task import Resources, Task, TaskSpec, TaskState
-from common.protocol.task_usage import Used
-from manager.control.chunked import for_each_in_chunks, sorted_by_age
+from common.protocol.task_usage import MeasuredUsage
+from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.orchestrator.rebalance import is_replicated
-from manager.orchestrator.reconcile_state import deadline
+from manager.orchestrator.reconcile_state import pending_deadline
 from manager.specs import defaults, extensions
-from manager.specs.extensions import Autoscale, Target
+from manager.specs.extensions import AutoscalePolicy, AutoscaleTarget
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 
@@ -38,18 +38,18 @@ TOLERANCE = 0.1  # do nothing if the use differs from the target by less than th
 NANO = 1_000_000_000
 
 
-class Usage(Protocol):
+class UsageSource(Protocol):
     """The interface to get the measured CPU and memory use of tasks.
 
     `manager/dispatcher/requests/task_usage.py` implements it.
     """
 
     def request(self, tasks: Mapping[str, str]) -> None: ...
-    def get(self, task_id: str) -> Used | None: ...
+    def get(self, task_id: str) -> MeasuredUsage | None: ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Wanted:
+class ScaleRecommendation:
     """The number of replicas that a service needs for its load.
 
     If CPU and memory need different numbers, the higher one counts.
@@ -62,7 +62,7 @@ class Wanted:
     why: str
 
 
-def target_of(target: Target, spec: TaskSpec, measure: str) -> float:
+def target_usage(target: AutoscaleTarget, spec: TaskSpec, measure: str) -> float:
     """Return the target use of one replica, in CPUs or bytes.
 
     A target in percent refers to the limit or reservation of the task. Without a limit or
@@ -81,26 +81,26 @@ def _amount(resources: Resources, measure: str) -> float:
     return resources.nano_cpus / NANO if measure == "cpu" else float(resources.memory_bytes)
 
 
-def wanted(
-    rule: Autoscale, spec: TaskSpec, replicas: int, used: Sequence[Used | None]
-) -> Wanted | None:
+def recommend_replicas(
+    rule: AutoscalePolicy, spec: TaskSpec, replicas: int, used: Sequence[MeasuredUsage | None]
+) -> ScaleRecommendation | None:
     """Return how many replicas the load of the running tasks needs.
 
     Return None if no task has reported its use of a resource that has a target.
     """
-    found: list[Wanted] = []
+    found: list[ScaleRecommendation] = []
     for measure, target in (("cpu", rule.cpu), ("memory", rule.memory)):
-        each = target_of(target, spec, measure) if target is not None else 0.0
+        each = target_usage(target, spec, measure) if target is not None else 0.0
         figures = [value for one in used if (value := _figure(one, measure)) is not None]
         if each and figures:
             found.append(_by_one(measure, each, figures, len(used), replicas))
     if not found:
         return None
     most = max(found, key=lambda one: one.up)
-    return Wanted(most.up, max(one.down for one in found), most.why)
+    return ScaleRecommendation(most.up, max(one.down for one in found), most.why)
 
 
-def _figure(used: Used | None, measure: str) -> float | None:
+def _figure(used: MeasuredUsage | None, measure: str) -> float | None:
     if used is None:
         return None
     return used.cpus if measure == "cpu" else float(used.memory)
@@ -108,21 +108,24 @@ def _figure(used: Used | None, measure: str) -> float | None:
 
 def _by_one(
     measure: str, each: float, figures: Sequence[float], running: int, replicas: int
-) -> Wanted:
+) -> ScaleRecommendation:
     total = sum(figures)
     up, down = total / each, total / each + max(running - len(figures), 0)
     average = total / len(figures)
-    why = f"{measure} {_shown(measure, average)} for each replica, target {_shown(measure, each)}"
+    why = (
+        f"{measure} {_format_usage(measure, average)} for each replica, target "
+        f"{_format_usage(measure, each)}"
+    )
     # If few replicas run, and those are at their limits, their total says nothing about the load.
     has_spare = down < replicas * (1 - TOLERANCE) and up <= running
-    return Wanted(
+    return ScaleRecommendation(
         up=math.ceil(up) if up > replicas * (1 + TOLERANCE) else replicas,
         down=max(math.ceil(down), 1) if has_spare else replicas,
         why=why,
     )
 
 
-def _shown(measure: str, value: float) -> str:
+def _format_usage(measure: str, value: float) -> str:
     return f"{value:.2f}" if measure == "cpu" else f"{value / (1 << 20):.0f} MiB"
 
 
@@ -131,7 +134,7 @@ class Autoscaler:
 
     kinds: Kinds = frozenset({Service})
 
-    def __init__(self, usage: Usage) -> None:
+    def __init__(self, usage: UsageSource) -> None:
         self._usage = usage
         self._services: dict[str, None] = {}
         # Service id -> (time of a measurement, number of replicas that would have been enough).
@@ -140,11 +143,11 @@ class Autoscaler:
         self._look_at: dt.datetime | None = None
         self._new = False
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._services, self._seen, self._since = {}, {}, {}
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Service))), self._note)
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if isinstance(event.object, Service):
             self._services.pop(event.object.id, None)
             if event.action != "remove":
@@ -159,7 +162,7 @@ class Autoscaler:
             self._new = self._new or service.id not in self._since
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return self._new
 
     @property
@@ -182,7 +185,12 @@ class Autoscaler:
         self._usage.request(ask)
 
     def _scale(
-        self, tx: Tx, service: Service, rule: Autoscale, tasks: Sequence[Task], now: dt.datetime
+        self,
+        tx: Tx,
+        service: Service,
+        rule: AutoscalePolicy,
+        tasks: Sequence[Task],
+        now: dt.datetime,
     ) -> None:
         replicas = defaults.replicas(service.spec)
         goal, why = self._goal(service, rule, replicas, tasks, now)
@@ -192,7 +200,7 @@ class Autoscaler:
     def _goal(
         self,
         service: Service,
-        rule: Autoscale,
+        rule: AutoscalePolicy,
         replicas: int,
         tasks: Sequence[Task],
         now: dt.datetime,
@@ -203,7 +211,7 @@ class Autoscaler:
                 max(replicas, rule.least), rule.most
             ), f"{rule.least} to {rule.most} replicas are allowed"
         used = [_fresh(self._usage.get(task.id), now) for task in tasks]
-        found = wanted(rule, service.spec.task_template, replicas, used)
+        found = recommend_replicas(rule, service.spec.task_template, replicas, used)
         if found is None:
             self._since[service.id] = now  # the cool-down begins again with the next measurement
             return replicas, ""
@@ -217,7 +225,9 @@ class Autoscaler:
             return max(most_down, rule.least), found.why
         return replicas, ""
 
-    def _highest_count(self, id: str, rule: Autoscale, count: int, now: dt.datetime) -> int | None:
+    def _highest_count(
+        self, id: str, rule: AutoscalePolicy, count: int, now: dt.datetime
+    ) -> int | None:
         """Return the highest number of replicas that was needed during the last cool-down.
 
         `count` is the number that is needed now. Return None until this leader has measured for a
@@ -236,12 +246,14 @@ def _counts(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and task.desired_state is TaskState.RUNNING
 
 
-def _fresh(used: Used | None, now: dt.datetime) -> Used | None:
+def _fresh(used: MeasuredUsage | None, now: dt.datetime) -> MeasuredUsage | None:
     return used if used is not None and now - used.at <= FRESH else None
 
 
 def _changed_lately(service: Service, now: dt.datetime) -> bool:
-    return service.autoscale is not None and bool(deadline(now, service.autoscale.at, PAUSE_UP))
+    return service.autoscale is not None and bool(
+        pending_deadline(now, service.autoscale.at, PAUSE_UP)
+    )
 
 
 def _change(tx: Tx, service: Service, goal: int, why: str, now: dt.datetime) -> None:

@@ -20,11 +20,11 @@ from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Resources, Task, TaskState
 from common.reasons import Cause, Reason
-from manager.control.chunked import by_age, for_each_in_chunks, sorted_by_age
-from manager.orchestrator.reconcile_state import is_active, node_is_down
-from manager.orchestrator.update import is_paused, is_under_way
+from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
+from manager.orchestrator.reconcile_state import node_is_down, should_run
+from manager.orchestrator.update import is_in_progress, is_paused
 from manager.specs import constraint
-from manager.specs.task_dirty import constraints, is_dirty
+from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 
@@ -33,7 +33,7 @@ TASKS_PER_PASS = 2000  # after checking this many tasks, the remaining nodes wai
 REASON = "assigned node no longer meets constraints"
 
 
-def misplaced(
+def tasks_to_evict(
     node: Node, tasks: Iterable[Task], service: Callable[[str], Service | None]
 ) -> list[Task]:
     """Return the tasks that have to leave `node`.
@@ -43,14 +43,14 @@ def misplaced(
     left = node.description.resources
     cpus, memory = left.nano_cpus, left.memory_bytes
     counts, names = (
-        generic_resources.counts(left.generic_resources),
-        generic_resources.names(left.generic_resources),
+        generic_resources.counts_by_kind(left.generic_resources),
+        generic_resources.names_by_kind(left.generic_resources),
     )
     out = []
     for task in sorted(tasks, key=by_age):
         if not task.status.state.on_node:
             continue
-        if not is_active(task):
+        if not should_run(task):
             continue
         needs = _reservations(task)
         fits = not _any(needs) or (needs.nano_cpus <= cpus and needs.memory_bytes <= memory)
@@ -61,7 +61,7 @@ def misplaced(
             continue
         cpus -= needs.nano_cpus
         memory -= needs.memory_bytes
-        for kind, count in generic_resources.counts(claimed).items() if claimed else ():
+        for kind, count in generic_resources.counts_by_kind(claimed).items() if claimed else ():
             counts[kind] -= count
     return out
 
@@ -77,10 +77,12 @@ def _has(
     node's named resources.
     """
     claimed = tuple(claimed)
-    enough = all(counts.get(kind, 0) >= n for kind, n in generic_resources.counts(claimed).items())
+    enough = all(
+        counts.get(kind, 0) >= n for kind, n in generic_resources.counts_by_kind(claimed).items()
+    )
     return enough and all(
         set(own) <= set(names.get(kind, ()))
-        for kind, own in generic_resources.names(claimed).items()
+        for kind, own in generic_resources.names_by_kind(claimed).items()
     )
 
 
@@ -95,22 +97,22 @@ class ConstraintEnforcer:
         # checked again.
         self._services: dict[str, None] = {}
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._nodes, self._services = {}, {}
         nodes = yield from sorted_by_age(view.all(Node))
         yield from for_each_in_chunks(nodes, lambda node: self._nodes.setdefault(node.id))
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object, event.old:
             case Node() as node, Node() as old:
                 if event.action == "update" and _facts(node) != _facts(old):
                     self._nodes[node.id] = None
             case Service() as service, Service() as before:
-                if is_under_way(before) and not is_under_way(service):
+                if is_in_progress(before) and not is_in_progress(service):
                     self._services[service.id] = None
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._nodes or self._services)
 
     @property
@@ -132,7 +134,7 @@ class ConstraintEnforcer:
                 continue
             tasks = tx.find(Task, node_id=node_id)
             looked_at += len(tasks)
-            for task in misplaced(node, tasks, lambda id: tx.get(Service, id)):
+            for task in tasks_to_evict(node, tasks, lambda id: tx.get(Service, id)):
                 if tx.is_full:
                     self._nodes[node_id] = None
                     break
@@ -141,17 +143,17 @@ class ConstraintEnforcer:
 
 
 def _may_stay(node: Node, task: Task, service: Service | None) -> bool:
-    if service is not None and is_under_way(service):
+    if service is not None and is_in_progress(service):
         return True
-    if service is None or (is_paused(service) and is_dirty(service, task, None)):
+    if service is None or (is_paused(service) and is_task_outdated(service, task, None)):
         spec = task.spec
     else:
         spec = service.spec.task_template
         # The orchestrator may not have begun the update yet, which replaces a few tasks at a time.
         may_update = service.update_status is None and not service.spec.mode.is_job
-        if may_update and constraint.fits(constraints(task.spec), node):
+        if may_update and constraint.are_satisfied(constraints(task.spec), node):
             return True
-    return constraint.fits(constraints(spec), node)
+    return constraint.are_satisfied(constraints(spec), node)
 
 
 def _reservations(task: Task) -> Resources:

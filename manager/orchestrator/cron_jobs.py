@@ -13,19 +13,19 @@ from msgspec.structs import replace
 from common.model.base import Version
 from common.model.service import JobStatus, Service
 from common.model.task import Task
-from manager.control.chunked import for_each_in_chunks, sorted_by_age
-from manager.orchestrator import time_limit
+from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
+from manager.orchestrator import job_time_limit
 from manager.orchestrator.jobs import has_ended_before_change
-from manager.orchestrator.reconcile_state import TaskPlan, has_exited, is_active, key_of
+from manager.orchestrator.reconcile_state import TaskPlan, has_exited, should_run, slot_key
 from manager.specs import extensions
-from manager.specs.extensions import Schedule
+from manager.specs.extensions import JobSchedule
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 
 SERVICES_PER_PASS = 100
 
 
-def run_again(status: JobStatus, now: dt.datetime, schedule: Schedule | None) -> JobStatus:
+def start_next_run(status: JobStatus, now: dt.datetime, schedule: JobSchedule | None) -> JobStatus:
     """Return the `status` of a job after the start of another run.
 
     This also decides whether earlier runs may continue beside the new one. So a later change of the
@@ -53,13 +53,13 @@ class CronJobs:
         # Service id -> time of the next run; None: not calculated yet.
         self._due: dict[str, dt.datetime | None] = {}
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._due = {}
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Service))), self._note)
         # Calculate the time of each next run again, because the clock may have been set back.
         self._due = dict.fromkeys(self._due)
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if isinstance(event.object, Service):
             self._due.pop(event.object.id, None)
             if event.action != "remove":
@@ -72,7 +72,7 @@ class CronJobs:
             self._due[service.id] = service.job_status.next_execution
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return None in self._due.values()
 
     @property
@@ -94,16 +94,16 @@ class CronJobs:
         if schedule is None or service.pending_delete:
             return
         if status.next_execution is not None and status.next_execution <= now:
-            if schedule.overlap == "forbid" and is_running(tx, service):
+            if schedule.overlap == "forbid" and is_job_running(tx, service):
                 status = replace(status, skipped_at=status.next_execution)
             else:
-                status = run_again(status, now, schedule)
-        changed = replace(status, next_execution=schedule.cron.after(now))
+                status = start_next_run(status, now, schedule)
+        changed = replace(status, next_execution=schedule.cron.next_after(now))
         self._due[service.id] = changed.next_execution
         tx.put(replace(service, job_status=changed))
 
 
-def is_running(view: View, service: Service) -> bool:
+def is_job_running(view: View, service: Service) -> bool:
     """Whether a run of the job `service` holds up the next one.
 
     It can be the current or an earlier run. Retries of failed tasks do not count: the next run
@@ -113,14 +113,16 @@ def is_running(view: View, service: Service) -> bool:
     if status is None or status.last_execution is None:
         return False
     tasks = view.find(Task, service_id=service.id)
-    tried = {(task.job_iteration, key_of(task)) for task in tasks if has_exited(task)}
+    tried = {(task.job_iteration, slot_key(task)) for task in tasks if has_exited(task)}
     for task in tasks:
-        is_retry = task.start_after is not None or (task.job_iteration, key_of(task)) in tried
-        if is_active(task) and not task.status.state.has_ended and not is_retry:
+        is_retry = task.start_after is not None or (task.job_iteration, slot_key(task)) in tried
+        if should_run(task) and not task.status.state.has_ended and not is_retry:
             return True
     own = [task for task in tasks if task.job_iteration == status.job_iteration]
     slots = TaskPlan(own).slots()
-    if any(map(time_limit.has_hit, own)) or has_ended_before_change(service, slots.values()):
+    if any(map(job_time_limit.was_cut_short, own)) or has_ended_before_change(
+        service, slots.values()
+    ):
         return False
     # A run has not ended either if some of its tasks do not exist yet.
     job = service.spec.mode.replicated_job

@@ -32,24 +32,25 @@ from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from common.reasons import NO_CAUSE, Cause, Reason
-from manager.control.chunked import by_age
-from manager.orchestrator import absent_nodes, time_limit, update
+from manager.control.chunked_iteration import by_age
+from manager.orchestrator import job_time_limit, unavailable_nodes, update
 from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
-    is_active,
-    key_of,
     node_is_down,
     node_is_drained,
+    should_run,
+    slot_key,
 )
-from manager.specs import defaults, extensions, revisions, sight
+from manager.queries import visibility
+from manager.specs import defaults, extensions, revisions
 from manager.specs.extensions import Dependency
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import View
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Waits:
+class WaitReasons:
     """The reasons why the tasks and the update of a service wait, as texts for the user.
 
     An empty text means that there is no need to wait.
@@ -62,7 +63,7 @@ class Waits:
     update_reason: Reason = Reason.NONE
 
 
-NOTHING = Waits()
+NOTHING = WaitReasons()
 # Of several reasons, the first of these counts.
 _PRECEDENCE = (
     Reason.BACKUP_HOOK,
@@ -73,30 +74,30 @@ _PRECEDENCE = (
 _MOST_NAMES = 12  # of a cycle, in its error message
 
 
-def names(spec: ServiceSpec) -> list[str]:
+def dependency_names(spec: ServiceSpec) -> list[str]:
     """Return the lower-case names of all services that the dependencies of `spec` may refer to."""
     return [
         name
         for dep in extensions.parse_stored(spec).depends_on
-        for name in extensions.candidates(spec, dep.name)
+        for name in extensions.candidate_service_names(spec, dep.name)
     ]
 
 
-def waits(view: View, service: Service) -> Waits:
+def wait_reasons(view: View, service: Service) -> WaitReasons:
     """Return the reasons why the tasks and the update of `service` have to wait now."""
     move = service.volume_move
     # If only one slot moves, the scheduler holds back its task.
-    if move is not None and move.holds_tasks and not move.is_of_one_slot:
+    if move is not None and move.blocks_tasks and not move.is_of_one_slot:
         text, code = move.waiting_reason, Reason.VOLUME_MOVING
-        return Waits(text, text, tasks_reason=code, update_reason=code)
+        return WaitReasons(text, text, tasks_reason=code, update_reason=code)
     tasks, updates, holds_spec = [], [], False
-    wishes = extensions.parse_stored(service.spec)
-    if wishes.backup_of and wishes.before_backup and not is_prepared(service):
+    settings = extensions.parse_stored(service.spec)
+    if settings.backup_of and settings.before_backup and not has_backup_hook_succeeded(service):
         run = service.prepared_run
         why = f": {run.error}" if run is not None and run.error else ""
-        text = f"the command that runs before the backup, in service {wishes.backup_of}{why}"
+        text = f"the command that runs before the backup, in service {settings.backup_of}{why}"
         tasks.append(Cause(Reason.BACKUP_HOOK, text))
-    for dep in wishes.depends_on:
+    for dep in settings.depends_on:
         found = _find(view, service.spec, dep.name)
         if found is None:
             text = f"service {dep.name}, which does not exist"
@@ -121,10 +122,10 @@ def waits(view: View, service: Service) -> Waits:
     if not tasks and not updates:
         return NOTHING
     of_tasks, of_update = _combine(tasks), _combine([*tasks, *updates])
-    return Waits(of_tasks.text, of_update.text, holds_spec, of_tasks.reason, of_update.reason)
+    return WaitReasons(of_tasks.text, of_update.text, holds_spec, of_tasks.reason, of_update.reason)
 
 
-def blockers(view: View, service: Service) -> list[Service]:
+def blocking_services(view: View, service: Service) -> list[Service]:
     """Return the services that `service` waits for, directly or through others."""
     found: dict[str, Service] = {}
     queue = [service]
@@ -140,7 +141,11 @@ def blockers(view: View, service: Service) -> list[Service]:
 
 def dependents(view: View, service: Service) -> list[Service]:
     """Return the services that depend directly on `service`."""
-    return [other for other in view.all(Service) if service.spec.name.lower() in names(other.spec)]
+    return [
+        other
+        for other in view.all(Service)
+        if service.spec.name.lower() in dependency_names(other.spec)
+    ]
 
 
 def runs_to_completion(view: View, service: Service) -> bool:
@@ -148,8 +153,9 @@ def runs_to_completion(view: View, service: Service) -> bool:
     if service.spec.mode.is_job:
         return True
     name = service.spec.name.lower()
-    return defaults.restart_rules_of(service.spec).condition != "any" and any(
-        dep.condition == "completed" and name in extensions.candidates(other.spec, dep.name)
+    return defaults.service_restart_rules(service.spec).condition != "any" and any(
+        dep.condition == "completed"
+        and name in extensions.candidate_service_names(other.spec, dep.name)
         for other in view.all(Service)
         for dep in extensions.parse_stored(other.spec).depends_on
     )
@@ -161,32 +167,32 @@ def _has_passed(view: View, service: Service, dependency: Service) -> bool:
         return True
     tasks = view.find(Task, service_id=service.id)
     if not tasks:  # as after scaling to 0: a later run of the dependency is not for this spec
-        revision, status = revisions.present(dependency), dependency.job_status
+        revision, status = revisions.current_revision(dependency), dependency.job_status
         changed_at = (status.last_execution if status is not None else None) or revision.at
         is_later = revisions.since_last_change(service)[0].at < changed_at
         return is_later and (revision.number > 1 or bool(status and status.job_iteration.index))
     # A forced restart, a move to another node, and a new version of a secret keep the code.
-    template = revisions.unversioned(service.spec.task_template)
+    template = revisions.strip_versions(service.spec.task_template)
     wanted = replace(service, spec=replace(service.spec, task_template=template))
     return any(
-        not is_dirty(wanted, _unversioned(task), view.get(Node, task.node_id))
+        not is_task_outdated(wanted, _unversioned(task), view.get(Node, task.node_id))
         for task in tasks
         if not task.waits_for
     )
 
 
 def _unversioned(task: Task) -> Task:
-    return replace(task, spec=revisions.unversioned(task.spec), leaving=False)
+    return replace(task, spec=revisions.strip_versions(task.spec), leaving=False)
 
 
 def _has_way_back(view: View, service: Service) -> bool:
     """Whether tasks have started with an earlier spec of `service`, and others could do so."""
-    if service.spec.mode.is_job or update.earlier(service, view) is None:
+    if service.spec.mode.is_job or update.with_previous_spec(service, view) is None:
         return False
     return any(not task.waits_for for task in view.find(Task, service_id=service.id))
 
 
-def unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
+def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
     """Yield the dependencies that hold up tasks or an update of `service`, with their services."""
     for dep in extensions.parse_stored(service.spec).depends_on:
         found = _find(view, service.spec, dep.name)
@@ -199,14 +205,14 @@ def unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | 
             yield dep, found
 
 
-def is_prepared(job: Service) -> bool:
+def has_backup_hook_succeeded(job: Service) -> bool:
     """Whether the command before the current run of this backup job has succeeded."""
     run, status = job.prepared_run, job.job_status
     wanted = status.job_iteration.index if status is not None else 0
     return run is not None and run.index == wanted and not run.error
 
 
-def check(view: View, services: Iterable[Service]) -> None:
+def check_no_cycles(view: View, services: Iterable[Service]) -> None:
     """Raise Invalid if one of `services` is part of a cycle. They count instead of stored ones.
 
     Each service is visited once, however many depend on it. This is Tarjan's search for strongly
@@ -262,7 +268,7 @@ def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Inva
     path = [start, before[start.id]]
     while path[-1].id != start.id:
         path.append(before[path[-1].id])
-    shown = [sight.name(service) for service in reversed(path)]
+    shown = [visibility.visible_name(service) for service in reversed(path)]
     if len(shown) > _MOST_NAMES:
         shown[_MOST_NAMES - 2 : -2] = ["…"]
     return Invalid(
@@ -272,7 +278,7 @@ def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Inva
 
 
 def _find(view: View, spec: ServiceSpec, name: str) -> Service | None:
-    for candidate in extensions.candidates(spec, name):
+    for candidate in extensions.candidate_service_names(spec, name):
         for found in view.find(Service, name=candidate):
             return found
     return None
@@ -292,20 +298,20 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
     match dep.condition:
         case "started":
             has_started = any(_has_started(view, task) for task in tasks)
-            return has_started or absent_nodes.awaited_home(view, service) is not None
+            return has_started or unavailable_nodes.awaited_volume_node(view, service) is not None
         case "healthy":
             return any(_runs(view, task) for task in tasks)
         case _ if service.spec.mode.global_job is not None:
-            return has_done_its_job(service, (t for t in tasks if not _was_evicted(view, t)))
+            return has_completed_all_tasks(service, (t for t in tasks if not _was_evicted(view, t)))
         case _ if service.spec.mode.is_job:
-            return has_done_its_job(service, tasks)
+            return has_completed_all_tasks(service, tasks)
         case _:
-            own = (t for t in tasks if not is_dirty(service, t, view.get(Node, t.node_id)))
-            return has_done_its_job(service, own)
+            own = (t for t in tasks if not is_task_outdated(service, t, view.get(Node, t.node_id)))
+            return has_completed_all_tasks(service, own)
 
 
 def _was_evicted(view: View, task: Task) -> bool:
-    if is_active(task) or has_exited(task) or time_limit.has_hit(task):
+    if should_run(task) or has_exited(task) or job_time_limit.was_cut_short(task):
         return False
     return node_is_drained(view.get(Node, task.node_id))
 
@@ -315,17 +321,17 @@ def _has_started(view: View, task: Task) -> bool:
         # A command that is not restarted will never be seen running again.
         return has_completed(task) or defaults.restart_rules(task.spec).condition != "any"
     return (
-        is_active(task)
+        should_run(task)
         and TaskState.STARTING <= task.status.state <= TaskState.RUNNING
         and not node_is_down(view.get(Node, task.node_id))
     )
 
 
 def _runs(view: View, task: Task) -> bool:
-    return task.status.is_up and is_active(task) and not node_is_down(view.get(Node, task.node_id))
+    return task.status.is_up and should_run(task) and not node_is_down(view.get(Node, task.node_id))
 
 
-def has_done_its_job(service: Service, tasks: Iterable[Task]) -> bool:
+def has_completed_all_tasks(service: Service, tasks: Iterable[Task]) -> bool:
     """Whether all work of `service` is done: the last task of each slot ended successfully."""
     if service.run_skipped:
         return True
@@ -333,7 +339,7 @@ def has_done_its_job(service: Service, tasks: Iterable[Task]) -> bool:
     latest: dict[int | str, Task] = {}
     for task in sorted(tasks, key=by_age):
         if _is_of(run, task):
-            latest[key_of(task)] = task
+            latest[slot_key(task)] = task
     done = sum(task.status.state is TaskState.COMPLETE for task in latest.values())
     mode = service.spec.mode
     if mode.replicated_job is not None:
@@ -354,12 +360,12 @@ def _is_up_to_date(view: View, service: Service) -> bool:
     """
     if service.spec.mode.is_job:
         return True
-    if update.is_under_way(service):
+    if update.is_in_progress(service):
         return False
     if update.is_paused(service):
         return True
     return not any(
-        is_active(task) and is_dirty(service, task, view.get(Node, task.node_id))
+        should_run(task) and is_task_outdated(service, task, view.get(Node, task.node_id))
         for task in view.find(Task, service_id=service.id)
         if not _is_skipped(view, task)
     )

@@ -3,7 +3,7 @@
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
-from manager.orchestrator.dependencies import names
+from manager.orchestrator.dependencies import dependency_names
 from manager.orchestrator.reconcile_state import node_is_down
 from manager.store.store import Event
 
@@ -20,7 +20,7 @@ class DependencyIndex:
 
     def put(self, service: Service) -> None:
         """Add a new service to the index, or update a changed one."""
-        wanted = list(dict.fromkeys(names(service.spec)))
+        wanted = list(dict.fromkeys(dependency_names(service.spec)))
         if wanted == self._names.get(service.id, []):
             return
         self.remove(service.id)
@@ -34,7 +34,7 @@ class DependencyIndex:
             if not self.by_name[name]:
                 del self.by_name[name]
 
-    def of(self, event: Event) -> dict[str, None]:
+    def affected_services(self, event: Event) -> dict[str, None]:
         """Return the ids of the services that may have to start or to wait because of `event`."""
         match event.object, event.old:
             case Service() as service, _:

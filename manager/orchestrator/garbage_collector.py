@@ -13,7 +13,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from manager.orchestrator import secret_versions
-from manager.specs import stacks
+from manager.queries import stacks
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 
@@ -35,20 +35,20 @@ class GarbageCollector:
         self._parts_left = False
         self._look_at: dt.datetime | None = None
 
-    def restore(self, view: View) -> Iterable[None]:
+    def load_state(self, view: View) -> Iterable[None]:
         self._stirred = self._parts_left = True
         self._look_at = None
         return ()
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         self._stirred = True
         part = event.object
         if isinstance(part, Service | Network | Secret | Config):
-            gone = event.action == "remove" or stacks.is_leaving(part)
+            gone = event.action == "remove" or stacks.is_being_removed(part)
             self._parts_left = self._parts_left or gone
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return self._stirred and self._look_at is None
 
     @property
@@ -74,7 +74,7 @@ def _delete_files(tx: Tx) -> bool:
     """
     found: list[Secret | Config] = [*tx.find(Secret), *tx.find(Config)]
     earlier = [file for file in found if file.needed_by]
-    unneeded = [file for file in earlier if not secret_versions.is_needed(tx, file)]
+    unneeded = [file for file in earlier if not secret_versions.is_version_needed(tx, file)]
     for file in unneeded:
         tx.delete(type(file), file.id)
     return len(unneeded) < len(earlier)
@@ -82,7 +82,7 @@ def _delete_files(tx: Tx) -> bool:
 
 def _delete_stacks(tx: Tx) -> None:
     found = tx.find(Stack)
-    left = stacks.names(tx) if found else set()
+    left = stacks.stack_names(tx) if found else set()
     for stack in found:
         if stack.spec.name not in left:
             tx.delete(Stack, stack.id)

@@ -7,19 +7,19 @@ from common.model.service import ServiceSpec
 from common.model.task import TaskState
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
+    SlotKey,
     TaskPlan,
     fill_slot,
     has_completed,
     has_exited,
-    is_active,
     must_evict,
+    should_run,
 )
 from manager.routes.proxy_service import is_proxy
-from manager.scheduler.nodeset import is_ready, takes_proxy
+from manager.scheduler.nodeset import accepts_proxy, is_ready
 from manager.specs import constraint
-from manager.specs.task_dirty import constraints
+from manager.specs.outdated_tasks import constraints
 from manager.store.store import View
 
 
@@ -27,32 +27,32 @@ class GlobalMode:
     """Plans the tasks of global services for the orchestrator."""
 
     def plan_tasks(self, context: ServiceContext, task_plan: TaskPlan, view: View) -> None:
-        close_ineligible(context, task_plan)
-        restart.reconcile_restarts(context, task_plan, lambda key: self.may_fill(context, key))
-        plan(context, task_plan, view.find(Node))
+        stop_ineligible_tasks(context, task_plan)
+        restart.reconcile_restarts(context, task_plan, lambda key: self.can_fill_slot(context, key))
+        plan_missing_tasks(context, task_plan, view.find(Node))
 
-    def may_fill(self, context: ServiceContext, key: Key) -> bool:
-        return may_fill(context, key)
+    def can_fill_slot(self, context: ServiceContext, key: SlotKey) -> bool:
+        return can_fill_slot(context, key)
 
 
-def may_fill(context: ServiceContext, key: Key) -> bool:
+def can_fill_slot(context: ServiceContext, key: SlotKey) -> bool:
     """Whether the node with the id `key` may get a new task of the service now."""
     node = context.node(str(key))
-    return node is not None and takes_new(context.service.spec, node)
+    return node is not None and accepts_new_task(context.service.spec, node)
 
 
-def fits(spec: ServiceSpec, node: Node) -> bool:
+def meets_constraints(spec: ServiceSpec, node: Node) -> bool:
     """Whether `node` meets the placement constraints of `spec`."""
-    return constraint.fits(constraints(spec.task_template), node)
+    return constraint.are_satisfied(constraints(spec.task_template), node)
 
 
-def takes_new(spec: ServiceSpec, node: Node) -> bool:
+def accepts_new_task(spec: ServiceSpec, node: Node) -> bool:
     """Whether `node` should get a task of `spec` if it has none."""
-    is_open = takes_proxy(node) if is_proxy(spec) else is_ready(node)
-    return is_open and fits(spec, node)
+    is_open = accepts_proxy(node) if is_proxy(spec) else is_ready(node)
+    return is_open and meets_constraints(spec, node)
 
 
-def close_ineligible(context: ServiceContext, task_plan: TaskPlan) -> None:
+def stop_ineligible_tasks(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Plan to stop tasks whose node is down, drained, removed or no longer meets the constraints.
 
     If a node is only down, its tasks are stopped after the time `loss_grace` of the service. Tasks
@@ -61,14 +61,16 @@ def close_ineligible(context: ServiceContext, task_plan: TaskPlan) -> None:
     for task in task_plan.tasks():
         node = context.node(task.node_id)
         if node is None:
-            task_plan.desire(task, TaskState.REMOVE)
-        elif has_completed(task) or not is_active(task) or task.id in context.spared:
+            task_plan.set_desired_state(task, TaskState.REMOVE)
+        elif has_completed(task) or not should_run(task) or task.id in context.spared:
             continue
-        elif must_evict(context, task_plan, node) or not fits(context.service.spec, node):
-            task_plan.desire(task, TaskState.SHUTDOWN)
+        elif must_evict(context, task_plan, node) or not meets_constraints(
+            context.service.spec, node
+        ):
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
-def plan(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) -> None:
+def plan_missing_tasks(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) -> None:
     """Plan a task for each of `nodes` that should have a task of the service, but has none.
 
     Nodes on which the restart policy gave up are left out.
@@ -76,10 +78,14 @@ def plan(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) ->
     slots = task_plan.slots()
     for node in nodes:
         slot = slots.get(node.id)
-        if slot is not None and (slot.active or restart.has_given_up(context, slot)):
+        if slot is not None and (slot.active or restart.has_exhausted_restarts(context, slot)):
             continue
-        if takes_new(context.service.spec, node):
+        if accepts_new_task(context.service.spec, node):
             # The spec of a paused update is not tried again on a node where it has failed.
             tasks = slot.tasks if slot is not None else ()
-            failed = any(has_exited(task) and context.after(task) is context for task in tasks)
-            fill_slot(context.after(None) if failed else context, task_plan, node.id, slot)
+            failed = any(
+                has_exited(task) and context.for_replacement(task) is context for task in tasks
+            )
+            fill_slot(
+                context.for_replacement(None) if failed else context, task_plan, node.id, slot
+            )

@@ -23,21 +23,25 @@ from common.model.base import Version
 from common.model.node import Node
 from common.model.service import JobStatus, ReplicatedJob, Service
 from common.model.task import Task, TaskState
-from manager.orchestrator import restart, time_limit
-from manager.orchestrator.global_services import close_ineligible, may_fill, takes_new
+from manager.orchestrator import job_time_limit, restart
+from manager.orchestrator.global_services import (
+    accepts_new_task,
+    can_fill_slot,
+    stop_ineligible_tasks,
+)
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     fill_slot,
     has_completed,
     has_exited,
-    is_active,
+    should_run,
 )
 from manager.orchestrator.replicated import NEW_PER_PASS
 from manager.specs import extensions
-from manager.specs.extensions import Schedule
+from manager.specs.extensions import JobSchedule
 from manager.store.store import View
 
 
@@ -46,13 +50,13 @@ class ReplicatedJobMode:
 
     def plan_tasks(self, context: ServiceContext, task_plan: TaskPlan, view: View) -> None:
         def plan_current(run: TaskPlan) -> None:
-            restart.reconcile_restarts(context, run, lambda key: self.may_fill(context, key))
-            plan(context, run)
+            restart.reconcile_restarts(context, run, lambda key: self.can_fill_slot(context, key))
+            plan_replicated_job(context, run)
 
         _continue_earlier_runs(context, task_plan)
-        plan_run(context, task_plan, plan_current)
+        plan_job_run(context, task_plan, plan_current)
 
-    def may_fill(self, context: ServiceContext, key: Key) -> bool:
+    def can_fill_slot(self, context: ServiceContext, key: SlotKey) -> bool:
         return True
 
 
@@ -61,22 +65,22 @@ class GlobalJobMode:
 
     def plan_tasks(self, context: ServiceContext, task_plan: TaskPlan, view: View) -> None:
         def plan_current(run: TaskPlan) -> None:
-            restart.reconcile_restarts(context, run, lambda key: self.may_fill(context, key))
-            plan_everywhere(context, run, view.find(Node))
+            restart.reconcile_restarts(context, run, lambda key: self.can_fill_slot(context, key))
+            plan_global_job(context, run, view.find(Node))
 
-        close_ineligible(context, task_plan)
-        plan_run(context, task_plan, plan_current)
+        stop_ineligible_tasks(context, task_plan)
+        plan_job_run(context, task_plan, plan_current)
 
-    def may_fill(self, context: ServiceContext, key: Key) -> bool:
-        return may_fill(context, key)
+    def can_fill_slot(self, context: ServiceContext, key: SlotKey) -> bool:
+        return can_fill_slot(context, key)
 
 
-def iteration(service: Service) -> Version | None:
+def current_iteration(service: Service) -> Version | None:
     """Return the current iteration of `service`, or None if it is not a job."""
     return service.job_status.job_iteration if service.job_status is not None else None
 
 
-def plan_run(
+def plan_job_run(
     context: ServiceContext, task_plan: TaskPlan, plan_current: Callable[[TaskPlan], None]
 ) -> None:
     """Plan the tasks of the current run with `plan_current`, and the end of earlier runs.
@@ -88,14 +92,14 @@ def plan_run(
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is not None and status.last_execution is None:
         return  # the first run of this scheduled job is not due yet
-    close_earlier_runs(context, task_plan, schedule)
+    stop_previous_runs(context, task_plan, schedule)
     current = [task for task in task_plan.tasks() if task.job_iteration == status.job_iteration]
-    if not any(map(time_limit.has_hit, current)):
+    if not any(map(job_time_limit.was_cut_short, current)):
         if schedule is None or status.replacing == status.job_iteration.index:
             plan_current(task_plan)
         else:
             _plan_beside(task_plan, TaskPlan(current), plan_current)
-    time_limit.enforce(context, task_plan)
+    job_time_limit.enforce(context, task_plan)
 
 
 def _plan_beside(
@@ -105,7 +109,7 @@ def _plan_beside(
     for task in own.changed.values():
         task_plan.put(task)
     if own.wake_at is not None:
-        task_plan.wake(own.wake_at)
+        task_plan.schedule_wakeup(own.wake_at)
 
 
 def _continue_earlier_runs(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -125,7 +129,10 @@ def _continue_earlier_runs(context: ServiceContext, task_plan: TaskPlan) -> None
 
 def _may_continue(service: Service, tasks: list[Task]) -> bool:
     """Whether the earlier run with these `tasks` may get further ones."""
-    if any(time_limit.has_hit(task) or task.desired_state is TaskState.REMOVE for task in tasks):
+    if any(
+        job_time_limit.was_cut_short(task) or task.desired_state is TaskState.REMOVE
+        for task in tasks
+    ):
         return False
     # A higher number of completions must not reopen a run that had ended before the change.
     changed = service.spec_version or Version()
@@ -135,11 +142,17 @@ def _may_continue(service: Service, tasks: list[Task]) -> bool:
 def _plan_rest(context: ServiceContext, run: TaskPlan) -> None:
     """Fill the slots of an earlier run that had no task yet, or whose task had to leave."""
     for task in run.tasks():
-        if is_active(task) and not has_exited(task) and restart.task_is_leaving(context, run, task):
-            run.desire(task, TaskState.SHUTDOWN)
+        if (
+            should_run(task)
+            and not has_exited(task)
+            and restart.task_is_leaving(context, run, task)
+        ):
+            run.set_desired_state(task, TaskState.SHUTDOWN)
     job = context.service.spec.mode.replicated_job or ReplicatedJob()
     slots = run.slots()
-    lost = [key for key, slot in slots.items() if not slot.active and not has_exited(slot.latest)]
+    lost = [
+        key for key, slot in slots.items() if not slot.active and not has_exited(slot.latest_task)
+    ]
     # Gaps below the highest slot are history that was deleted.
     unused = range(max(task.slot for task in run.tasks()) + 1, (job.total_completions or 0) + 1)
     free = max((job.max_concurrent or 0) - sum(map(_is_unfinished, run.tasks())), 0)
@@ -148,11 +161,11 @@ def _plan_rest(context: ServiceContext, run: TaskPlan) -> None:
 
 
 def _is_unfinished(task: Task) -> bool:
-    return is_active(task) and not task.status.state.has_ended
+    return should_run(task) and not task.status.state.has_ended
 
 
-def close_earlier_runs(
-    context: ServiceContext, task_plan: TaskPlan, schedule: Schedule | None = None
+def stop_previous_runs(
+    context: ServiceContext, task_plan: TaskPlan, schedule: JobSchedule | None = None
 ) -> None:
     """Plan to stop and remove the tasks of earlier runs.
 
@@ -171,12 +184,12 @@ def close_earlier_runs(
         if schedule is not None and goes_on and not task.status.state.has_ended:
             continue
         if schedule is None or (run < number - schedule.history and not goes_on):
-            task_plan.desire(task, TaskState.REMOVE)
-        elif not has_completed(task) and is_active(task):
-            task_plan.desire(task, TaskState.SHUTDOWN)
+            task_plan.set_desired_state(task, TaskState.REMOVE)
+        elif not has_completed(task) and should_run(task):
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
-def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
+def plan_replicated_job(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Plan new tasks of a replicated job, within its limit of concurrent tasks."""
     job = context.service.spec.mode.replicated_job or ReplicatedJob()
     at_once = job.max_concurrent or 0
@@ -191,7 +204,7 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     missing = min(at_once - len(busy), total - len(used))
     if missing > NEW_PER_PASS:
         missing = NEW_PER_PASS
-        task_plan.wake(context.now)
+        task_plan.schedule_wakeup(context.now)
     everything = task_plan.slots()
     number = 0
     while missing > 0:
@@ -205,11 +218,11 @@ def has_ended_before_change(service: Service, run: Iterable[Slot]) -> bool:
     """Whether a scheduled job was changed after the end of `run`, which must not reopen it."""
     if extensions.parse_stored(service.spec).schedule is None:
         return False
-    changed, last = service.spec_version or Version(), [slot.latest for slot in run]
+    changed, last = service.spec_version or Version(), [slot.latest_task for slot in run]
     return bool(last) and all(has_exited(t) and t.version.index < changed.index for t in last)
 
 
-def plan_everywhere(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) -> None:
+def plan_global_job(context: ServiceContext, task_plan: TaskPlan, nodes: Iterable[Node]) -> None:
     """Plan a task for each of `nodes` that still needs one for the current run of the job.
 
     A change of a scheduled job must not start tasks. So if the job was changed after the start of
@@ -219,18 +232,18 @@ def plan_everywhere(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
     service, current = context.service, _of_this_run(context, task_plan)
     given_up = {slot.key for slot in current if _has_given_up(context, slot)}
     has_ended = all(
-        _is_done(slot) or (not slot.active and has_exited(slot.latest)) for slot in current
+        _is_done(slot) or (not slot.active and has_exited(slot.latest_task)) for slot in current
     )
     is_changed = any(t.spec_version != service.spec_version for slot in current for t in slot.tasks)
     if has_ended and is_changed and extensions.parse_stored(service.spec).schedule is not None:
         return
-    end = time_limit.end_of_run(context)
+    end = job_time_limit.run_deadline(context)
     if has_ended and current and end is not None and end <= context.now:
         return
     tried = given_up | {slot.key for slot in current if slot.active}
     slots = task_plan.slots()
     for node in nodes:
-        if node.id not in tried and takes_new(context.service.spec, node):
+        if node.id not in tried and accepts_new_task(context.service.spec, node):
             fill_slot(context, task_plan, node.id, slots.get(node.id))
 
 
@@ -239,15 +252,15 @@ def _has_given_up(context: ServiceContext, slot: Slot) -> bool:
 
     A change of the spec resets the number of attempts, but it must not reopen a run.
     """
-    if restart.has_given_up(context, slot):
+    if restart.has_exhausted_restarts(context, slot):
         return True
-    service, last = context.service, slot.latest
+    service, last = context.service, slot.latest_task
     return not slot.active and has_exited(last) and last.spec_version != service.spec_version
 
 
 def _of_this_run(context: ServiceContext, task_plan: TaskPlan) -> list[Slot]:
     """Return the slots of the current run. They contain no tasks of other runs."""
-    now = iteration(context.service)
+    now = current_iteration(context.service)
     found = []
     for slot in task_plan.slots().values():
         tasks = tuple(task for task in slot.tasks if task.job_iteration == now)

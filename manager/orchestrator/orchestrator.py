@@ -19,32 +19,44 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import ZERO_TIME
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reasons import START_OVERDUE, Cause
-from manager.control.chunked import STEP, for_each_in_chunks, sorted_by_age
+from manager.control.chunked_iteration import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
-from manager.orchestrator import absent_nodes, dependencies, handover, lost_paths, restart, update
-from manager.orchestrator.conflicts import check_way_back
+from manager.orchestrator import (
+    dependencies,
+    graceful_drain,
+    partitioned_nodes,
+    restart,
+    unavailable_nodes,
+    update,
+)
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.global_services import GlobalMode
 from manager.orchestrator.jobs import GlobalJobMode, ReplicatedJobMode
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
+    SlotKey,
     TaskPlan,
     default_log_driver,
-    is_active,
     is_unassigned,
     node_is_down,
+    should_run,
 )
 from manager.orchestrator.replicated import ReplicatedMode
-from manager.orchestrator.slot_tracker import LARGE, SlotTracker, has_same_properties, missing
-from manager.specs.task_dirty import is_dirty
+from manager.orchestrator.service_conflicts import check_rollback
+from manager.orchestrator.slot_tracker import (
+    LARGE,
+    SlotTracker,
+    count_missing_slots,
+    is_node_unchanged,
+)
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Event, Tx, View
 
 # Maximum number of services per pass. More services would need a large Raft entry, and block the
@@ -56,18 +68,18 @@ TASKS_PER_PASS = 2000  # after checking this many tasks, other services wait for
 ROOM_MIN = 60
 
 
-class Mode(Protocol):
+class ModePlanner(Protocol):
     """Plans the tasks of services with one mode, such as "global"."""
 
     def plan_tasks(self, context: ServiceContext, task_plan: TaskPlan, view: View) -> None:
         """Plan restarts, new tasks for empty slots, and the end of surplus tasks."""
 
-    def may_fill(self, context: ServiceContext, key: Key) -> bool:
+    def can_fill_slot(self, context: ServiceContext, key: SlotKey) -> bool:
         """Whether slot `key` may get a new task now."""
         ...
 
 
-MODES: Mapping[str, Mode] = {  # value of `ServiceMode.name` -> planner for this mode
+MODES: Mapping[str, ModePlanner] = {  # value of `ServiceMode.name` -> planner for this mode
     "replicated": ReplicatedMode(),
     "global": GlobalMode(),
     "replicated-job": ReplicatedJobMode(),
@@ -80,7 +92,7 @@ EVERYWHERE = ("global", "global-job")
 class Orchestrator:
     """Loop of the leader that creates and stops the tasks of services."""
 
-    def __init__(self, ids: Ids, placing: PlaceTasks = leave_to_scheduler) -> None:
+    def __init__(self, ids: IdGenerator, placing: PlaceTasks = leave_to_scheduler) -> None:
         self._ids = ids
         self._placing = placing
         # Ids of services to check, in the order in which they changed.
@@ -100,7 +112,7 @@ class Orchestrator:
         # Task id -> task as this loop has written it. The loop ignores the events of these writes.
         self._settled: dict[str, Task] = {}
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._dirty = {}
         self._nodes, self._wake, self._ran, self._trackers, self._settled = {}, {}, {}, {}, {}
         self._came_back = False
@@ -122,7 +134,7 @@ class Orchestrator:
             yield from for_each_in_chunks(view.all(Task), sort)
             yield from self._leave_out(view, tasks)
 
-    def restore_dependencies(self, view: View) -> Iterator[None]:
+    def load_dependencies(self, view: View) -> Iterator[None]:
         """Read only which services wait for which, for a dry run. No service becomes dirty."""
         yield from for_each_in_chunks(view.all(Service), self._dependency_index.put)
 
@@ -140,16 +152,18 @@ class Orchestrator:
                 yield
             if (service := view.get(Service, id)) is None:
                 continue
-            tracker = yield from SlotTracker.restored(self._context(view, service, ZERO_TIME), own)
+            tracker = yield from SlotTracker.from_tasks(
+                self._context(view, service, ZERO_TIME), own
+            )
             if tracker is not None:
                 if tracker.size >= LARGE:
                     self._trackers[id] = tracker
-                if not tracker.dirty:
+                if not tracker.is_dirty:
                     del self._dirty[id]
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if self._dependency_index.by_name:
-            self._dirty |= self._dependency_index.of(event)
+            self._dirty |= self._dependency_index.affected_services(event)
         match event.object:
             case Task() as task:  # checked first, because most events are about tasks
                 if task.service_id:
@@ -163,13 +177,13 @@ class Orchestrator:
                 if not isinstance(known, Node):  # the node was added or removed
                     self._nodes[node.id] = False
                 elif _facts(known) != _facts(node):
-                    slight = has_same_properties(known, node)
+                    slight = is_node_unchanged(known, node)
                     self._nodes[node.id] = slight and self._nodes.get(node.id, True)
                 elif known.status.state is not node.status.state:
                     self._came_back = True
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._dirty or self._nodes or self._came_back)
 
     @property
@@ -181,8 +195,8 @@ class Orchestrator:
         self._looked_at = 0
         for id in list(itertools.islice(self._dirty, SERVICES_PER_PASS)):
             tracker = self._trackers.get(id)
-            room = ROOM_MIN if tracker is None else max(ROOM_MIN, tracker.room)
-            if tx.room < room or self._looked_at >= TASKS_PER_PASS:
+            room = ROOM_MIN if tracker is None else max(ROOM_MIN, tracker.batch_size)
+            if tx.remaining_capacity < room or self._looked_at >= TASKS_PER_PASS:
                 break
             del self._dirty[id]
             self._wake.pop(id, None)
@@ -199,7 +213,7 @@ class Orchestrator:
         self._dirty |= {id: None for id, when in self._wake.items() if when <= now}
         tasks_on = functools.cache(lambda id: tx.find(Task, node_id=id))
         for task in itertools.chain.from_iterable(map(tasks_on, self._nodes)):
-            if task.service_id and is_active(task):
+            if task.service_id and should_run(task):
                 self._dirty[task.service_id] = None
         if self._nodes or self._came_back:
             for mode in EVERYWHERE:
@@ -215,7 +229,7 @@ class Orchestrator:
     def _reconcile(self, tx: Tx, service: Service, now: dt.datetime) -> None:
         context = self._context(tx, service, now)
         tracker = self._trackers.get(service.id)
-        if tracker is not None and tracker.is_valid(context):
+        if tracker is not None and tracker.allows_partial_pass(context):
             wake_at = self._check_changed_slots(tx, context, tracker)
         else:
             wake_at = self._check_all_slots(tx, context)
@@ -223,7 +237,7 @@ class Orchestrator:
             self._wake[service.id] = wake_at
 
     def _context(self, view: View, service: Service, now: dt.datetime) -> ServiceContext:
-        waits = dependencies.waits(view, service)
+        waits = dependencies.wait_reasons(view, service)
         context = ServiceContext(
             service=service,
             node=functools.cache(lambda id: view.get(Node, id)),
@@ -246,9 +260,11 @@ class Orchestrator:
         tasks = tx.find(Task, service_id=id)
         self._looked_at += len(tasks)
         task_plan = TaskPlan(tasks)
-        context = replace_service(context, tx.put(plan(context, task_plan, tx, tx.put)))
+        context = context_with_service(
+            context, tx.put(plan_service(context, task_plan, tx, tx.put))
+        )
         left = self._write(tx, context, task_plan)
-        if task_plan.size >= LARGE and context.service.spec.mode.replicated is not None:
+        if task_plan.slot_count >= LARGE and context.service.spec.mode.replicated is not None:
             self._start_tracker(tx, context, task_plan, left)
         elif left:
             self._dirty[id] = None  # the remaining changes are planned again in the next pass
@@ -268,7 +284,7 @@ class Orchestrator:
         if any(tx.get(Task, task.id) is None for task in left):
             return
         tracker = SlotTracker(context, task_plan)
-        if not tracker.expect(*missing(context, task_plan)):
+        if not tracker.set_missing_slots(*count_missing_slots(context, task_plan)):
             return
         for task in left:
             tracker.add_planned_stop(task)
@@ -279,24 +295,28 @@ class Orchestrator:
     ) -> dt.datetime | None:
         """Do the same as `_check_all_slots`, but only for the slots that need it."""
         id = context.service.id
-        for task, state in tracker.ends(tx):
+        for task, state in tracker.pending_stops(tx):
             tx.put(replace(task, desired_state=state))
             if tx.is_full:
                 break
         if not tx.is_full:
-            task_plan = tracker.next_plan(context, tx, tx.room)
+            task_plan = tracker.next_plan(context, tx, tx.remaining_capacity)
             # The tracker becomes invalid when no slot waits for the update any more.
-            if not tracker.is_valid(context):
+            if not tracker.allows_partial_pass(context):
                 return self._check_all_slots(tx, context)
-            context = replace_service(context, tx.put(plan(context, task_plan, tx, tx.put)))
+            context = context_with_service(
+                context, tx.put(plan_service(context, task_plan, tx, tx.put))
+            )
             tracker.update_after_pass(context, task_plan)
-            tracker.fill(context, task_plan, max(tx.room - len(task_plan.changed), 0))
+            tracker.fill_empty_slots(
+                context, task_plan, max(tx.remaining_capacity - len(task_plan.changed), 0)
+            )
             for task in self._write(tx, context, task_plan):
-                tracker.note(task)
+                tracker.record_task_change(task)
                 if tx.get(Task, task.id) is None:
                     self._trackers.pop(id, None)  # the next full pass creates the tracker again
                     self._dirty[id] = None
-        if tracker.dirty:
+        if tracker.is_dirty:
             self._dirty[id] = None
         return tracker.wake_at
 
@@ -304,8 +324,8 @@ class Orchestrator:
         """Write the planned changes, as far as they fit into one Raft entry. Return the rest."""
         changes = list(task_plan.changed.values())
         # Do not ignore these tasks' events during an update: its next step depends on them.
-        settled = not update.is_under_way(context.service)
-        sure = changes[: tx.room_for(changes[0])] if changes else ()
+        settled = not update.is_in_progress(context.service)
+        sure = changes[: tx.capacity_for(changes[0])] if changes else ()
         placed = self._placing(tx, [task for task in sure if not task.version.index], context.now)
         for count, task in enumerate(changes):
             if tx.is_full and not placed:
@@ -317,7 +337,7 @@ class Orchestrator:
 
     def _note(self, task: Task) -> None:
         if (tracker := self._trackers.get(task.service_id)) is not None:
-            tracker.note(task)
+            tracker.record_task_change(task)
 
     def _observe_service(self, action: str, service: Service) -> None:
         if action == "remove":
@@ -326,7 +346,7 @@ class Orchestrator:
                 memory.pop(service.id, None)
             return
         self._dependency_index.put(service)
-        if not update.is_under_way(service):
+        if not update.is_in_progress(service):
             self._ran.pop(service.id, None)
         self._dirty[service.id] = None
 
@@ -355,7 +375,7 @@ class Orchestrator:
                     return
         if event.action == "remove":
             self._ran.get(task.service_id, {}).pop(task.id, None)
-            if is_active(task):
+            if should_run(task):
                 # Without this task, its slot may no longer exist, so the service needs a full pass.
                 self._trackers.pop(task.service_id, None)
         self._dirty[task.service_id] = None
@@ -376,7 +396,7 @@ def _lets_old_stop(old: Task, task: Task) -> bool:
     return task.status.state is TaskState.READY and old.status.state is not TaskState.READY
 
 
-def plan(
+def plan_service(
     context: ServiceContext, task_plan: TaskPlan, view: View, write: Callable[[Service], Service]
 ) -> Service:
     """Plan all changes to the tasks of a service. Return the service as it has to be written.
@@ -384,7 +404,7 @@ def plan(
     `write` stores a changed service, and returns it with its new version number. New tasks contain
     this number.
     """
-    with handover.deferred_stops(context, task_plan, view) as inner:
+    with graceful_drain.deferred_stops(context, task_plan, view) as inner:
         return _plan(inner, task_plan, view, write)
 
 
@@ -393,55 +413,57 @@ def _plan(
 ) -> Service:
     if context.service.pending_delete:
         for task in task_plan.tasks():
-            task_plan.desire(task, TaskState.REMOVE)
+            task_plan.set_desired_state(task, TaskState.REMOVE)
         return context.service
-    if spared := lost_paths.spared_tasks(context, task_plan, view):
+    if spared := partitioned_nodes.tasks_to_keep(context, task_plan, view):
         context = dataclasses.replace(context, spared=context.spared | spared)
     mode = MODES[context.service.spec.mode.name]
     if context.service.run_skipped:
         # Ended tasks stay for their logs, and a migration is not stopped in the middle.
         for task in task_plan.tasks():
-            if is_active(task) and task.status.state < TaskState.STARTING:
-                task_plan.desire(task, TaskState.SHUTDOWN)
+            if should_run(task) and task.status.state < TaskState.STARTING:
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
         return context.service
     if context.service.spec.mode.is_job:  # jobs have no updates: their next run uses the new spec
         mode.plan_tasks(context, task_plan, view)
         _release(context, task_plan)
-        restart.start_delayed(context, task_plan, start_first=True)
+        restart.start_delayed_tasks(context, task_plan, start_first=True)
         return context.service
-    if update.is_under_way(context.service) and not task_plan.is_part:
-        is_unplaced = all(map(is_unassigned, filter(is_active, task_plan.tasks())))
-        lacks_node = bool(absent_nodes.suitable_for(view, context.service.spec))
+    if update.is_in_progress(context.service) and not task_plan.is_partial:
+        is_unplaced = all(map(is_unassigned, filter(should_run, task_plan.tasks())))
+        lacks_node = bool(unavailable_nodes.eligible_nodes(view, context.service.spec))
         context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
-    judged = update.check_failures(
-        context, task_plan, functools.partial(check_way_back, view, context.service)
+    judged = update.apply_failure_action(
+        context, task_plan, functools.partial(check_rollback, view, context.service)
     )
     if judged != context.service:
-        context = _with_earlier_spec(replace_service(context, write(judged)), view)
+        context = _with_earlier_spec(context_with_service(context, write(judged)), view)
     _close_outdated_waiters(context, task_plan)
     mode.plan_tasks(context, task_plan, view)
-    service = update.advance(context, task_plan, lambda key: mode.may_fill(context, key))
+    service = update.advance(context, task_plan, lambda key: mode.can_fill_slot(context, key))
     _release(context, task_plan)
-    context = replace_service(context, service)
-    restart.start_delayed(context, task_plan, start_first=update.starts_first(service))
+    context = context_with_service(context, service)
+    restart.start_delayed_tasks(context, task_plan, start_first=update.is_start_first(service))
     return service
 
 
 def _close_outdated_waiters(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Give up tasks that have waited since an earlier spec, or they would start with that one."""
     for task in task_plan.tasks() if context.before is None else ():
-        if task.waits_for and is_active(task) and is_dirty(context.service, task, None):
-            task_plan.desire(task, TaskState.SHUTDOWN)
+        if task.waits_for and should_run(task) and is_task_outdated(context.service, task, None):
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _with_earlier_spec(
     context: ServiceContext, view: View, *, is_held: bool = False
 ) -> ServiceContext:
     """Return `context`, with `before` set if the service's update is paused or held."""
-    before = (update.earlier if is_held else update.before_pause)(context.service, view)
+    before = (update.with_previous_spec if is_held else update.with_spec_before_pause)(
+        context.service, view
+    )
     if before is None:
         return context
-    return dataclasses.replace(context, before=replace_service(context, before))
+    return dataclasses.replace(context, before=context_with_service(context, before))
 
 
 def _release(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -450,10 +472,10 @@ def _release(context: ServiceContext, task_plan: TaskPlan) -> None:
     Otherwise, update the reason that the tasks show.
     """
     for task in task_plan.tasks():
-        if task.waits_for and task.waits_for != context.waits_for.text and is_active(task):
+        if task.waits_for and task.waits_for != context.waits_for.text and should_run(task):
             status = replace(task.status.with_cause(context.waits_for), timestamp=context.now)
             changed = replace(task, waits_for=context.waits_for.text, status=status)
-            if not context.waits_for and update.is_under_way(context.service):
+            if not context.waits_for and update.is_in_progress(context.service):
                 # The time that the update gives the task to start begins only now.
                 start = max(task.start_after or context.now, context.now)
                 changed = replace(changed, start_after=start)
@@ -488,6 +510,6 @@ def _wanted(service: Service) -> tuple[object, ...]:
     )
 
 
-def replace_service(context: ServiceContext, service: Service) -> ServiceContext:
+def context_with_service(context: ServiceContext, service: Service) -> ServiceContext:
     """Return a copy of `context` with the changed `service`."""
     return dataclasses.replace(context, service=service)

@@ -17,12 +17,12 @@ from common.model.network import Network
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.control.chunked import by_age, for_each_in_chunks, sorted_by_age
-from manager.orchestrator.reconcile_state import Key, Slot, is_active, is_unassigned, key_of
-from manager.orchestrator.update import is_under_way
+from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
+from manager.orchestrator.reconcile_state import Slot, SlotKey, is_unassigned, should_run, slot_key
+from manager.orchestrator.update import is_in_progress
 from manager.specs import defaults
 from manager.store.store import Event, Tx, View
-from manager.volume_rules.move_holder import keep_move
+from manager.volume_rules.move_placeholder import preserve_move_state
 
 DELETIONS_PER_PASS = 500
 SERVICES_PER_PASS = 50
@@ -31,7 +31,7 @@ SLOTS_PER_PASS = 500
 _RUNNING, _REMOVE = TaskState.RUNNING, TaskState.REMOVE
 
 
-def expired(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
+def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
     """Return the old tasks of `slot` to delete, so that `limit` tasks remain. The oldest is first.
 
     If `limit` is negative, all tasks are kept. The restart policy counts the last `max_attempts`
@@ -46,7 +46,7 @@ def expired(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
     runs = any(task.status.state is TaskState.RUNNING for task in slot.active)
     if slot.active and not runs:
         keep = max(keep, 1)
-    history = [task for task in slot.tasks if not is_active(task)]
+    history = [task for task in slot.tasks if not should_run(task)]
     if not slot.active:
         # Keep the last task, which shows that the restart policy gave up on this slot.
         keep = max(keep, 1)
@@ -61,7 +61,7 @@ class Reaper:
         self._services: dict[str, None] = {}
         # (Service id, slot) -> whether the slot has a task that must be deleted, whatever the
         # history limit is.
-        self._slots: dict[tuple[str, Key], bool] = {}
+        self._slots: dict[tuple[str, SlotKey], bool] = {}
         # Ids of removed networks, which are deleted once they are unused.
         self._networks: dict[str, None] = {}
         self._look_at_networks = False
@@ -69,7 +69,7 @@ class Reaper:
         self._known: set[str] = set()  # ids of existing nodes
         self._everything = False
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._everything, self._look_at_networks = False, True
         self._networks = {net.id: None for net in view.find(Network) if net.pending_delete}
         self._nodes, self._slots, self._services, self._known = {}, {}, {}, set()
@@ -84,7 +84,7 @@ class Reaper:
         )
         yield from for_each_in_chunks(old, self._note)
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object:
             case Task() as task:
                 self._observe_task(task, event)
@@ -123,17 +123,17 @@ class Reaper:
 
     def _note(self, task: Task) -> None:
         if task.service_id:
-            at = task.service_id, key_of(task)
+            at = task.service_id, slot_key(task)
             self._slots[at] = task.desired_state is _REMOVE or self._slots.get(at, False)
 
     def _may_go(self, task: Task) -> bool:
         """Whether `_is_gone` is true for `task`. This function does not read the store."""
         if task.status.state.has_ended:
             return True
-        return not is_active(task) and (is_unassigned(task) or task.node_id not in self._known)
+        return not should_run(task) and (is_unassigned(task) or task.node_id not in self._known)
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         networks = self._look_at_networks and bool(self._networks)
         work = self._services or self._slots or self._nodes or self._everything
         return bool(work or networks)
@@ -209,10 +209,10 @@ class Reaper:
             return []
         removed = [task for task in gone.values() if task.desired_state is TaskState.REMOVE]
         limit = _limit(tx)
-        attempts = defaults.restart_rules_of(service.spec).max_attempts
+        attempts = defaults.service_restart_rules(service.spec).max_attempts
         deletable = {task.id: task for task in removed}
         for slot in _slots(task for task in tasks if task.id not in deletable):
-            old = expired(slot, limit, attempts)
+            old = expired_tasks(slot, limit, attempts)
             deletable |= {task.id: task for task in old if task.id in gone}
         return list(deletable.values())
 
@@ -226,7 +226,7 @@ class Reaper:
         if not tx.has(Task, service_id=service_id):
             tx.delete(Service, service_id)
             if service.volume_move is not None:
-                keep_move(tx, service.volume_move)
+                preserve_move_state(tx, service.volume_move)
             self._look_at_networks = True
 
     def _reap_networks(self, tx: Tx) -> None:
@@ -237,12 +237,12 @@ class Reaper:
             network = tx.get(Network, id)
             if network is None or not network.pending_delete:
                 del self._networks[id]
-            elif not in_use(tx, id):
+            elif not is_network_in_use(tx, id):
                 del self._networks[id]
                 tx.delete(Network, id)
 
 
-def in_use(view: View, network_id: str) -> bool:
+def is_network_in_use(view: View, network_id: str) -> bool:
     """Whether a task or service needs the network.
 
     A service with tasks on the network also needs it if a rollback of its current update would
@@ -261,12 +261,12 @@ def _may_return(view: View, service_id: str, network_id: str) -> bool:
     if service is None or service.pending_delete or service.previous_spec is None:
         return False
     before = service.previous_spec.task_template.networks
-    return is_under_way(service) and any(wish.target == network_id for wish in before)
+    return is_in_progress(service) and any(attachment.target == network_id for attachment in before)
 
 
 def _kept(service: Service) -> tuple[object, ...]:
     """Return the fields of `service` that decide how many of its old tasks are kept."""
-    return service.pending_delete, defaults.restart_rules_of(service.spec).max_attempts
+    return service.pending_delete, defaults.service_restart_rules(service.spec).max_attempts
 
 
 def _limit(tx: Tx) -> int:
@@ -280,7 +280,7 @@ def _is_gone(view: View, task: Task) -> bool:
     """Whether `task` has ended, or should stop and its node was removed or never chosen."""
     if task.status.state.has_ended:
         return True
-    if is_active(task):
+    if should_run(task):
         return False
     return is_unassigned(task) or view.get(Node, task.node_id) is None
 
@@ -299,7 +299,7 @@ def _slots(tasks: Iterable[Task]) -> list[Slot]:
 
     So the history limit applies to each run, and a scheduled job keeps all runs that it needs.
     """
-    groups: dict[tuple[Key, Version | None], list[Task]] = {}
+    groups: dict[tuple[SlotKey, Version | None], list[Task]] = {}
     for task in tasks:
-        groups.setdefault((key_of(task), task.job_iteration), []).append(task)
+        groups.setdefault((slot_key(task), task.job_iteration), []).append(task)
     return [Slot(key, tuple(sorted(group, key=by_age))) for (key, _), group in groups.items()]

@@ -17,14 +17,14 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.numbers import is_number
+from common.numbers import is_whole_number
 from manager.orchestrator import update
+from manager.queries.cluster_volumes import GROUP
 from manager.scheduler.nodeset import NodeSet, is_ready
-from manager.scheduler.rebalance import may_gain, moves
+from manager.scheduler.rebalance import may_improve_balance, plan_moves
 from manager.specs import extensions
-from manager.specs.cluster_volumes import GROUP
 from manager.specs.local_volumes import HOME
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_rules import sharing
@@ -35,10 +35,10 @@ MINUTE = dt.timedelta(minutes=1)
 SERVICES_PER_PASS = 100
 
 
-def budget(cluster: Cluster | None) -> int:
+def max_moves_per_minute(cluster: Cluster | None) -> int:
     """Return how many tasks per minute may be moved automatically. 0 switches this off."""
     text = cluster.spec.labels.get(extension_labels.REBALANCE, "") if cluster is not None else ""
-    return int(text) if is_number(text) else 0
+    return int(text) if is_whole_number(text) else 0
 
 
 def has_volumes(service: Service) -> bool:
@@ -60,20 +60,20 @@ def is_movable(service: Service) -> bool:
     allows or forbids moves. Without this label, tasks are not moved if `has_volumes` is true.
     """
     found = extensions.parse_stored(service.spec)
-    wish = not has_volumes(service) if found.rebalance is None else found.rebalance
-    return is_replicated(service) and wish and not found.pack
+    is_enabled = not has_volumes(service) if found.rebalance is None else found.rebalance
+    return is_replicated(service) and is_enabled and not found.pack
 
 
 def is_replicated(service: Service) -> bool:
     return service.spec.mode.name == "replicated" and not service.pending_delete
 
 
-def is_busy(service: Service) -> bool:
+def has_unfinished_update(service: Service) -> bool:
     """Whether an update of `service` is in progress or paused.
 
     Tasks of `service` are not moved until the update ends.
     """
-    return update.is_paused(service) or update.is_under_way(service)
+    return update.is_paused(service) or update.is_in_progress(service)
 
 
 def movable_tasks(view: View, service: Service) -> list[Task]:
@@ -87,10 +87,10 @@ def movable_tasks(view: View, service: Service) -> list[Task]:
         for task in view.find(Task, service_id=service.id)
         if task.desired_state <= TaskState.RUNNING
     ]
-    if any(is_dirty(service, task, view.get(Node, task.node_id)) for task in tasks):
+    if any(is_task_outdated(service, task, view.get(Node, task.node_id)) for task in tasks):
         return []
-    if has_volumes(service) and sharing.policy(view, service) == HOME:
-        tasks = [task for task in tasks if not sharing.with_homes(view, service, task.slot)]
+    if has_volumes(service) and sharing.service_policy(view, service) == HOME:
+        tasks = [task for task in tasks if not sharing.pinned_volumes(view, service, task.slot)]
     spec = service.spec.task_template
     return [replace(task, spec=spec) for task in tasks if task.status.state is TaskState.RUNNING]
 
@@ -109,16 +109,16 @@ class Rebalancer:
         self._look_at: dt.datetime | None = None
         self._moved: deque[dt.datetime] = deque()
 
-    def restore(self, view: View) -> Iterable[None]:
-        self._budget = budget(next(iter(view.find(Cluster)), None))
+    def load_state(self, view: View) -> Iterable[None]:
+        self._budget = max_moves_per_minute(next(iter(view.find(Cluster)), None))
         self._stirred, self._everything = True, True
         self._queue = {}
         return ()
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object, event.old:
             case Cluster() as cluster, _:
-                self._budget = budget(cluster)
+                self._budget = max_moves_per_minute(cluster)
             case Node() as node, old:
                 before = is_ready(old) if isinstance(old, Node) else False
                 labelled = isinstance(old, Node) and old.spec.labels != node.spec.labels
@@ -126,13 +126,13 @@ class Rebalancer:
                     self._stirred = self._everything = True
             case Service() as service, _:
                 # A failed move would fail again, until the nodes or the service change.
-                if event.action == "remove" or update.has_failed_move(service):
+                if event.action == "remove" or update.has_failed_rebalance(service):
                     self._queue.pop(service.id, None)
                 elif event.action == "update":
                     self._queue[service.id] = None
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return self._stirred
 
     @property
@@ -166,7 +166,7 @@ class Rebalancer:
                 return
             del self._queue[id]
             service = tx.get(Service, id)
-            if service is not None and is_movable(service) and not is_busy(service):
+            if service is not None and is_movable(service) and not has_unfinished_update(service):
                 self._move(tx, service, left, marked, now)
         self._look_at = now
 
@@ -175,9 +175,9 @@ class Rebalancer:
     ) -> None:
         """Mark tasks, and add them to `marked`. The caller has to restore their records."""
         nodes, tasks = self._nodes(), movable_tasks(tx, service)
-        if not may_gain(nodes, tasks) or sharing.stays(tx, service):
+        if not may_improve_balance(nodes, tasks) or sharing.is_pinned_to_home(tx, service):
             return
-        for move in moves(nodes, tasks, limit):
+        for move in plan_moves(nodes, tasks, limit):
             if tx.is_full:
                 break  # the service is checked again after its update
             if (stored := tx.get(Task, move.task.id)) is not None:

@@ -18,14 +18,14 @@ from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
 from common.reasons import NO_CAUSE, Cause
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
-from manager.control.chunked import by_age
+from manager.control.chunked_iteration import by_age
 from manager.routes.proxy_service import is_proxy
 from manager.specs import defaults, extensions
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
 
-Key = int | str  # number of a slot, or id of its node
+SlotKey = int | str  # number of a slot, or id of its node
 
-CLOCKS = dt.timedelta(minutes=1)  # largest clock difference expected between two leaders
+MAX_CLOCK_SKEW = dt.timedelta(minutes=1)  # largest clock difference expected between two leaders
 
 _ENDED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
@@ -42,7 +42,7 @@ class ServiceContext:
       from before the update; None if that spec cannot be used any more
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     - `lacks_node`: True if an update is in progress, and a node that suits the service is away
-    - `spared`: ids of the tasks that are not evicted for now (`handover.py`, `lost_paths.py`)
+    - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
     """
 
     service: Service
@@ -58,7 +58,7 @@ class ServiceContext:
     lacks_node: bool = False
     spared: frozenset[str] = frozenset()
 
-    def after(self, task: Task | None) -> "ServiceContext":
+    def for_replacement(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.
 
         If `before` is set, an update is paused, and the new spec is perhaps faulty. So the next
@@ -67,7 +67,7 @@ class ServiceContext:
         """
         if self.before is None:
             return self
-        is_new = task and not is_dirty(self.service, task, self.node(task.node_id))
+        is_new = task and not is_task_outdated(self.service, task, self.node(task.node_id))
         return self if is_new else self.before
 
 
@@ -75,10 +75,10 @@ class ServiceContext:
 class Slot:
     """The tasks of one slot, oldest first. This object never changes.
 
-    `active` are the tasks for which `is_active` is true.
+    `active` are the tasks for which `should_run` is true.
     """
 
-    key: Key
+    key: SlotKey
     tasks: tuple[Task, ...]
     active: list[Task] = dataclasses.field(init=False)
 
@@ -87,7 +87,7 @@ class Slot:
         self.active = [task for task in self.tasks if task.desired_state.to_run]
 
     @property
-    def latest(self) -> Task:
+    def latest_task(self) -> Task:
         return self.tasks[-1]
 
 
@@ -104,7 +104,7 @@ class TaskPlan:
         self._of = of
         self.busy_elsewhere = busy_elsewhere
         self._tasks = {task.id: task for task in sorted(tasks, key=by_age)}
-        self._slots: dict[Key, Slot] | None = None
+        self._slots: dict[SlotKey, Slot] | None = None
         self.changed: dict[str, Task] = {}
         self.pattern: tuple[ServiceContext, Task] | None = (
             # The context of the last new task, and a task with the fields that all new tasks share.
@@ -115,16 +115,16 @@ class TaskPlan:
     def put(self, task: Task) -> None:
         """Plan to write `task`."""
         self.changed[task.id] = task
-        self.assume(task)
+        self.put_without_write(task)
 
-    def assume(self, task: Task) -> None:
+    def put_without_write(self, task: Task) -> None:
         """Let later steps see `task` like this, without writing it."""
         self._tasks[task.id] = task
         if self._slots is not None:
             self._put_in_slot(self._slots, task)
 
-    def _put_in_slot(self, slots: dict[Key, Slot], task: Task) -> None:
-        key = key_of(task)
+    def _put_in_slot(self, slots: dict[SlotKey, Slot], task: Task) -> None:
+        key = slot_key(task)
         if key not in slots:
             # The task is in a new slot, so all slots have to be grouped and sorted again.
             self._slots = None
@@ -139,37 +139,37 @@ class TaskPlan:
             tasks.sort(key=by_age)
         slots[key] = Slot(key, tuple(tasks))
 
-    def desire(self, task: Task, state: TaskState) -> None:
+    def set_desired_state(self, task: Task, state: TaskState) -> None:
         """Plan to set the desired state of `task` to `state`."""
         if task.desired_state != state:
             self.put(replace(task, desired_state=state))
 
-    def wake(self, when: dt.datetime) -> None:
+    def schedule_wakeup(self, when: dt.datetime) -> None:
         """Request another pass at the time `when` or earlier."""
         self.wake_at = when if self.wake_at is None else min(self.wake_at, when)
 
     @property
-    def is_part(self) -> bool:
+    def is_partial(self) -> bool:
         """Whether the plan covers only some slots of the service."""
         return self._of is not None
 
     @property
-    def size(self) -> int:
+    def slot_count(self) -> int:
         """Return the number of slots of the service."""
         return len(self.slots()) if self._of is None else self._of
 
     def tasks(self) -> list[Task]:
         return list(self._tasks.values())
 
-    def slots(self) -> dict[Key, Slot]:
+    def slots(self) -> dict[SlotKey, Slot]:
         """Return all slots that have a task, ordered by key.
 
         Later calls of `put` also change the returned dict, until a call adds a new slot.
         """
         if self._slots is None:
-            groups: dict[Key, list[Task]] = {}
+            groups: dict[SlotKey, list[Task]] = {}
             for task in self._tasks.values():
-                groups.setdefault(key_of(task), []).append(task)
+                groups.setdefault(slot_key(task), []).append(task)
             ordered = sorted(groups.items(), key=lambda item: (isinstance(item[0], str), item[0]))
             for _, tasks in ordered:
                 if len(tasks) > 1:
@@ -178,12 +178,12 @@ class TaskPlan:
         return self._slots
 
 
-def key_of(task: Task) -> Key:
+def slot_key(task: Task) -> SlotKey:
     """Return the key of the slot of `task`."""
     return task.slot or task.node_id
 
 
-def is_active(task: Task) -> bool:
+def should_run(task: Task) -> bool:
     """Whether `task` should run, now or later. It may have ended by itself."""
     return task.desired_state.to_run
 
@@ -193,7 +193,7 @@ def has_completed(task: Task) -> bool:
     return task.status.state is TaskState.COMPLETE and task.desired_state is TaskState.COMPLETE
 
 
-def goal(service: Service) -> TaskState:
+def target_task_state(service: Service) -> TaskState:
     """Return the desired state of tasks that may start: COMPLETE for jobs, otherwise RUNNING."""
     return TaskState.COMPLETE if service.spec.mode.is_job else TaskState.RUNNING
 
@@ -221,14 +221,16 @@ def node_is_drained(node: Node | None) -> bool:
     return node is None or node_is_down(node) or node.spec.availability is Availability.DRAIN
 
 
-def deadline(now: dt.datetime, since: dt.datetime, wait: dt.timedelta) -> dt.datetime | None:
+def pending_deadline(
+    now: dt.datetime, since: dt.datetime, wait: dt.timedelta
+) -> dt.datetime | None:
     """Return the time at which a `wait` that began at `since` ends, or None if it is over.
 
-    Also return None if `since` is more than CLOCKS in the future. In this case, the clock was set
-    back after `since` was stored.
+    Also return None if `since` is more than MAX_CLOCK_SKEW in the future. In this case, the clock
+    was set back after `since` was stored.
     """
     end = since + wait
-    return end if wait and now < end and since <= now + CLOCKS else None
+    return end if wait and now < end and since <= now + MAX_CLOCK_SKEW else None
 
 
 def eviction_time(context: ServiceContext, node: Node | None) -> dt.datetime | None:
@@ -242,7 +244,7 @@ def eviction_time(context: ServiceContext, node: Node | None) -> dt.datetime | N
     grace = extensions.parse_stored(context.service.spec).loss_grace
     if node.status.awaited_until and LOSS_GRACE not in context.service.spec.labels:
         grace = node.status.awaited_until - node.status.down_since
-    return deadline(context.now, node.status.down_since, grace)
+    return pending_deadline(context.now, node.status.down_since, grace)
 
 
 def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) -> bool:
@@ -257,7 +259,7 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     if end is None or (is_drained and not is_proxy(context.service.spec)):
         return True
-    task_plan.wake(end)
+    task_plan.schedule_wakeup(end)
     return False
 
 
@@ -274,7 +276,7 @@ def default_log_driver(cluster: Cluster | None) -> LogDriver | None:
 def add_task(
     context: ServiceContext,
     task_plan: TaskPlan,
-    key: Key,
+    key: SlotKey,
     desired: TaskState,
     start_after: dt.datetime | None = None,
 ) -> Task:
@@ -316,7 +318,7 @@ def _pattern(context: ServiceContext) -> Task:
             err=context.waits_for.text,
             reason_code=context.waits_for.reason.value,
         ),
-        desired_state=goal(service),
+        desired_state=target_task_state(service),
         spec_version=service.spec_version,
         job_iteration=service.job_status.job_iteration if service.job_status else None,
         ports=service.endpoint.ports if allocated else defaults.host_ports(service.spec),
@@ -324,11 +326,17 @@ def _pattern(context: ServiceContext) -> Task:
     )
 
 
-def fill_slot(context: ServiceContext, task_plan: TaskPlan, key: Key, slot: Slot | None) -> None:
+def fill_slot(
+    context: ServiceContext, task_plan: TaskPlan, key: SlotKey, slot: Slot | None
+) -> None:
     """Plan a task for an empty slot. It waits for old tasks of the slot that still run."""
     tasks = slot.tasks if slot is not None else ()
-    context = context.after(next((task for task in reversed(tasks) if not has_exited(task)), None))
+    context = context.for_replacement(
+        next((task for task in reversed(tasks) if not has_exited(task)), None)
+    )
     waits = slot is not None and any(
         not has_stopped(task, context.node(task.node_id)) for task in slot.tasks
     )
-    add_task(context, task_plan, key, TaskState.READY if waits else goal(context.service))
+    add_task(
+        context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
+    )

@@ -13,18 +13,18 @@ from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     fill_slot,
     node_is_down,
 )
-from manager.orchestrator.slot_tracker import refill
-from manager.scheduler.spread import descriptors
+from manager.orchestrator.slot_tracker import refill_slots
+from manager.scheduler.spread import spread_descriptors
 from manager.specs import defaults, extensions, local_volumes
-from manager.specs.constraint import label_of
-from manager.specs.local_volumes import ANYWHERE, PER_NODE, Scope, volumes_of
+from manager.specs.constraint import node_label
+from manager.specs.local_volumes import ANYWHERE, PER_NODE, VolumeScope, task_volumes
 from manager.store.store import View
 
 # Maximum number of empty slots of a service that one pass fills. The next pass follows at once.
@@ -37,45 +37,47 @@ class ReplicatedMode:
     """Plans the tasks of replicated services for the orchestrator."""
 
     def plan_tasks(self, context: ServiceContext, task_plan: TaskPlan, view: View) -> None:
-        restart.reconcile_restarts(context, task_plan, lambda key: self.may_fill(context, key))
-        if task_plan.is_part:
-            refill(context, task_plan)
+        restart.reconcile_restarts(context, task_plan, lambda key: self.can_fill_slot(context, key))
+        if task_plan.is_partial:
+            refill_slots(context, task_plan)
         else:
-            plan(context, task_plan)
+            plan_replicas(context, task_plan)
 
-    def may_fill(self, context: ServiceContext, key: Key) -> bool:
+    def can_fill_slot(self, context: ServiceContext, key: SlotKey) -> bool:
         return True
 
 
-def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
+def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Plan to create or remove tasks, so that the service has its number of replicas."""
     replicas = defaults.replicas(context.service.spec)
     slots = task_plan.slots()
     filled = {key: slot for key, slot in slots.items() if slot.active}
-    dead = {key: slot for key, slot in slots.items() if restart.has_given_up(context, slot)}
+    dead = {
+        key: slot for key, slot in slots.items() if restart.has_exhausted_restarts(context, slot)
+    }
     template = context.service.spec.task_template
-    keys = descriptors(template.placement)
+    keys = spread_descriptors(template.placement)
     present = [*filled.values(), *dead.values()]
-    if any(volume.scope is Scope.SLOT for volume in volumes_of(context.service, 1)):
+    if any(volume.scope is VolumeScope.SLOT for volume in task_volumes(context.service, 1)):
         # The slots with the lowest numbers stay, because a new deployment uses their volumes.
         more = sorted(present, key=_number)[replicas:]
     else:
         # Slot 1 runs at the home of the volumes.
         first = [s for s in present if s.key == 1 and replicas and _has_home(context.service)]
-        more = surplus(
+        more = surplus_slots(
             [slot for slot in present if not first or slot.key != 1],
             replicas - len(first),
-            lambda node: tuple(label_of(key, context.node(node)) for key in keys),
+            lambda node: tuple(node_label(key, context.node(node)) for key in keys),
             pack=extensions.parse_stored(context.service.spec).pack,
             is_down=lambda node: node_is_down(context.node(node)),
         )
     for slot in more:
         for task in slot.tasks:
-            task_plan.desire(task, TaskState.REMOVE)
+            task_plan.set_desired_state(task, TaskState.REMOVE)
     missing = replicas - len(filled) - len(dead)
     if missing > NEW_PER_PASS:
         missing = NEW_PER_PASS
-        task_plan.wake(context.now)
+        task_plan.schedule_wakeup(context.now)
     if missing <= 0:
         return
     # A slot that has lost its task comes before a lower number, because the names of its volumes
@@ -83,7 +85,9 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     lost = [
         slot
         for key, slot in slots.items()
-        if key not in filled and key not in dead and slot.latest.desired_state is TaskState.SHUTDOWN
+        if key not in filled
+        and key not in dead
+        and slot.latest_task.desired_state is TaskState.SHUTDOWN
     ]
     lost.sort(key=lambda slot: _stopped_at(context, task_plan, slot), reverse=True)
     taken = {*filled, *dead, *(slot.key for slot in lost)}
@@ -94,19 +98,19 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
 
 def _has_home(service: Service) -> bool:
     label = extensions.parse_stored(service.spec).volumes
-    return label not in (PER_NODE, ANYWHERE) and bool(local_volumes.names_of(service))
+    return label not in (PER_NODE, ANYWHERE) and bool(local_volumes.volume_record_names(service))
 
 
 def _stopped_at(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> dt.datetime:
     """Return when the last task of `slot` was told to stop, or has ended."""
-    return context.now if slot.latest.id in task_plan.changed else slot.latest.updated_at
+    return context.now if slot.latest_task.id in task_plan.changed else slot.latest_task.updated_at
 
 
 def _alone(node: str) -> Path:
     return ()
 
 
-def surplus(
+def surplus_slots(
     slots: list[Slot],
     replicas: int,
     place: Callable[[str], Path] = _alone,
@@ -154,7 +158,7 @@ def _in_turns(slots: list[Slot], branches: list[Path]) -> list[Slot]:
     So if the last slots of the list are removed, the others are spread as evenly as possible.
     `branches` has the branch of each slot: the slot's node, or label values of this node.
     """
-    taken, turns = Counter[Path](), dict[Key, int]()
+    taken, turns = Counter[Path](), dict[SlotKey, int]()
     for slot, branch in zip(slots, branches, strict=True):
         turns[slot.key] = taken[branch]
         taken[branch] += 1

@@ -10,26 +10,26 @@ from collections.abc import Callable
 
 from common.model import routes
 from common.model.task import Task, TaskState
-from manager.orchestrator import time_limit
+from manager.orchestrator import job_time_limit
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     add_task,
-    deadline,
     fill_slot,
-    goal,
     has_completed,
     has_exited,
     has_stopped,
-    is_active,
     is_unassigned,
     must_evict,
     node_is_drained,
+    pending_deadline,
+    should_run,
+    target_task_state,
 )
 from manager.specs import defaults
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
 
 # Maximum time for which a new task waits until the old one has stopped. The time is longer if the
 # service has a longer stop grace period.
@@ -39,7 +39,7 @@ STOP_MARGIN = dt.timedelta(seconds=15)
 
 
 def reconcile_restarts(
-    context: ServiceContext, task_plan: TaskPlan, may_replace: Callable[[Key], bool]
+    context: ServiceContext, task_plan: TaskPlan, may_replace: Callable[[SlotKey], bool]
 ) -> None:
     """Plan the replacement of ended tasks, as far as the restart policy allows it.
 
@@ -54,13 +54,13 @@ def reconcile_restarts(
                 continue
             if _is_over(task):
                 if _waits_out_its_delay(context, task):
-                    task_plan.wake(task.start_after or context.now)
+                    task_plan.schedule_wakeup(task.start_after or context.now)
                     continue
-                task_plan.desire(task, TaskState.SHUTDOWN)
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
                 if may_replace(slot.key) and _needs_successor(context, task_plan, slot, task):
-                    _retry(context.after(task), task_plan, slot, task)
+                    _retry(context.for_replacement(task), task_plan, slot, task)
             elif task_is_leaving(context, task_plan, task):
-                task_plan.desire(task, TaskState.SHUTDOWN)
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
@@ -68,10 +68,10 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
 
     The new task is given up until the update continues: it would hold back the one that works.
     """
-    old = [t for t in slot.active if is_dirty(context.service, t, context.node(t.node_id))]
-    if len(old) != 1 or slot.active == old == [slot.latest]:
+    old = [t for t in slot.active if is_task_outdated(context.service, t, context.node(t.node_id))]
+    if len(old) != 1 or slot.active == old == [slot.latest_task]:
         return False
-    task, before = old[0], context.after(None)
+    task, before = old[0], context.for_replacement(None)
     if _is_over(task):
         if _waits_out_its_delay(context, task) or not may_restart(before, slot, task, context.now):
             return False
@@ -80,7 +80,7 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
     if any(t is not task and t.status.state is TaskState.RUNNING for t in slot.active):
         return False
     for each in slot.active:
-        task_plan.desire(each, TaskState.SHUTDOWN)
+        task_plan.set_desired_state(each, TaskState.SHUTDOWN)
     if _is_over(task):
         _retry(before, task_plan, slot, task)
     else:
@@ -104,21 +104,21 @@ def task_is_leaving(context: ServiceContext, task_plan: TaskPlan, task: Task) ->
 def may_restart(context: ServiceContext, slot: Slot, ended: Task, at: dt.datetime) -> bool:
     """Whether the restart policy allows another task after `ended`, a task of `slot`.
 
-    The policy can limit the number of `restarts`. If the policy has a window, only restarts within
-    this time before `at` count.
+    The policy can limit the number of restarts. If the policy has a window, only restarts
+    within this time before `at` count.
     """
-    rules = defaults.restart_rules_of(context.service.spec)
-    if rules.condition == "none" or time_limit.has_hit(ended):
+    rules = defaults.service_restart_rules(context.service.spec)
+    if rules.condition == "none" or job_time_limit.was_cut_short(ended):
         return False
     if rules.condition == "on-failure" and ended.status.state is TaskState.COMPLETE:
         return False
     if not rules.max_attempts:
         return True
     since = at - rules.window if rules.window else None
-    return restarts(context, slot, since) < rules.max_attempts
+    return count_restarts(context, slot, since) < rules.max_attempts
 
 
-def restarts(context: ServiceContext, slot: Slot, since: dt.datetime | None) -> int:
+def count_restarts(context: ServiceContext, slot: Slot, since: dt.datetime | None) -> int:
     """Return how many restarts `slot` had after `since`, or in all if `since` is None.
 
     Tasks with an old spec do not count, so a change of the spec sets the number to 0. Earlier runs
@@ -127,8 +127,8 @@ def restarts(context: ServiceContext, slot: Slot, since: dt.datetime | None) -> 
     same = [
         task
         for task in slot.tasks
-        if task.job_iteration == slot.latest.job_iteration
-        and not is_dirty(context.service, task, context.node(task.node_id))
+        if task.job_iteration == slot.latest_task.job_iteration
+        and not is_task_outdated(context.service, task, context.node(task.node_id))
     ]
     return sum(
         has_exited(before) and (since is None or after.created_at >= since)
@@ -136,23 +136,23 @@ def restarts(context: ServiceContext, slot: Slot, since: dt.datetime | None) -> 
     )
 
 
-def has_given_up(context: ServiceContext, slot: Slot) -> bool:
+def has_exhausted_restarts(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` stays empty, because the restart policy allows no further attempt."""
-    latest = slot.latest
+    latest = slot.latest_task
     return (
         not slot.active
         and latest.desired_state is TaskState.SHUTDOWN
         and has_exited(latest)
-        and not may_restart(context.after(latest), slot, latest, latest.updated_at)
+        and not may_restart(context.for_replacement(latest), slot, latest, latest.updated_at)
     )
 
 
-def start_delayed(context: ServiceContext, task_plan: TaskPlan, *, start_first: bool) -> None:
+def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_first: bool) -> None:
     """Start tasks whose restart delay has passed, and whose predecessor has stopped.
 
-    The predecessor is the old task in the same slot. If it has not stopped within `stop_limit`, the
-    new task starts anyway. Without `start_first`, the new task also waits while the old task should
-    still run.
+    The predecessor is the old task in the same slot. If it has not stopped within `stop_timeout`,
+    the new task starts anyway. Without `start_first`, the new task also waits while the old task
+    should still run.
     """
     for slot in task_plan.slots().values():
         for task in slot.active if start_first else slot.active[:1]:
@@ -160,14 +160,14 @@ def start_delayed(context: ServiceContext, task_plan: TaskPlan, *, start_first: 
                 continue
             due = _due(context, task_plan, slot, task)
             if due is None:
-                task_plan.desire(task, goal(context.service))
+                task_plan.set_desired_state(task, target_task_state(context.service))
             else:
-                task_plan.wake(due)
+                task_plan.schedule_wakeup(due)
 
 
-def stop_limit(task: Task) -> dt.timedelta:
+def stop_timeout(task: Task) -> dt.timedelta:
     """Return the maximum time for which a new task waits until the old `task` has stopped."""
-    return max(STOP_LIMIT, defaults.stop_time(task.spec) + STOP_MARGIN)
+    return max(STOP_LIMIT, defaults.stop_timeout(task.spec) + STOP_MARGIN)
 
 
 def _is_over(task: Task) -> bool:
@@ -188,7 +188,7 @@ def _delayed_until(context: ServiceContext, task: Task) -> dt.datetime | None:
     """Return the end of the restart delay of `task`, or None if it has passed or there is none."""
     if task.start_after is None:
         return None
-    return deadline(context.now, task.created_at, task.start_after - task.created_at)
+    return pending_deadline(context.now, task.created_at, task.start_after - task.created_at)
 
 
 def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task) -> bool:
@@ -206,9 +206,11 @@ def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, t
     ]
     if not others:
         return slot.active[-1].id == task.id
-    if is_dirty(context.service, task, context.node(task.node_id)):
+    if is_task_outdated(context.service, task, context.node(task.node_id)):
         return False
-    return all(is_dirty(context.service, other, context.node(other.node_id)) for other in others)
+    return all(
+        is_task_outdated(context.service, other, context.node(other.node_id)) for other in others
+    )
 
 
 def _retry(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task) -> None:
@@ -222,7 +224,7 @@ def _retry(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task)
         context,
         task_plan,
         slot.key,
-        TaskState.READY if waits else goal(context.service),
+        TaskState.READY if waits else target_task_state(context.service),
         context.now + delay if delay else None,
     )
 
@@ -234,14 +236,14 @@ def _delay(context: ServiceContext, ended: Task) -> dt.timedelta:
     have the service's current spec. But a proxy starts again on its drained node, so it waits.
     """
     node = context.node(ended.node_id)
-    moves = ended.node_id and node_is_drained(node) and not routes.is_proxy(ended)
-    if moves or is_dirty(context.service, ended, node):
+    moves = ended.node_id and node_is_drained(node) and not routes.is_proxy_task(ended)
+    if moves or is_task_outdated(context.service, ended, node):
         return dt.timedelta()
     return defaults.restart_rules(context.service.spec.task_template).delay
 
 
 def _leftovers(slot: Slot) -> list[Task]:
-    return [task for task in slot.tasks if not is_active(task)]
+    return [task for task in slot.tasks if not should_run(task)]
 
 
 def _due(
@@ -255,5 +257,7 @@ def _due(
             # The last change of `old` was the command to stop. It may be a part of this plan.
             since = context.now if old.id in task_plan.changed else old.updated_at
             # A node that was away gets this command only when it returns.
-            times.append(deadline(context.now, max(since, node.updated_at), stop_limit(old)))
+            times.append(
+                pending_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
+            )
     return max((time for time in times if time is not None), default=None)

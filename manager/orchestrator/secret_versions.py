@@ -19,9 +19,10 @@ from common.model.extension_labels import STACK
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
-from manager.audit.pages import current_author
+from manager.audit.storage import current_author
 from manager.orchestrator import update
-from manager.specs import revisions, sight
+from manager.queries import visibility
+from manager.specs import revisions
 from manager.store.store import Tx, View
 
 K = TypeVar("K", Secret, Config)
@@ -29,7 +30,7 @@ R = TypeVar("R", SecretReference, ConfigReference)
 _NOBODY: AbstractSet[str] = frozenset()
 
 
-def references(spec: ServiceSpec | None) -> AbstractSet[str]:
+def referenced_ids(spec: ServiceSpec | None) -> AbstractSet[str]:
     """Return the ids of the secrets and configs that `spec` refers to."""
     return _of_task(spec.task_template) if spec is not None else _NOBODY
 
@@ -43,7 +44,7 @@ def _of_task(spec: TaskSpec) -> AbstractSet[str]:
     }
 
 
-def resolved(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+def with_current_versions(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` with the ids of the current versions of its secrets and configs.
 
     A reference to an old version stays only if this version is kept for the service `service_id`.
@@ -51,19 +52,19 @@ def resolved(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec
     exist, or if the sender cannot see it and the service does not have it yet.
     """
     old = view.get(Service, service_id)
-    kept = references(old.spec if old else None)
+    kept = referenced_ids(old.spec if old else None)
 
     def find(kind: type[Secret] | type[Config], id: str, name: str) -> str:
         found = view.get(kind, id)
-        found = found if found is not None and sight.finds(found, kept) else None
+        found = found if found is not None and visibility.try_access(found, kept) else None
         if found is not None and (not found.needed_by or service_id in found.needed_by):
             return id
         present = view.find(kind, name=found.spec.name if found is not None else name)
-        if not present or not sight.finds(present[0], kept):
+        if not present or not visibility.try_access(present[0], kept):
             what = kind.__name__.lower()
             how = f"shoal {what} create {name or 'NAME'} FILE"
             raise Invalid(
-                f"{what} {name or id} not found; create it with: {how}{sight.how_to_open()}"
+                f"{what} {name or id} not found; create it with: {how}{visibility.access_hint()}"
             )
         return present[0].id
 
@@ -94,9 +95,7 @@ def _referring(
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))
 
 
-def succeed(
-    tx: Tx, old: K, new: K, now: dt.datetime, spared: Collection[str] = ()
-) -> list[Service]:
+def rotate(tx: Tx, old: K, new: K, now: dt.datetime, spared: Collection[str] = ()) -> list[Service]:
     """Store `new` as the next version of `old`, and change the services that use `old`.
 
     Return these services as they were before the change. Jobs are not started again. Their next
@@ -104,10 +103,10 @@ def succeed(
     """
     retire(tx, old)
     tx.put(new)
-    return hand_out(tx, old, new, now, spared)
+    return update_services(tx, old, new, now, spared)
 
 
-def hand_out(
+def update_services(
     tx: Tx, old: K, new: K, now: dt.datetime, spared: Collection[str] = ()
 ) -> list[Service]:
     """Update the services that have another version of `old` to `new`, and return them.
@@ -124,9 +123,9 @@ def hand_out(
     ]
     ids = {one.id for one in versions} - {new.id}
     cause = f"{type(new).__name__.lower()} {new.spec.name}, version {new.data_version}"
-    found = {user.id: user for one in versions if one.id in ids for user in users_of(tx, one)}
-    for user in users_of(tx, new):
-        if update.is_paused(user) and revisions.present(user).cause == cause:
+    found = {user.id: user for one in versions if one.id in ids for user in services_using(tx, one)}
+    for user in services_using(tx, new):
+        if update.is_paused(user) and revisions.current_revision(user).cause == cause:
             found[user.id] = user
     users = [service for service in found.values() if service.id not in spared]
     for service in users:
@@ -156,7 +155,7 @@ def retire(tx: Tx, file: Secret | Config) -> None:
         tx.delete(type(file), file.id)
 
 
-def is_needed(view: View, file: Secret | Config) -> bool:
+def is_version_needed(view: View, file: Secret | Config) -> bool:
     """Whether a service or deployment still needs `file`, an old version of a secret or config."""
     if view.has(Deployment, file=file.id):
         return True
@@ -171,7 +170,7 @@ def is_needed(view: View, file: Secret | Config) -> bool:
 
 def _refers(service: Service, id: str) -> bool:
     """Whether `service` refers to the secret or config `id`, or would do so after a rollback."""
-    return id in references(service.spec) or id in references(service.previous_spec)
+    return id in referenced_ids(service.spec) or id in referenced_ids(service.previous_spec)
 
 
 def _may_start(task: Task, id: str) -> bool:
@@ -182,9 +181,9 @@ def _may_start(task: Task, id: str) -> bool:
     return not task.status.state.has_ended and id in _of_task(task.spec)
 
 
-def users_of(view: View, file: Secret | Config) -> list[Service]:
+def services_using(view: View, file: Secret | Config) -> list[Service]:
     """Return the services whose present spec refers to `file`."""
-    return [service for service in _living(view, file) if file.id in references(service.spec)]
+    return [service for service in _living(view, file) if file.id in referenced_ids(service.spec)]
 
 
 def _living(view: View, file: Secret | Config) -> Iterable[Service]:

@@ -15,16 +15,16 @@ from collections.abc import Generator, Iterable, Iterator
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.control.chunked import STEP, by_age, for_each_in_chunks
+from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
 from manager.orchestrator import restart, update
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     fill_slot,
-    key_of,
     node_is_drained,
+    slot_key,
 )
 from manager.specs import defaults
 from manager.store.view import ENTRY_CHANGES_MAX, View
@@ -42,16 +42,16 @@ class SlotTracker:
         `context` has the service as the pass has written it.
         """
         self._basis = _basis(context)
-        self._changed: dict[Key, None] = {}
+        self._changed: dict[SlotKey, None] = {}
         # Slot that a later pass has to check again -> latest time for this check, or None.
-        self._moving: dict[Key, dt.datetime | None] = {}
+        self._moving: dict[SlotKey, dt.datetime | None] = {}
         # In-progress slots that are skipped until a task changes or their timer expires.
-        self._busy: set[Key] = set()
+        self._busy: set[SlotKey] = set()
         # Slots that the update still has to replace, in the order of their replacement.
-        self._waiting: dict[Key, None] = {}
+        self._waiting: dict[SlotKey, None] = {}
         # Task id -> planned desired state that is not written yet.
         self._ends: dict[str, TaskState] = {}
-        self._updates = update.is_under_way(context.service)
+        self._updates = update.is_in_progress(context.service)
         self._next = 0  # lowest slot number without any task
         self._missing = 0  # number of new slots to fill, beginning with `_next`
         slots = task_plan.slots()
@@ -62,13 +62,13 @@ class SlotTracker:
         self._vacant = {
             key
             for key, slot in slots.items()
-            if not slot.active and not restart.has_given_up(context, slot)
+            if not slot.active and not restart.has_exhausted_restarts(context, slot)
         }
         if self._updates:
-            self._waiting = dict.fromkeys(update.waiting(context, slots.values()))
+            self._waiting = dict.fromkeys(update.pending_slots(context, slots.values()))
 
     @classmethod
-    def restored(
+    def from_tasks(
         cls, context: ServiceContext, tasks: Iterable[Task]
     ) -> Generator[None, None, "SlotTracker | None"]:
         """Create a tracker for a new leader, in short steps and without a full pass.
@@ -76,15 +76,15 @@ class SlotTracker:
         `tasks` are all tasks of the service. Return None if the service needs a full pass.
         """
         service, filled = context.service, 0
-        if service.pending_delete or update.is_under_way(service):
+        if service.pending_delete or update.is_in_progress(service):
             return None
-        found, groups = cls(context, TaskPlan(())), dict[Key, list[Task]]()
+        found, groups = cls(context, TaskPlan(())), dict[SlotKey, list[Task]]()
         yield from for_each_in_chunks(
-            tasks, lambda task: groups.setdefault(key_of(task), []).append(task)
+            tasks, lambda task: groups.setdefault(slot_key(task), []).append(task)
         )
         for count, (key, own) in enumerate(groups.items(), 1):
             slot = Slot(key, tuple(sorted(own, key=by_age) if len(own) > 1 else own))
-            if slot.active or restart.has_given_up(context, slot):
+            if slot.active or restart.has_exhausted_restarts(context, slot):
                 filled += 1
                 if not _rests(context, slot):
                     found._changed[key] = None
@@ -95,11 +95,11 @@ class SlotTracker:
         found.size = len(groups)
         return found if filled == defaults.replicas(service.spec) else None
 
-    def expect(self, missing: int, filled: int) -> bool:
+    def set_missing_slots(self, missing: int, filled: int) -> bool:
         """Store that `missing` slots have to be filled, besides the `filled` ones.
 
-        Return whether `fill` can do this. `fill` only adds new slots after the existing ones, so no
-        existing slot may be empty.
+        Return whether `fill_empty_slots` can do this. `fill_empty_slots` only adds new slots after
+        the existing ones, so no existing slot may be empty.
         """
         self._next, self._missing = filled + 1, missing
         return not missing or self.size == self._last == filled
@@ -108,36 +108,36 @@ class SlotTracker:
         """Record a planned stop of `task`; a later pass writes it to the store."""
         self._ends[task.id] = task.desired_state
 
-    def note(self, task: Task) -> None:
+    def record_task_change(self, task: Task) -> None:
         """Record that `task` was created, changed or removed, so that its slot is checked.
 
         Empty slots that the service no longer needs are not checked.
         """
-        if (key := key_of(task)) not in self._vacant:
+        if (key := slot_key(task)) not in self._vacant:
             self._changed[key] = None
 
     def is_waiting_for(self, task: Task) -> bool:
         """Whether a change of `task` may allow another step, such as the next one of an update."""
-        return self._updates or key_of(task) in self._moving
+        return self._updates or slot_key(task) in self._moving
 
-    def is_valid(self, context: ServiceContext) -> bool:
+    def allows_partial_pass(self, context: ServiceContext) -> bool:
         """Whether it is enough to check some slots. If not, the service needs a full pass."""
         service = context.service
         if self._basis != _basis(context):
             return False
-        if not update.is_under_way(service):
+        if not update.is_in_progress(service):
             return True
         status = service.update_status
         rebalancing = status is not None and status.rebalancing
         return bool(self._waiting and update.parallelism(service) and not rebalancing)
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         """Whether another pass is needed at once."""
         return bool(self._changed or self._ends or self._missing)
 
     @property
-    def room(self) -> int:
+    def batch_size(self) -> int:
         """Return how many changes a pass over the changed slots writes at most.
 
         If the current Raft entry has less room, the service waits for the next entry, because it is
@@ -149,7 +149,7 @@ class SlotTracker:
     def wake_at(self) -> dt.datetime | None:
         return min((at for at in self._moving.values() if at is not None), default=None)
 
-    def ends(self, view: View) -> Iterator[tuple[Task, TaskState]]:
+    def pending_stops(self, view: View) -> Iterator[tuple[Task, TaskState]]:
         """Yield the tasks that still have to be stopped, with their new desired states.
 
         Each planned stop is removed from the tracker when it is read.
@@ -170,8 +170,8 @@ class SlotTracker:
         for key in keys:
             del self._changed[key]
         due = (key for key, at in self._moving.items() if at is not None and at <= context.now)
-        busy: set[Key] = set()
-        if update.is_under_way(context.service):
+        busy: set[SlotKey] = set()
+        if update.is_in_progress(context.service):
             # How many more slots the update may replace depends on all slots in progress.
             busy = self._busy.difference(keys, due)
             keys |= dict.fromkeys(key for key in self._moving if key not in busy)
@@ -184,19 +184,19 @@ class SlotTracker:
         self._busy = busy.difference(keys)  # `update_after_pass` adds the others again
         return TaskPlan(tasks, of=self.size, busy_elsewhere=len(self._busy))
 
-    def _next_to_update(self, context: ServiceContext, view: View, most: int) -> Iterable[Key]:
-        found: list[Key] = []
+    def _next_to_update(self, context: ServiceContext, view: View, most: int) -> Iterable[SlotKey]:
+        found: list[SlotKey] = []
         for key in list(self._waiting):
             if len(found) == most:
                 break
             tasks = _tasks(view, context, key)
-            if tasks and update.needs(context, tasks):
+            if tasks and update.needs_replacement(context, tasks):
                 found.append(key)
             else:
                 del self._waiting[key]
         return found
 
-    def fill(self, context: ServiceContext, task_plan: TaskPlan, most: int) -> None:
+    def fill_empty_slots(self, context: ServiceContext, task_plan: TaskPlan, most: int) -> None:
         """Plan at most `most` tasks, in slots without any task."""
         count = min(self._missing, most)
         for number in range(self._next, self._next + count):
@@ -213,7 +213,7 @@ class SlotTracker:
 
     def _follow(self, context: ServiceContext, task_plan: TaskPlan) -> None:
         for key, slot in task_plan.slots().items():
-            if moves(context, slot):
+            if needs_recheck(context, slot):
                 self._moving[key] = task_plan.wake_at
                 if self._updates and update.waits_for_nodes(context, slot):
                     self._busy.add(key)
@@ -221,7 +221,7 @@ class SlotTracker:
                 self._moving.pop(key, None)
 
 
-def moves(context: ServiceContext, slot: Slot) -> bool:
+def needs_recheck(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` may have to be changed later, even without an event about its tasks."""
     active = slot.active
     if len(active) != 1:
@@ -235,35 +235,37 @@ def moves(context: ServiceContext, slot: Slot) -> bool:
         or (task.node_id and node_is_drained(context.node(task.node_id)))
     ):
         return True
-    return update.is_under_way(context.service) and update.is_engaged(context, slot)
+    return update.is_in_progress(context.service) and update.is_updating_slot(context, slot)
 
 
 def _rests(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` needs no check until its task, or the node of this task, changes."""
-    if moves(context, slot) or not slot.active:
+    if needs_recheck(context, slot) or not slot.active:
         return False
     (task,) = slot.active
     return task.spec_version is not None and task.spec_version == context.service.spec_version
 
 
-def refill(context: ServiceContext, task_plan: TaskPlan) -> None:
+def refill_slots(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Plan a task for each slot of `task_plan` that lost its task and may get another one.
 
     Call this only if the number of replicas is unchanged.
     """
     for key, slot in task_plan.slots().items():
-        if not slot.active and not restart.has_given_up(context, slot):
+        if not slot.active and not restart.has_exhausted_restarts(context, slot):
             fill_slot(context, task_plan, key, slot)
 
 
-def missing(context: ServiceContext, task_plan: TaskPlan) -> tuple[int, int]:
+def count_missing_slots(context: ServiceContext, task_plan: TaskPlan) -> tuple[int, int]:
     """Return how many slots still have to be filled, and how many are filled or were given up."""
     slots = task_plan.slots().values()
-    filled = sum(bool(slot.active) or restart.has_given_up(context, slot) for slot in slots)
+    filled = sum(
+        bool(slot.active) or restart.has_exhausted_restarts(context, slot) for slot in slots
+    )
     return max(defaults.replicas(context.service.spec) - filled, 0), filled
 
 
-def has_same_properties(old: Node, new: Node) -> bool:
+def is_node_unchanged(old: Node, new: Node) -> bool:
     """Whether the labels, role and description of a node are the same as before.
 
     For replicated services, other changes, such as of the node's state or availability, can only
@@ -292,5 +294,5 @@ def _basis(context: ServiceContext) -> tuple[object, ...]:
     )
 
 
-def _tasks(view: View, context: ServiceContext, key: Key) -> list[Task]:
+def _tasks(view: View, context: ServiceContext, key: SlotKey) -> list[Task]:
     return view.find(Task, slot=(context.service.id, key))

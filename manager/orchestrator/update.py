@@ -9,8 +9,8 @@ The progress of an update is stored in the tasks and in `update_status`, so a ne
 where the last one stopped.
 
 When a user changes the spec, the API clears `update_status`, so that a new update begins. But the
-status stays if `goes_on` returns True for the new spec. For a rollback, the API sets the state to
-rollback_started. These are the states:
+status stays if `keeps_update_status` returns True for the new spec. For a rollback, the API sets
+the state to rollback_started. These are the states:
 
     None ──► updating ──► completed               rollback_started ──► rollback_completed
                  ├──────► paused                        └────────────► rollback_paused
@@ -37,23 +37,23 @@ from common.model.task import Task, TaskState
 from common.reasons import NO_CAUSE, START_OVERDUE, UPDATE_HELD, Cause, Reason
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
-    Key,
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     add_task,
-    deadline,
     fill_slot,
     has_exited,
-    is_active,
     is_unassigned,
     node_is_down,
     node_is_drained,
+    pending_deadline,
+    should_run,
 )
 from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
-from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
+from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_revision
 from manager.store.view import View
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
@@ -67,12 +67,12 @@ _PAUSED_STATES = ("paused", "rollback_paused")
 _ROLLBACK_STATES = ("rollback_started", "rollback_paused", "rollback_completed")
 
 
-def is_under_way(service: Service) -> bool:
+def is_in_progress(service: Service) -> bool:
     """Whether an update, a rollback or a rebalancing of `service` is in progress."""
     return _state(service) in _RUNNING_STATES
 
 
-def has_failed_move(service: Service) -> bool:
+def has_failed_rebalance(service: Service) -> bool:
     """Whether the last update of `service` was a rebalancing that failed."""
     status = service.update_status
     return status is not None and status.reason is Reason.REBALANCING_FAILED
@@ -109,12 +109,12 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
         status.state == "updating"
         and status.reason in (Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
     )
-    if service.previous_spec is None or not (failed or goes_on(service, spec)):
+    if service.previous_spec is None or not (failed or keeps_update_status(service, spec)):
         return service.spec
     return replace(service.previous_spec, mode=spec.mode)
 
 
-def goes_on(service: Service, spec: ServiceSpec) -> bool:
+def keeps_update_status(service: Service, spec: ServiceSpec) -> bool:
     """Whether the update of `service` keeps its status if the service's spec becomes `spec`.
 
     An update in progress continues if `spec` has the same task template and ports. A paused update
@@ -123,24 +123,24 @@ def goes_on(service: Service, spec: ServiceSpec) -> bool:
     if not _is_unfinished(service):
         return False
     old = service.spec
-    if not is_under_way(service):
+    if not is_in_progress(service):
         return replace(spec, mode=old.mode) == old
     return (spec.task_template, spec.endpoint_spec) == (old.task_template, old.endpoint_spec)
 
 
-def before_pause(service: Service, view: View) -> Service | None:
+def with_spec_before_pause(service: Service, view: View) -> Service | None:
     """Return `service` with its spec from before the paused update, and its current replicas.
 
     Return None if no update is paused, or if the old spec cannot be used any more.
     """
-    return earlier(service, view) if _state(service) == "paused" else None
+    return with_previous_spec(service, view) if _state(service) == "paused" else None
 
 
-def earlier(service: Service, view: View) -> Service | None:
+def with_previous_spec(service: Service, view: View) -> Service | None:
     """Return `service` with its previous spec and current replicas, if that spec can be used."""
     if (spec := service.previous_spec) is None:
         return None
-    wanted = (wish.target for wish in spec.task_template.networks or spec.networks)
+    wanted = (attachment.target for attachment in spec.task_template.networks or spec.networks)
     if any(view.get(Network, id) is None for id in wanted if id not in ON_EVERY_NODE):
         return None
     # The old version number may belong to another spec by now. Without a version, the specs
@@ -148,7 +148,7 @@ def earlier(service: Service, view: View) -> Service | None:
     return replace(service, spec=replace(spec, mode=service.spec.mode), spec_version=None)
 
 
-def check_failures(
+def apply_failure_action(
     context: ServiceContext, task_plan: TaskPlan, check: Callable[[ServiceSpec], None]
 ) -> Service:
     """Return the service, with its update paused or rolled back if too many tasks failed.
@@ -158,12 +158,12 @@ def check_failures(
     any more. In this case, the update is paused instead of rolled back.
     """
     service = context.service
-    if not is_under_way(service):
+    if not is_in_progress(service):
         return service
     slots = task_plan.slots()
     failures = [task for slot in slots.values() if (task := _failure(context, slot)) is not None]
     rules = _rules(service)
-    if not failures or len(failures) / task_plan.size <= rules.max_failure_ratio:
+    if not failures or len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
         return service
     reason = _reason(failures[-1])
     if service.update_status is not None and service.update_status.rebalancing:
@@ -191,18 +191,18 @@ def parallelism(service: Service) -> int:
     return _rules(service).parallelism
 
 
-def waiting(context: ServiceContext, slots: Iterable[Slot]) -> Iterator[Key]:
+def pending_slots(context: ServiceContext, slots: Iterable[Slot]) -> Iterator[SlotKey]:
     """Return the keys of the slots that the update still has to replace, the next one first."""
     found = (slot for slot in slots if _needs_update(context, slot))
     return (slot.key for slot in sorted(found, key=lambda slot: _runs(context, slot)))
 
 
-def needs(context: ServiceContext, tasks: Iterable[Task]) -> bool:
+def needs_replacement(context: ServiceContext, tasks: Iterable[Task]) -> bool:
     """Whether the update still has to replace `tasks`, the tasks of one slot."""
     return any(_needs_update(context, slot) for slot in TaskPlan(tasks).slots().values())
 
 
-def is_engaged(context: ServiceContext, slot: Slot) -> bool:
+def is_updating_slot(context: ServiceContext, slot: Slot) -> bool:
     """Whether the update is replacing the tasks of `slot` now, or has failed there."""
     if _failure(context, slot) is not None:
         return True
@@ -216,7 +216,7 @@ def waits_for_nodes(context: ServiceContext, slot: Slot) -> bool:
 
 
 def advance(
-    context: ServiceContext, task_plan: TaskPlan, updatable: Callable[[Key], bool]
+    context: ServiceContext, task_plan: TaskPlan, updatable: Callable[[SlotKey], bool]
 ) -> Service:
     """Plan the next step of the update. Return the service with its new update status."""
     service = context.service
@@ -226,10 +226,10 @@ def advance(
         return service
     slots = [slot for key, slot in task_plan.slots().items() if updatable(key)]
     waiting = [slot for slot in slots if _needs_update(context, slot)]
-    if waiting and not is_under_way(service):
+    if waiting and not is_in_progress(service):
         service = _start(context, waiting)
         context = dataclasses.replace(context, service=service)
-    if not is_under_way(service):
+    if not is_in_progress(service):
         return service
     since = _started(service)
     # A node that a new leader has not heard from gets no task yet, but is not done either.
@@ -244,13 +244,13 @@ def advance(
     waits = context.update_waits_for if waiting else NO_CAUSE
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
     for slot in sorted(waiting, key=lambda slot: _runs(context, slot))[:free]:
-        _replace(context, task_plan, slot, start_first=starts_first(service))
-    if waiting or busy or task_plan.is_part or any(_needs_update(context, s) for s in unheard):
+        _replace(context, task_plan, slot, start_first=is_start_first(service))
+    if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)
 
 
-def _is_unheard(context: ServiceContext, key: Key) -> bool:
+def _is_unheard(context: ServiceContext, key: SlotKey) -> bool:
     """Whether `key` is the slot of a global service on a node whose state is unknown."""
     node = context.node(key) if isinstance(key, str) else None
     return node is not None and node.status.state is NodeState.UNKNOWN
@@ -264,7 +264,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
     node rejects the new task, the old one continues. If there are several new tasks, only the one
     in the most advanced state is kept.
     """
-    stop_first = not starts_first(context.service)
+    stop_first = not is_start_first(context.service)
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
@@ -275,7 +275,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         )
         for task in slot.active if replaces else clean:
             if task is not best:
-                task_plan.desire(task, TaskState.SHUTDOWN)
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -287,7 +287,7 @@ def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
         for task in slot.active:
             is_held = task.status.reason is Reason.BAD_RESPONSE
             if is_held and _runs(context, slot) and not _dirty(context, task):
-                task_plan.desire(task, TaskState.SHUTDOWN)
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -331,7 +331,7 @@ def _needs_update(context: ServiceContext, slot: Slot) -> bool:
         return False
     active = slot.active
     if not active:
-        return restart.has_given_up(context, slot) and _dirty(context, slot.latest)
+        return restart.has_exhausted_restarts(context, slot) and _dirty(context, slot.latest_task)
     # The old task stays if the new task failed and must not be restarted.
     # Failures in an earlier update to the same spec, or in an earlier move, do not count.
     if context.service.update_status is None:
@@ -352,24 +352,24 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
     another pass is requested: for the end of the delay, or, if the task does not run yet, for the
     time at which the task counts as failed.
 
-    Return False if the new task failed, because `check_failures` handles this. Also return False if
-    the task has no node, and the update skips it (see `_is_awaited`).
+    Return False if the new task failed, because `apply_failure_action` handles this. Also return
+    False if the task has no node, and the update skips it (see `_is_awaited`).
     """
     clean = _clean(context, slot)
     if not clean or _failure(context, slot) is not None:
         return False
     task = clean[-1]
     if task.status.state is TaskState.RUNNING:
-        done = deadline(context.now, task.updated_at, _rules(context.service).delay)
+        done = pending_deadline(context.now, task.updated_at, _rules(context.service).delay)
         if task.created_at < since or done is None:
             return False
-        task_plan.wake(done)
+        task_plan.schedule_wakeup(done)
         return True
     if not _is_awaited(context, slot, task):
         return False
     # A task that waits for another service never counts as failed, so its time may have passed.
     if (overdue_at := _overdue_at(task, since)) > context.now:
-        task_plan.wake(overdue_at)
+        task_plan.schedule_wakeup(overdue_at)
     return True
 
 
@@ -379,7 +379,7 @@ def _replace(
     kept = _serving(slot)
     for task in slot.active:
         if task not in kept:
-            task_plan.desire(task, TaskState.SHUTDOWN)
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
     if kept:
         add_task(
             context, task_plan, slot.key, TaskState.RUNNING if start_first else TaskState.READY
@@ -408,9 +408,9 @@ def _finish(
     since = _started(service)
     new = [task for slot in slots for task in _clean(context, slot) if task.created_at >= since]
     up = [task.updated_at for task in new if task.status.state is TaskState.RUNNING]
-    end = deadline(context.now, max(up, default=since), _rules(service).monitor)
+    end = pending_deadline(context.now, max(up, default=since), _rules(service).monitor)
     if up and end is not None:
-        task_plan.wake(end)
+        task_plan.schedule_wakeup(end)
         return service
     rolled_back = _state(service) == "rollback_started"
     return _with_status(
@@ -482,7 +482,7 @@ def _overdue_at(task: Task, since: dt.datetime) -> dt.datetime:
 
 def _progress_limit(task: Task) -> dt.timedelta:
     """Return how long `task` may take until it runs. Before that, the old task may have to stop."""
-    return PROGRESS_LIMIT + restart.stop_limit(task) - restart.STOP_LIMIT
+    return PROGRESS_LIMIT + restart.stop_timeout(task) - restart.STOP_LIMIT
 
 
 def _is_awaited(context: ServiceContext, slot: Slot, task: Task) -> bool:
@@ -530,7 +530,7 @@ def _reason(task: Task) -> str:
 
 def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Service:
     """Return the service with its previous spec. A failed rollback is not rolled back again."""
-    spec = restored_spec(context.service, before)
+    spec = rollback_spec(context.service, before)
     return replace(
         with_revision(context.service, spec, FAILED_UPDATE, context.now),
         previous_spec=None,
@@ -572,7 +572,7 @@ def _only_leaves(context: ServiceContext, slot: Slot) -> bool:
 def _end_rebalancing(context: ServiceContext, task_plan: TaskPlan, reason: str) -> Service:
     """End the rebalancing of a service. Tasks that have not moved yet stay on their nodes."""
     for task in task_plan.tasks():
-        if task.leaving and is_active(task):
+        if task.leaving and should_run(task):
             task_plan.put(replace(task, leaving=False))
     return _with_status(
         context.service,
@@ -594,7 +594,7 @@ def _without_place(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
             if task.status.err:
                 text = f"waits for task {context.service.spec.name}.{slot.key}: {task.status.err}"
                 return Cause(Reason.TASK_UNPLACED, text)
-            task_plan.wake(context.now + REASON_AFTER)
+            task_plan.schedule_wakeup(context.now + REASON_AFTER)
     return NO_CAUSE
 
 
@@ -628,9 +628,9 @@ def _rules(service: Service) -> UpdateRules:
     return defaults.update_rules(spec.rollback_config if rolling_back else spec.update_config)
 
 
-def starts_first(service: Service) -> bool:
+def is_start_first(service: Service) -> bool:
     """Whether an update of `service` stops an old task only after the new one runs."""
-    return update_order.starts_first(service, rollback=_state(service) in _ROLLBACK_STATES)
+    return update_order.is_start_first(service, rollback=_state(service) in _ROLLBACK_STATES)
 
 
 def _state(service: Service) -> str:
@@ -649,7 +649,7 @@ def _clean(context: ServiceContext, slot: Slot) -> list[Task]:
 
 
 def _dirty(context: ServiceContext, task: Task) -> bool:
-    return is_dirty(context.service, task, context.node(task.node_id))
+    return is_task_outdated(context.service, task, context.node(task.node_id))
 
 
 def _runs(context: ServiceContext, slot: Slot) -> bool:

@@ -13,8 +13,8 @@ from common.model.node import Availability
 from common.model.task import TaskState
 from common.model.volume import ClusterVolume
 from common.reasons import Cause, Reason
-from manager.orchestrator.reconcile_state import is_active
-from manager.specs.cluster_volumes import users
+from manager.orchestrator.reconcile_state import should_run
+from manager.queries.cluster_volumes import tasks_using
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 
@@ -27,13 +27,13 @@ class VolumeEnforcer:
     def __init__(self) -> None:
         self._drained: dict[str, None] = {}  # ids of drained volumes whose tasks have to be checked
 
-    def restore(self, view: View) -> Iterable[None]:
+    def load_state(self, view: View) -> Iterable[None]:
         self._drained = {}
         for volume in view.find(ClusterVolume):
             self._note(volume)
         return ()
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if isinstance(event.object, ClusterVolume) and event.action != "remove":
             self._note(event.object)
 
@@ -42,7 +42,7 @@ class VolumeEnforcer:
             self._drained[volume.id] = None
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._drained)
 
     @property
@@ -53,10 +53,10 @@ class VolumeEnforcer:
         for id in list(self._drained):
             volume = tx.get(ClusterVolume, id)
             if volume is not None and volume.spec.availability is Availability.DRAIN:
-                for task in users(tx, volume):
+                for task in tasks_using(tx, volume):
                     if tx.is_full:
                         return
-                    if is_active(task):
+                    if should_run(task):
                         text = f"volume {volume.name} is drained"
                         status = task.status.with_cause(Cause(Reason.OTHER, text))
                         tx.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status))

@@ -5,30 +5,30 @@ import re
 from common.model.node import Availability, Node, NodeState, Role
 from common.model.task import Task, TaskSpec, TaskState
 from manager.specs import constraint
-from manager.specs.task_dirty import constraints
+from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 
 
-def name_of(node: Node) -> str:
+def hostname_or_id(node: Node) -> str:
     """Return the hostname of `node`, or its id if it has none."""
     return node.description.hostname or node.id
 
 
-def to_type(view: View, node_id: str) -> str:
+def node_reference(view: View, node_id: str) -> str:
     """Return the name of a node, or its id if that name is ambiguous, or not a plain word."""
     node = view.get(Node, node_id)
-    name = name_of(node) if node is not None else ""
+    name = hostname_or_id(node) if node is not None else ""
     is_plain = re.fullmatch(r"\w[\w.-]*", name)  # neither a flag, nor anything for a shell
     return name if is_plain and len(view.find(Node, name=name.lower())) == 1 else node_id
 
 
-def removal_of(node: Node) -> str:
+def node_removal_commands(node: Node) -> str:
     """Return the commands that remove a node which is down."""
     is_manager = Role.MANAGER in (node.role, node.spec.role)
     return f"shoal node demote {node.id}; then: " * is_manager + f"shoal node rm {node.id}"
 
 
-def successor(view: View, node_id: str, hostname: str) -> Node | None:
+def replacement_node(view: View, node_id: str, hostname: str) -> Node | None:
     """Return the node that runs under the name of one that is down or removed.
 
     Its machine has probably joined again. Only the marks of volumes can prove that.
@@ -44,13 +44,13 @@ def is_ready(view: View, node_id: str) -> bool:
     return node is not None and node.status.state is NodeState.READY
 
 
-def fits(view: View, node_id: str, spec: TaskSpec) -> bool:
+def constraints_allow(view: View, node_id: str, spec: TaskSpec) -> bool:
     """Whether the constraints of `spec` allow a node. They may have allowed a removed one."""
     node = view.get(Node, node_id)
-    return node is None or constraint.fits(constraints(spec), node)
+    return node is None or constraint.are_satisfied(constraints(spec), node)
 
 
-def obstacle(view: View, node_id: str, spec: TaskSpec) -> str:
+def placement_blocker(view: View, node_id: str, spec: TaskSpec) -> str:
     """Return why a node takes no task with `spec`, such as "is down"; "" if it may take one."""
     node = view.get(Node, node_id)
     if node is None:
@@ -59,15 +59,17 @@ def obstacle(view: View, node_id: str, spec: TaskSpec) -> str:
         return "is down" if node.status.state is NodeState.DOWN else "is not connected yet"
     if node.spec.availability is not Availability.ACTIVE:
         return "is drained" if node.spec.availability is Availability.DRAIN else "is paused"
-    return next((f"does not meet the constraint {text}" for text in unmet(node, spec)), "")
+    return next(
+        (f"does not meet the constraint {text}" for text in unmet_constraints(node, spec)), ""
+    )
 
 
-def unmet(node: Node, spec: TaskSpec) -> list[str]:
+def unmet_constraints(node: Node, spec: TaskSpec) -> list[str]:
     """Return the constraints of `spec` that exclude `node`."""
-    return [text for text in constraints(spec) if not constraint.fits((text,), node)]
+    return [text for text in constraints(spec) if not constraint.are_satisfied((text,), node)]
 
 
-def was_on_node(task: Task) -> bool:
+def was_ever_placed(task: Task) -> bool:
     """Whether `task` has a node on which it may have written files, or may do so soon."""
     state = task.status.state
     return bool(task.node_id) and state.has_node and state is not TaskState.REJECTED

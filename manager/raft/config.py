@@ -60,7 +60,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     apply_bytes: int = 256 << 10
 
     @classmethod
-    def of(cls, timing: RaftTiming) -> "RaftConfig":
+    def from_timing(cls, timing: RaftTiming) -> "RaftConfig":
         """Return the default settings with the heartbeat and election times from `timing`."""
         return cls(
             tick_ms=max(timing.heartbeat_ms // 2, 1),

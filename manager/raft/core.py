@@ -8,8 +8,8 @@ is behind its own, so a committed entry survives each change of the leader.
 Section numbers refer to Ongaro's thesis.
 
 There is no clock, disk, network or await here. Time passes by calls of `tick`, messages arrive by
-`step`, and `ready` returns everything that has to be done outside. The same input always leads to
-the same output, so a simulation can repeat any run from its seed.
+`step`, and `take_pending_work` returns everything that has to be done outside. The same input
+always leads to the same output, so a simulation can repeat any run from its seed.
 
 Usually, a member changes its role as follows. A transfer of leadership skips PreCandidate.
 
@@ -35,8 +35,9 @@ import msgspec
 from common.errors import Conflict, Invalid, NotLeader, Unavailable
 from manager.raft import quorum
 from manager.raft.config import RaftConfig
-from manager.raft.leadership import ChunkRequest, Leadership
-from manager.raft.log import Log
+from manager.raft.follower_progress import ReplicationMode
+from manager.raft.leader_state import LeaderState, SnapshotChunkRequest
+from manager.raft.log import RaftLog
 from manager.raft.membership import Change, MemberStates, next_configuration
 from manager.raft.message import (
     AnyMessage,
@@ -59,9 +60,8 @@ from manager.raft.message import (
     decode_configuration,
     encode_configuration,
 )
-from manager.raft.progress import Mode
-from manager.raft.quorum import Outcome
-from manager.raft.ready import Ready, Role, Write
+from manager.raft.pending_work import DiskWrite, PendingWork, Role
+from manager.raft.quorum import VoteResult
 from manager.raft.snapshot_receiver import SnapshotReceiver
 
 # How far the term of a message may be ahead of this member's own term. Even a member that was away
@@ -71,7 +71,10 @@ TERMS_AHEAD_MAX = 1 << 32
 
 
 class Raft:
-    """The algorithm of one Raft member. Call `ready` after new input. Calls must not overlap."""
+    """The algorithm of one Raft member.
+
+    Call `take_pending_work` after new input. Calls must not overlap.
+    """
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class Raft:
         member_id: str,
         config: RaftConfig,
         rng: random.Random,
-        log: Log,
+        log: RaftLog,
         hard_state: HardState,
         snapshot: SnapshotMeta | None = None,
     ) -> None:
@@ -90,7 +93,7 @@ class Raft:
         self.voted_for = hard_state.voted_for
         self.role = Role.FOLLOWER
         self.leader_id = ""
-        self.leadership: Leadership | None = None
+        self.leadership: LeaderState | None = None
         # Newest snapshot on disk, to send to followers that are far behind
         self.snapshot = snapshot
         self.removed = member_id in log.configuration_at(log.base_index).removed
@@ -113,7 +116,7 @@ class Raft:
         self._durable = (self.term, self.voted_for)
         self._messages: list[AnyMessage] = []
         self._promises: list[AnyMessage] = []
-        self._writing: Write | None = None
+        self._writing: DiskWrite | None = None
         self._stalled = 0  # ticks for which committed entries have waited for this write
         self._new_timeout()
 
@@ -176,16 +179,16 @@ class Raft:
         return self._append(EntryKind.DATA, data)
 
     @property
-    def can_change(self) -> bool:
+    def can_change_members(self) -> bool:
         """Whether a change of the members could start now, if no transfer of leadership runs."""
         leadership = self.leadership
         return (
             leadership is not None
-            and leadership.has_committed
+            and leadership.has_committed_in_term
             and self.log.configuration_index <= self.log.commit
         )
 
-    def propose_change(self, change: Change) -> int:
+    def propose_member_change(self, change: Change) -> int:
         """Start a change of the members.
 
         Return the index of the log entry with the change, or 0 if nothing has to change.
@@ -193,29 +196,29 @@ class Raft:
         Raises NotLeader, Conflict, NotFound or Invalid. In these cases, nothing was written.
         """
         leadership = self._leading()
-        if not self.can_change:
+        if not self.can_change_members:
             raise Conflict("another change of the managers is in progress; try again")
-        states = MemberStates(self.id, leadership.is_following, self._caught_up)
+        states = MemberStates(self.id, leadership.is_follower_replicating, self._caught_up)
         configuration = self.log.configuration
         changed = next_configuration(configuration, change, states)
         if changed is configuration:
             return 0
         index = self._append(EntryKind.CONFIGURATION, encode_configuration(changed))
-        leadership.follow_configuration()
+        leadership.update_follower_set()
         leadership.advance_commit()
         return index
 
     def read_index(self, token: int) -> None:
         """Request an index for a linearizable read.
 
-        A later call of `ready` returns the index with this `token`, unless this member loses
-        leadership. Raises NotLeader.
+        A later call of `take_pending_work` returns the index with this `token`, unless this member
+        loses leadership. Raises NotLeader.
         """
         if self.leadership is None:
             raise self._not_leader()
-        self.leadership.read(token)
+        self.leadership.request_read_index(token)
 
-    def transfer(self, target: str = "") -> str:
+    def transfer_leadership(self, target: str = "") -> str:
         """Start to transfer leadership.
 
         Return the id of the member that should lead next. Raises NotLeader or Conflict.
@@ -224,7 +227,7 @@ class Raft:
             raise self._not_leader()
         return self.leadership.start_transfer(target)
 
-    def written(self, write: Write) -> None:
+    def on_persisted(self, write: DiskWrite) -> None:
         """Record that `write` is on disk, so that its messages may be sent."""
         assert write is self._writing
         self._writing, self._stalled = None, 0
@@ -234,15 +237,15 @@ class Raft:
             self.snapshot = write.install
             self._install = None
             self._restoring = True
-        self.log.written(write.entries)
+        self.log.on_persisted(write.entries)
         if self.leadership:
             self.leadership.advance_commit()
 
-    def restored(self) -> None:
+    def on_snapshot_restored(self) -> None:
         """Record that the state machine has loaded the snapshot that was written last."""
         self._restoring = False
 
-    def snapshot_saved(self, meta: SnapshotMeta) -> None:
+    def on_snapshot_saved(self, meta: SnapshotMeta) -> None:
         """Record that this member's own snapshot is on disk, and forget most log entries before it.
 
         Nothing happens if the leader has sent a newer snapshot meanwhile.
@@ -253,25 +256,25 @@ class Raft:
         if self.snapshot is None or meta.index >= self.snapshot.index:
             self.snapshot = meta
             config = self.config
-            last = self.log.tail(meta.index, config.keep_entries, config.keep_bytes)
-            if pinned := self.pinned:
+            last = self.log.tail_start_index(meta.index, config.keep_entries, config.keep_bytes)
+            if pinned := self.pinned_snapshots:
                 wanted = min(snapshot.index for snapshot in pinned)
-                held = self.log.tail(meta.index, meta.index, config.transfer_log_bytes)
+                held = self.log.tail_start_index(meta.index, meta.index, config.transfer_log_bytes)
                 last = min(last, max(wanted, held))
             self.log.compact(last)
 
     @property
-    def pinned(self) -> tuple[SnapshotMeta, ...]:
+    def pinned_snapshots(self) -> tuple[SnapshotMeta, ...]:
         """Return the snapshots to keep on disk, because they are being sent to followers."""
-        return self.leadership.pinned if self.leadership else ()
+        return self.leadership.pinned_snapshots if self.leadership else ()
 
-    def snapshot_missing(self, target: str, meta: SnapshotMeta) -> None:
+    def on_snapshot_missing(self, target: str, meta: SnapshotMeta) -> None:
         """Stop sending the snapshot `meta` to `target`, because it cannot be read any more."""
         progress = self.leadership.progress.get(target) if self.leadership else None
         if progress and progress.snapshot == meta:
-            progress.probe()
+            progress.enter_probe_mode()
 
-    def snapshot_damaged(self, meta: SnapshotMeta) -> None:
+    def on_snapshot_corrupt(self, meta: SnapshotMeta) -> None:
         """Stop using the snapshot `meta`, which is corrupt on disk.
 
         Followers that need it get another snapshot, as soon as there is one.
@@ -279,33 +282,33 @@ class Raft:
         if self.snapshot == meta:
             self.snapshot = None
         for target in self.leadership.progress if self.leadership else ():
-            self.snapshot_missing(target, meta)
+            self.on_snapshot_missing(target, meta)
 
     # Output
 
-    def ready(self, *, announce: bool = True) -> Ready:
+    def take_pending_work(self, *, announce: bool = True) -> PendingWork:
         """Return the work that has to be done now. The next call does not return it again.
 
         With `announce`, the leader tells its followers which entries are committed, even if it has
-        no other messages for them. See `has_news`.
+        no other messages for them. See `has_unannounced_commit`.
         """
         reads: list[tuple[int, int]] = []
-        chunks: list[ChunkRequest] = []
+        chunks: list[SnapshotChunkRequest] = []
         if leadership := self.leadership:
-            leadership.ask_for_reads()
+            leadership.confirm_pending_reads()
             leadership.replicate(self.snapshot, announce=announce)
             chunks, leadership.chunks = leadership.chunks, []
             reads, leadership.reads_done = leadership.reads_done, []
-        committed = () if self.installing else self._take_committed()
+        committed = () if self.is_installing_snapshot else self._take_committed()
         for entry in committed:
             if entry.kind is EntryKind.CONFIGURATION:
                 self._note_committed(entry)
         write = self._next_write()
         messages, self._messages = tuple(self._messages), []
-        return Ready(messages, tuple(chunks), committed, tuple(reads), write)
+        return PendingWork(messages, tuple(chunks), committed, tuple(reads), write)
 
     @property
-    def installing(self) -> bool:
+    def is_installing_snapshot(self) -> bool:
         """Whether a snapshot from the leader is being written or loaded.
 
         During this time, the log is ahead of the state machine.
@@ -313,32 +316,34 @@ class Raft:
         return self._install is not None or self._restoring
 
     @property
-    def has_news(self) -> bool:
+    def has_unannounced_commit(self) -> bool:
         """Whether this leader has not yet told its followers which entries were committed last."""
-        return self.leadership is not None and self.leadership.has_news
+        return self.leadership is not None and self.leadership.has_unannounced_commit
 
     @property
-    def has_committed(self) -> bool:
+    def has_entries_to_apply(self) -> bool:
         """Whether more committed entries can be applied now."""
         log = self.log
-        return not self.installing and log.applied < min(log.commit, log.stable)
+        return not self.is_installing_snapshot and log.applied < min(log.commit, log.stable)
 
     def _take_committed(self) -> tuple[Entry, ...]:
         return self.log.take_committed(self.config.apply_batch, self.config.apply_bytes)
 
-    def _next_write(self) -> Write | None:
+    def _next_write(self) -> DiskWrite | None:
         if self._writing:
             return None
         # The stored commit index covers only entries that are on disk and will never be replaced.
         state = HardState(self.term, self.voted_for, min(self.log.commit, self.log.stable))
         changed = (state.term, state.voted_for) != (self._saved.term, self._saved.voted_for)
-        if not (changed or self._incoming.has_work or self._install or self.log.has_unwritten):
+        if not (
+            changed or self._incoming.has_pending_writes or self._install or self.log.has_unwritten
+        ):
             self._messages.extend(self._promises)
             self._promises.clear()
             return None
         entries = self.log.take_unwritten()
-        discard, parts = self._incoming.take()
-        self._writing = Write(
+        discard, parts = self._incoming.take_pending_writes()
+        self._writing = DiskWrite(
             discard=discard,
             parts=parts,
             install=self._install,
@@ -413,7 +418,11 @@ class Raft:
 
     @property
     def _may_lead(self) -> bool:
-        return not self.removed and not self.installing and self.id in self.log.configuration.voters
+        return (
+            not self.removed
+            and not self.is_installing_snapshot
+            and self.id in self.log.configuration.voters
+        )
 
     def _become_follower(self, term: int, leader_id: str) -> None:
         if term > self.term:
@@ -422,11 +431,11 @@ class Raft:
         self.role = Role.FOLLOWER
         self.leadership = None
         if leader_id != self.leader_id:
-            self._incoming.drop()
+            self._incoming.abort()
         self.leader_id = leader_id
         self._new_timeout()
 
-    def _check_disk(self, leadership: Leadership) -> None:
+    def _check_disk(self, leadership: LeaderState) -> None:
         """Hand over if the disk hangs, because a leader applies only what it has synced.
 
         Time counts only while a majority is ahead. If all disks are slow, no other leader helps.
@@ -446,7 +455,7 @@ class Raft:
     def _campaign(self, *, pre: bool, transfer: bool = False) -> None:
         """Start an election. With `pre`, only ask whether this member would win (thesis 9.6)."""
         self.leader_id = ""
-        self._incoming.drop()
+        self._incoming.abort()
         if pre:
             self.role = Role.PRE_CANDIDATE
         else:
@@ -474,7 +483,7 @@ class Raft:
 
     def _count_votes(self) -> None:
         outcome = quorum.tally(self.log.configuration.voters, self._votes)
-        if outcome is Outcome.LOST:
+        if outcome is VoteResult.LOST:
             was_asking = self.role is Role.PRE_CANDIDATE
             self._become_follower(self.term, "")
             if was_asking:
@@ -482,15 +491,15 @@ class Raft:
                 # again soon. This does not disturb them.
                 soon = self.config.election_min_ticks // 2
                 self._elapsed = max(self._timeout - self._rng.randrange(1, soon + 1), 0)
-        elif outcome is Outcome.WON and self.role is Role.PRE_CANDIDATE:
+        elif outcome is VoteResult.WON and self.role is Role.PRE_CANDIDATE:
             self._campaign(pre=False)
-        elif outcome is Outcome.WON:
+        elif outcome is VoteResult.WON:
             self._become_leader()
 
     def _become_leader(self) -> None:
         self.role = Role.LEADER
         self.leader_id = self.id
-        self.leadership = Leadership(
+        self.leadership = LeaderState(
             member_id=self.id,
             term=self.term,
             config=self.config,
@@ -507,7 +516,7 @@ class Raft:
         self.log.append(entry)
         return entry.index
 
-    def _leading(self) -> Leadership:
+    def _leading(self) -> LeaderState:
         """Return the state of the leadership if this member accepts proposals. Raises NotLeader."""
         if self.leadership is None:
             raise self._not_leader()
@@ -539,10 +548,10 @@ class Raft:
         entries the member has.
         """
         progress = self.leadership.progress.get(member_id) if self.leadership else None
-        if progress is None or progress.mode is not Mode.REPLICATE:
+        if progress is None or progress.mode is not ReplicationMode.REPLICATE:
             return False
         log, config = self.log, self.config
-        return progress.match >= log.tail(
+        return progress.match >= log.tail_start_index(
             log.last_index, config.promote_lag_max, config.promote_lag_bytes
         )
 
@@ -582,7 +591,7 @@ class Raft:
             free = vote.term > self.term
         else:
             free = self.voted_for == vote.source or (not self.voted_for and not self.leader_id)
-        granted = free and self.log.is_current(vote.last_index, vote.last_term)
+        granted = free and self.log.is_up_to_date(vote.last_index, vote.last_term)
         if granted and not vote.pre:
             self.voted_for = vote.source
             self._new_timeout()
@@ -612,8 +621,8 @@ class Raft:
         log = self.log
         reply = AppendReply(self.id, append.source, self.term, log.commit)
         if append.previous_index >= log.commit:
-            if log.term(append.previous_index) == append.previous_term:
-                log.merge(append.entries)
+            if log.term_at(append.previous_index) == append.previous_term:
+                log.append_from_leader(append.entries)
                 last = append.previous_index + len(append.entries)
                 log.commit_to(min(append.commit, last))
                 reply = msgspec.structs.replace(reply, index=last)
@@ -626,17 +635,17 @@ class Raft:
 
     def _on_chunk(self, chunk: SnapshotChunk) -> None:
         meta = chunk.meta
-        if meta.index <= self.log.commit or self.log.term(meta.index) == meta.term:
+        if meta.index <= self.log.commit or self.log.term_at(meta.index) == meta.term:
             # This member already has everything that is in the snapshot.
             self.log.commit_to(meta.index)
-            self._incoming.drop()
+            self._incoming.abort()
             index = min(meta.index, self.log.last_index)
             self._send(AppendReply(self.id, chunk.source, self.term, index))
             return
-        if self.installing:
+        if self.is_installing_snapshot:
             return  # accept only one snapshot at a time; the leader will send this part again
         incoming = self._incoming
-        incoming.add(chunk)
+        incoming.add_chunk(chunk)
         if incoming.complete:
             self._install_snapshot(meta)
             self._send(AppendReply(self.id, chunk.source, self.term, meta.index))
@@ -644,9 +653,9 @@ class Raft:
             self._send(SnapshotReply(self.id, chunk.source, self.term, meta.index, incoming.wanted))
 
     def _install_snapshot(self, meta: SnapshotMeta) -> None:
-        self._incoming.done()
+        self._incoming.finish()
         self._install = meta
-        self.log.restore(meta)
+        self.log.reset_to_snapshot(meta)
         self.removed = self.removed or self.id in meta.configuration.removed
 
     def _on_removed(self, message: Removed) -> None:

@@ -26,7 +26,7 @@ class LogCorrupted(ShoalError):
         )
 
 
-class KeyMissing(ShoalError):
+class EncryptionKeyMissing(ShoalError):
     """A file is encrypted with a key that is not in the keyring. The file itself is not corrupt."""
 
     def __init__(self, path: object, key_id: str, keyring: object) -> None:
@@ -37,7 +37,7 @@ class KeyMissing(ShoalError):
         )
 
 
-class AuthenticationFailed(ShoalError):
+class IntegrityCheckFailed(ShoalError):
     """Encrypted data is complete, but this member did not encrypt it for this place.
 
     Somebody has changed the data, or moved it from another position or file.
@@ -62,7 +62,7 @@ class NewerFormat(ShoalError):
         )
 
 
-def check_version(path: object, content: bytes, magic: bytes) -> None:
+def check_format_version(path: object, content: bytes, magic: bytes) -> None:
     """Raise NewerFormat if `content` starts like `magic`, but with a higher version."""
     found, known = _VERSIONED.match(content), _VERSIONED.match(magic)
     assert known
@@ -78,7 +78,7 @@ class StorageFailed(ShoalError):
         self.is_full = is_full  # the disk or a quota is full, which passes
 
 
-class OldFilesRemain(StorageFailed):
+class CleanupFailed(StorageFailed):
     """A snapshot was saved, but the files that it replaces could not be deleted."""
 
 

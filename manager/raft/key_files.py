@@ -1,8 +1,8 @@
 """Stores small files with keys. If a file is corrupt, it is restored from its copy.
 
-`common/disk/stored.py` explains the file names. All files are readable only by their owner. No file
-contains an old key after `remove`, or after `replace` together with `forget_damaged`. Call these
-functions in a thread: they block.
+`common/disk/state_files.py` explains the file names. All files are readable only by their owner.
+No file contains an old key after `remove`, or after `replace` together with `remove_corrupt`. Call
+these functions in a thread: they block.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from common.disk import files, stored
+from common.disk import files, state_files
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -39,12 +39,12 @@ def read(path: Path, parse: Callable[[bytes], T]) -> T:
     """Read a file, and return the result of `parse` for its content.
 
     If the file is corrupt or missing, it is restored from its copy. If there is no good copy, this
-    raises Damaged or FileNotFoundError (see `stored.read`).
+    raises CorruptFile or FileNotFoundError (see `state_files.read`).
     """
     try:
-        return stored.read(path, parse)
+        return state_files.read(path, parse)
     finally:
-        # `stored.read` may have written the file or its copy again, with another mode.
+        # `state_files.read` may have written the file or its copy again, with another mode.
         for each in (path, _copy_of(path)):
             # There may be no file, and while `replace` runs, there is no copy for a moment.
             with contextlib.suppress(FileNotFoundError):
@@ -54,11 +54,11 @@ def read(path: Path, parse: Callable[[bytes], T]) -> T:
 
 def remove(path: Path) -> None:
     """Remove a file, its copy, and corrupt versions of both."""
-    forget_damaged(path)
-    stored.remove(path)
+    remove_corrupt(path)
+    state_files.remove(path)
 
 
-def forget_damaged(path: Path) -> None:
+def remove_corrupt(path: Path) -> None:
     """Remove the corrupt versions of a file, and those of its copy.
 
     Damaged files are kept under another name, and may contain an old key, or a key that is not
@@ -71,8 +71,8 @@ def forget_damaged(path: Path) -> None:
 
 def _put_aside(path: Path) -> Iterator[Path]:
     for name in (path.name, _copy_of(path).name):
-        yield from stored.damaged_files(path.parent, [name])
+        yield from state_files.quarantined_files(path.parent, [name])
 
 
 def _copy_of(path: Path) -> Path:
-    return path.with_name(f"{path.name}{stored.COPY}")
+    return path.with_name(f"{path.name}{state_files.COPY}")

@@ -33,16 +33,21 @@ from common.crypto.encryption import (
     SALT_BYTES,
     DataKey,
     DecryptionFailed,
-    Sealer,
-    derive,
+    FileCipher,
+    derive_key,
     new_key,
     new_salt,
 )
-from common.disk import stored
+from common.disk import state_files
 from common.errors import Invalid, Locked, Unauthorized
 from common.wire.messagepack import UNREADABLE
 from manager.raft import key_files
-from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, check_version
+from manager.raft.errors import (
+    EncryptionKeyMissing,
+    IntegrityCheckFailed,
+    LogCorrupted,
+    check_format_version,
+)
 
 UNLOCK_PREFIX = "SWMKEY-1-"
 _MAGIC = b"SHOALKEYRING 1\n"
@@ -50,7 +55,7 @@ _CRC = struct.Struct(">I")
 _PLAIN, _LOCKED = "plain", "locked"
 
 
-class KeyGuard(Protocol):
+class KeyWrapper(Protocol):
     """Encrypts and decrypts the keys in the keyring file."""
 
     @property
@@ -68,13 +73,13 @@ class KeyGuard(Protocol):
         ...
 
 
-class PlainGuard:
+class PlainKeyWrapper:
     """A guard without encryption: everybody who can read the file has the keys."""
 
     name = _PLAIN
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, PlainGuard)
+        return isinstance(other, PlainKeyWrapper)
 
     def __hash__(self) -> int:
         return 0
@@ -86,7 +91,7 @@ class PlainGuard:
         return wrapped
 
 
-class LockedGuard:
+class AutolockKeyWrapper:
     """A guard for autolock: the keys can only be read with the unlock key."""
 
     name = _LOCKED
@@ -111,13 +116,13 @@ class LockedGuard:
             raise Unauthorized("swarm could not be unlocked: invalid key provided") from error
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, LockedGuard) and other._secret == self._secret
+        return isinstance(other, AutolockKeyWrapper) and other._secret == self._secret
 
     def __hash__(self) -> int:
         return hash(self._secret)
 
-    def _sealer(self, salt: bytes) -> Sealer:
-        return Sealer(derive(self._secret, salt, "shoal keyring"))
+    def _sealer(self, salt: bytes) -> FileCipher:
+        return FileCipher(derive_key(self._secret, salt, "shoal keyring"))
 
 
 def new_unlock_key(rng: random.Random) -> str:
@@ -145,9 +150,9 @@ def parse_unlock_key(text: str) -> bytes:
     )
 
 
-def guard_of(unlock_key: str) -> KeyGuard:
+def key_wrapper_for(unlock_key: str) -> KeyWrapper:
     """Return the guard for `unlock_key`. "" means no encryption. Raises Invalid."""
-    return LockedGuard(unlock_key) if unlock_key else PlainGuard()
+    return AutolockKeyWrapper(unlock_key) if unlock_key else PlainKeyWrapper()
 
 
 class _File(msgspec.Struct, frozen=True, array_like=True):
@@ -174,22 +179,22 @@ class Keyring:
     Most of them can block. The keyring file is created together with the first key.
     """
 
-    def __init__(self, path: Path, guard: KeyGuard | None = None) -> None:
+    def __init__(self, path: Path, guard: KeyWrapper | None = None) -> None:
         self.path = path
-        self._guard: KeyGuard = guard or PlainGuard()
+        self._guard: KeyWrapper = guard or PlainKeyWrapper()
         self._version = 0
         self._keys: tuple[DataKey, ...] = ()
         self._users: dict[str, str] = {}  # file name -> id of the key that encrypts the file
         self._lock = threading.RLock()
 
     @property
-    def current_id(self) -> str:
+    def current_key_id(self) -> str:
         """Return the id of the key for new files, or "" if there is none yet."""
         return self._keys[-1].id if self._keys else ""
 
-    def is_current(self, name: str) -> bool:
+    def uses_current_key(self, name: str) -> bool:
         """Whether the file `name` is encrypted with the current key."""
-        return self._users.get(name) == self.current_id
+        return self._users.get(name) == self.current_key_id
 
     @property
     def key_ids(self) -> tuple[str, ...]:
@@ -207,17 +212,18 @@ class Keyring:
         key is wrong, LogCorrupted if the file is corrupt and has no good copy, and NewerFormat.
         """
         with self._lock:
-            found = read(self.path)
+            found = read_keyring_file(self.path)
             if found is None:
                 return
             if found.guard == _PLAIN:
-                self._guard = PlainGuard()  # the file needs no unlock key, even if one was given
+                # The file needs no unlock key, even if one was given.
+                self._guard = PlainKeyWrapper()
             elif self._guard.name != found.guard:
                 raise Locked
             self._keys = _parse(self.path, self._guard.unwrap(found.wrapped))
             self._version = found.version
 
-    def for_new_file(self, name: str) -> DataKey:
+    def key_for_new_file(self, name: str) -> DataKey:
         """Return the current key for a new file. If there is no key yet, create one.
 
         The key is kept until the file is deleted or replaced.
@@ -229,14 +235,14 @@ class Keyring:
             self._users[name] = key.id
             return key
 
-    def for_file(self, path: Path, key_id: str) -> DataKey:
-        """Return the key that encrypts the file at `path`. Raises KeyMissing."""
+    def key_for_file(self, path: Path, key_id: str) -> DataKey:
+        """Return the key that encrypts the file at `path`. Raises EncryptionKeyMissing."""
         for key in self._keys:
             if key.id == key_id:
                 return key
-        raise KeyMissing(path, key_id, self.path)
+        raise EncryptionKeyMissing(path, key_id, self.path)
 
-    def found(self, name: str, key_id: str) -> None:
+    def register_file(self, name: str, key_id: str) -> None:
         """Record a file that exists at the manager's start, so that its key is kept.
 
         `key_id` is "" if the file is not encrypted.
@@ -244,12 +250,12 @@ class Keyring:
         with self._lock:
             self._users[name] = key_id
 
-    def renamed(self, before: str, after: str) -> None:
+    def on_file_renamed(self, before: str, after: str) -> None:
         """Record that a file was renamed. If another file had the new name, it was replaced."""
         with self._lock:
             self._users[after] = self._users.pop(before)
 
-    def forget(self, name: str) -> None:
+    def on_file_deleted(self, name: str) -> None:
         """Record that a file was deleted."""
         with self._lock:
             self._users.pop(name, None)
@@ -258,12 +264,13 @@ class Keyring:
         """Create a new key for all files that are created from now on. Return its id."""
         with self._lock:
             self._replace((*self._keys, new_key()), self._guard, self._version)
-            return self.current_id
+            return self.current_key_id
 
     def drop_unused(self) -> None:
         """Delete old keys that no file uses any more.
 
-        Call this only after all existing files are recorded, by `found` or `for_new_file`.
+        Call this only after all existing files are recorded, by `register_file` or
+        `key_for_new_file`.
         """
         with self._lock:
             used = set(self._users.values())
@@ -275,13 +282,13 @@ class Keyring:
         """Return this keyring's unlock key if it is newer than `version`, or else `other`."""
         if version >= self._version:
             return other
-        return self._guard.unlock_key if isinstance(self._guard, LockedGuard) else ""
+        return self._guard.unlock_key if isinstance(self._guard, AutolockKeyWrapper) else ""
 
-    def would_change(self, guard: KeyGuard, version: int) -> bool:
-        """Whether `set_guard` would change the guard. This method does not block."""
+    def would_change_wrapper(self, guard: KeyWrapper, version: int) -> bool:
+        """Whether `set_wrapper` would change the guard. This method does not block."""
         return version >= self._version and guard != self._guard
 
-    def set_guard(self, guard: KeyGuard, version: int = 0) -> None:
+    def set_wrapper(self, guard: KeyWrapper, version: int = 0) -> None:
         """Lock or unlock the keyring, or change its unlock key.
 
         If a later `version` has already set the guard, nothing happens. When the keyring is locked,
@@ -300,48 +307,50 @@ class Keyring:
 
         After the file is written, call `sealed`.
         """
-        key = self.for_new_file(name + ".new")
+        key = self.key_for_new_file(name + ".new")
         salt = new_salt()
-        sealed = Sealer.of(key, salt, f"shoal file {name}").seal(plain, b"")
+        sealed = FileCipher.for_file(key, salt, f"shoal file {name}").seal(plain, b"")
         return msgspec.msgpack.encode(_Blob(key.id, salt, sealed))
 
-    def sealed(self, name: str) -> None:
+    def on_file_sealed(self, name: str) -> None:
         """Record that the small file `name` was written.
 
         The key that encrypted the file's old content may now be deleted.
         """
-        self.renamed(name + ".new", name)
+        self.on_file_renamed(name + ".new", name)
 
-    def open(self, path: Path, sealed: bytes) -> bytes:
+    def unseal(self, path: Path, sealed: bytes) -> bytes:
         """Decrypt the content of the file at `path`, and record which key the file needs.
 
-        Raises LogCorrupted, KeyMissing or AuthenticationFailed.
+        Raises LogCorrupted, EncryptionKeyMissing or IntegrityCheckFailed.
         """
         try:
             blob = msgspec.msgpack.decode(sealed, type=_Blob)
         except UNREADABLE as error:
             raise LogCorrupted(path, 0, f"its encrypted content is damaged: {error}") from error
-        sealer = Sealer.of(self.for_file(path, blob.key_id), blob.salt, f"shoal file {path.name}")
+        sealer = FileCipher.for_file(
+            self.key_for_file(path, blob.key_id), blob.salt, f"shoal file {path.name}"
+        )
         try:
             plain = sealer.open(blob.sealed, b"")
         except DecryptionFailed as error:
-            raise AuthenticationFailed(path, 0, blob.key_id) from error
-        self.found(path.name, blob.key_id)
+            raise IntegrityCheckFailed(path, 0, blob.key_id) from error
+        self.register_file(path.name, blob.key_id)
         return plain
 
-    def _replace(self, keys: tuple[DataKey, ...], guard: KeyGuard, version: int) -> None:
+    def _replace(self, keys: tuple[DataKey, ...], guard: KeyWrapper, version: int) -> None:
         """Write the keys to disk, and then use them. So a key that is in use is never lost."""
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         wrapped = guard.wrap(msgspec.msgpack.encode(_Keys(keys)))
         body = msgspec.msgpack.encode(_File(guard.name, version, wrapped))
         if guard != self._guard:
             # Remove corrupt old versions of the keyring file: the new guard does not protect them.
-            key_files.forget_damaged(self.path)
+            key_files.remove_corrupt(self.path)
         key_files.replace(self.path, _MAGIC + _CRC.pack(zlib.crc32(body)) + body)
         self._keys, self._guard, self._version = keys, guard, version
 
 
-def read(path: Path) -> _File | None:
+def read_keyring_file(path: Path) -> _File | None:
     """Return the content of the keyring file, or None if there is no file.
 
     The keys in the result are not decrypted yet. A corrupt or missing file is restored from its
@@ -351,23 +360,23 @@ def read(path: Path) -> _File | None:
         return key_files.read(path, lambda data: _decode(path, data))
     except FileNotFoundError:
         return None
-    except stored.Damaged as error:
+    except state_files.CorruptFile as error:
         raise LogCorrupted(path, 0, f"the keyring is damaged: {error}") from error
 
 
 def _decode(path: Path, content: bytes) -> _File:
-    """Decode the keyring file. Raises Damaged and NewerFormat."""
-    check_version(path, content, _MAGIC)
+    """Decode the keyring file. Raises CorruptFile and NewerFormat."""
+    check_format_version(path, content, _MAGIC)
     begin = len(_MAGIC) + _CRC.size
     if content[: len(_MAGIC)] != _MAGIC or len(content) < begin:
-        raise stored.Damaged("it is not a keyring" if content else "it is empty")
+        raise state_files.CorruptFile("it is not a keyring" if content else "it is empty")
     [crc] = _CRC.unpack_from(content, len(_MAGIC))
     if zlib.crc32(content[begin:]) != crc:
-        raise stored.Damaged("its checksum is wrong")
+        raise state_files.CorruptFile("its checksum is wrong")
     try:
         return msgspec.msgpack.decode(content[begin:], type=_File)
     except UNREADABLE as error:
-        raise stored.Damaged(str(error)) from error
+        raise state_files.CorruptFile(str(error)) from error
 
 
 def _parse(path: Path, plain: bytes) -> tuple[DataKey, ...]:
@@ -375,12 +384,12 @@ def _parse(path: Path, plain: bytes) -> tuple[DataKey, ...]:
         keys = msgspec.msgpack.decode(plain, type=_Keys).keys
     except UNREADABLE as error:
         raise LogCorrupted(path, len(_MAGIC), f"the keyring contains no keys: {error}") from error
-    if not keys or not all(key.is_sound for key in keys):
+    if not keys or not all(key.is_valid for key in keys):
         raise LogCorrupted(path, len(_MAGIC), "a key in the keyring is damaged")
     return keys
 
 
 def is_locked(path: Path) -> bool:
     """Whether the keyring at `path` needs an unlock key. Raises LogCorrupted or NewerFormat."""
-    found = read(path)
+    found = read_keyring_file(path)
     return found is not None and found.guard == _LOCKED

@@ -20,7 +20,7 @@ from manager.raft.message import (
 )
 
 
-class Log:
+class RaftLog:
     """The log entries after `base_index`. A snapshot contains the effects of earlier entries."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Log:
                 return configuration
         raise IndexError(f"the configuration at {index} is compacted")
 
-    def term(self, index: int) -> int | None:
+    def term_at(self, index: int) -> int | None:
         """Return the term of entry `index`, or None if the entry is too old, or not here yet."""
         if index == self.base_index:
             return self.base_term
@@ -95,7 +95,7 @@ class Log:
                 return tuple(entries[:count])
         return tuple(entries)
 
-    def is_current(self, last_index: int, last_term: int) -> bool:
+    def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log that ends with this index and term is at least as complete as this log.
 
         See thesis 3.6.1.
@@ -111,23 +111,23 @@ class Log:
         each term in which the logs differ, and not one for each entry.
         """
         index = min(index, self.last_index)
-        while index > self.base_index and (self.term(index) or 0) > term:
+        while index > self.base_index and (self.term_at(index) or 0) > term:
             index -= 1
-        return index, self.term(index) or 0
+        return index, self.term_at(index) or 0
 
     def append(self, entry: Entry) -> None:
         """Append `entry`, which this member has created as the leader."""
         assert entry.index == self.last_index + 1, "the log has no gaps"
         self._extend((entry,))
 
-    def merge(self, entries: Sequence[Entry]) -> None:
+    def append_from_leader(self, entries: Sequence[Entry]) -> None:
         """Add `entries` from the leader. They follow an entry that both logs have.
 
         Existing entries are removed only if they differ, because an old message must not remove
         newer entries.
         """
         for position, entry in enumerate(entries):
-            if self.term(entry.index) == entry.term or entry.index <= self.base_index:
+            if self.term_at(entry.index) == entry.term or entry.index <= self.base_index:
                 continue
             if entry.index <= self.last_index:
                 self._truncate(entry.index)
@@ -143,7 +143,7 @@ class Log:
         return True
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Return the entries to write to disk next. When they are on disk, call `written`."""
+        """Return the entries to write to disk next. When they are on disk, call `on_persisted`."""
         entries = self.slice(max(self._handed, self.base_index) + 1, self.last_index)
         self._handed = self.last_index
         return entries
@@ -152,10 +152,10 @@ class Log:
     def has_unwritten(self) -> bool:
         return self._handed < self.last_index
 
-    def written(self, entries: Sequence[Entry]) -> None:
+    def on_persisted(self, entries: Sequence[Entry]) -> None:
         """Record that `entries` are on disk, except for those that were replaced meanwhile."""
         for entry in reversed(entries):
-            if self.term(entry.index) == entry.term:
+            if self.term_at(entry.index) == entry.term:
                 self.stable = max(self.stable, entry.index)
                 return
 
@@ -171,7 +171,7 @@ class Log:
         self.applied = entries[-1].index
         return entries
 
-    def tail(self, index: int, entries_max: int, bytes_max: int) -> int:
+    def tail_start_index(self, index: int, entries_max: int, bytes_max: int) -> int:
         """Go back from `index` as far as the limits allow, and return the index reached.
 
         After the returned index and up to `index`, there are at most `entries_max` entries, with at
@@ -190,7 +190,7 @@ class Log:
         index = min(index, self.applied)
         if index <= self.base_index:
             return
-        term = self.term(index)
+        term = self.term_at(index)
         assert term is not None
         gone = index - self.base_index
         self.bytes -= sum(len(entry.data) for entry in self._entries[:gone])
@@ -199,7 +199,7 @@ class Log:
         while len(self._configurations) > 1 and self._configurations[1][0] <= index:
             del self._configurations[0]
 
-    def restore(self, meta: SnapshotMeta) -> None:
+    def reset_to_snapshot(self, meta: SnapshotMeta) -> None:
         """Remove all entries, because a snapshot from the leader replaces them."""
         self._entries.clear()
         self.bytes = 0

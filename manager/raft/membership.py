@@ -16,7 +16,7 @@ from manager.raft.message import MEMBERS_MAX, Configuration, Member
 
 
 class AddLearner(msgspec.Struct, frozen=True):
-    """Add `member` as a learner: it receives the log, but has no vote until `Promote`.
+    """Add `member` as a learner: it receives the log, but has no vote until `PromoteLearner`.
 
     If there already is a member with this id, only its address is changed.
     """
@@ -24,13 +24,13 @@ class AddLearner(msgspec.Struct, frozen=True):
     member: Member
 
 
-class Promote(msgspec.Struct, frozen=True):
+class PromoteLearner(msgspec.Struct, frozen=True):
     """Give the learner `id` a vote."""
 
     id: str
 
 
-class Remove(msgspec.Struct, frozen=True):
+class RemoveMember(msgspec.Struct, frozen=True):
     """Remove the member `id` permanently. Its id can never be used again."""
 
     id: str
@@ -43,7 +43,7 @@ class UpdateAddress(msgspec.Struct, frozen=True):
     address: str
 
 
-Change = AddLearner | Promote | Remove | UpdateAddress
+Change = AddLearner | PromoteLearner | RemoveMember | UpdateAddress
 
 
 class MemberStates(msgspec.Struct, frozen=True):
@@ -67,9 +67,9 @@ def next_configuration(
     match change:
         case AddLearner(member):
             return _add(configuration, member)
-        case Promote(member_id):
+        case PromoteLearner(member_id):
             return _promote(configuration, _known(configuration, member_id), states)
-        case Remove(member_id):
+        case RemoveMember(member_id):
             return _remove(configuration, member_id, states)
         case UpdateAddress(member_id, address):
             member = _known(configuration, member_id)
@@ -128,7 +128,7 @@ def _remove(configuration: Configuration, member_id: str, states: MemberStates) 
 
 def _keep_quorum(configuration: Configuration, states: MemberStates, what: str) -> None:
     voters = configuration.voters
-    if not quorum.reached(voters, states.active):
+    if not quorum.has_majority(voters, states.active):
         active = sum(map(states.active, voters))
         raise Conflict(
             f"{what} would leave only {active} of {len(voters)} managers reachable, which is not a "

@@ -21,7 +21,7 @@ from common.histogram import Histogram
 from manager.raft.config import RaftConfig
 from manager.raft.core import Raft
 from manager.raft.errors import StorageFailed
-from manager.raft.log import Log
+from manager.raft.log import RaftLog
 from manager.raft.membership import Change, UpdateAddress
 from manager.raft.message import (
     AnyMessage,
@@ -37,11 +37,11 @@ from manager.raft.message import (
     encode_configuration,
 )
 from manager.raft.peer_addresses import PeerAddresses, check_sender
-from manager.raft.peers import Network
-from manager.raft.ready import Role, Write
+from manager.raft.peers import RaftTransport
+from manager.raft.pending_work import DiskWrite, Role
 from manager.raft.snapshotter import Snapshotter
 from manager.raft.state_machine import StateMachine
-from manager.raft.status import RaftStatus, identity, status_of
+from manager.raft.status import RaftStatus, build_status, status_change_key
 from manager.raft.storage import PersistedState, Storage
 
 _LOG = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ class RaftNode:
         member_id: str,
         config: RaftConfig,
         disk: Storage,
-        network: Network,
+        network: RaftTransport,
         machine: StateMachine,
         rng: random.Random,
         stored: PersistedState | None = None,
@@ -94,7 +94,7 @@ class RaftNode:
         self._stored = stored
         self._wake = asyncio.Event()
         self._use_core(
-            Raft(member_id=member_id, config=config, rng=rng, log=Log(), hard_state=HardState())
+            Raft(member_id=member_id, config=config, rng=rng, log=RaftLog(), hard_state=HardState())
         )
         self._running = False
         self._stopping = False
@@ -103,8 +103,8 @@ class RaftNode:
         self._snapshot_asked = False
         # After a change of the status, this event is set, and replaced by a new one.
         self._changed = asyncio.Event()
-        self._seen = identity(self._raft)
-        self._writes: asyncio.Queue[Write] = asyncio.Queue(1)
+        self._seen = status_change_key(self._raft)
+        self._writes: asyncio.Queue[DiskWrite] = asyncio.Queue(1)
         # Entry index -> (term, future that is done when the entry is applied).
         self._proposals: dict[int, tuple[int, asyncio.Future[int]]] = {}
         self._reads: dict[int, asyncio.Future[int]] = {}
@@ -131,7 +131,7 @@ class RaftNode:
 
     @property
     def status(self) -> RaftStatus:
-        return status_of(self._raft, self._snapshots.applied)
+        return build_status(self._raft, self._snapshots.applied)
 
     @property
     def is_leader(self) -> bool:
@@ -139,7 +139,7 @@ class RaftNode:
         return self._raft.role is Role.LEADER
 
     @property
-    def silence_s(self) -> float | None:
+    def leader_silence_s(self) -> float | None:
         """Return the seconds since this member last led, or last received a leader's message.
 
         Return 0 if this member leads now, and None if it has not led or heard from a leader since
@@ -163,7 +163,7 @@ class RaftNode:
         Return the new status.
         """
         before = (seen.role, seen.term, seen.leader_id, seen.members, seen.removed)
-        while identity(self._raft) == before:
+        while status_change_key(self._raft) == before:
             await self._changed.wait()
         return self.status
 
@@ -191,7 +191,7 @@ class RaftNode:
         """
         if self._running and self._raft.role is Role.LEADER:
             with contextlib.suppress(Conflict, Unavailable):
-                await self.transfer()
+                await self.transfer_leadership()
         self._stopping = True
         self._wake.set()
 
@@ -236,7 +236,7 @@ class RaftNode:
         self._check_term(term)
         started = asyncio.get_running_loop().time()
         index = await self._committed(self._raft.propose(data))
-        self.write_latency.add(asyncio.get_running_loop().time() - started)
+        self.write_latency.observe(asyncio.get_running_loop().time() - started)
         return index
 
     async def change_members(self, change: Change) -> None:
@@ -247,10 +247,10 @@ class RaftNode:
         """
         async with self._changing:
             self._check_running()
-            while self._raft.leadership and not self._raft.can_change:
+            while self._raft.leadership and not self._raft.can_change_members:
                 await self._next_change()
                 self._check_running()
-            if index := self._raft.propose_change(change):
+            if index := self._raft.propose_member_change(change):
                 await self._committed(index)
 
     async def update_address(self, address: str) -> None:
@@ -294,7 +294,7 @@ class RaftNode:
         """
         self._snapshot_asked = True
         if self._running:
-            self._snapshots.take_after(self._raft.log.last_index)
+            self._snapshots.schedule_at_index(self._raft.log.last_index)
 
     def set_log_limits(self, snapshot_entries: int, keep_entries: int) -> None:
         """Change `snapshot_entries` and `keep_entries` in the settings (see `RaftConfig`).
@@ -308,7 +308,7 @@ class RaftNode:
             keep_entries=keep_entries or config.keep_entries,
         )
 
-    async def transfer(self, to: str | None = None) -> None:
+    async def transfer_leadership(self, to: str | None = None) -> None:
         """Transfer leadership to the member `to`. Return when this member no longer leads.
 
         Without `to`, the reachable voter with the most complete log is chosen.
@@ -318,7 +318,7 @@ class RaftNode:
         """
         self._check_running()
         term = self._raft.term
-        target = self._raft.transfer(to or "")
+        target = self._raft.transfer_leadership(to or "")
         self._wake.set()
         while self._running and self._raft.leadership and self._raft.term == term:
             if self._raft.leadership.transfer is None:
@@ -332,9 +332,9 @@ class RaftNode:
         self._stored = None
         meta = stored.snapshot
         if meta:
-            log = Log(meta.index, meta.term, meta.configuration, stored.entries)
+            log = RaftLog(meta.index, meta.term, meta.configuration, stored.entries)
         else:
-            log = Log(entries=stored.entries)
+            log = RaftLog(entries=stored.entries)
         config = self._raft.config
         self._use_core(
             Raft(
@@ -347,7 +347,7 @@ class RaftNode:
             )
         )
         if meta:
-            await self._snapshots.become(meta)
+            await self._snapshots.load_snapshot(meta)
         self._running = True
         if self._snapshot_asked:
             self.snapshot_soon()
@@ -364,9 +364,9 @@ class RaftNode:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._tick())
                 group.create_task(self._on_disk(self._write()))
-                group.create_task(self._on_disk(self._snapshots.send()))
-                group.create_task(self._on_disk(self._snapshots.save()))
-                group.create_task(self._on_disk(self._snapshots.restore()))
+                group.create_task(self._on_disk(self._snapshots.run_send_loop()))
+                group.create_task(self._on_disk(self._snapshots.run_save_loop()))
+                group.create_task(self._on_disk(self._snapshots.run_restore_loop()))
                 group.create_task(self._work())
         except BaseExceptionGroup as errors:
             raise first_error(errors) from None
@@ -405,9 +405,9 @@ class RaftNode:
             await self._receive(write)
             if write.hard_state or write.entries:
                 await self._disk.write(write.hard_state, write.entries)
-            self._raft.written(write)
+            self._raft.on_persisted(write)
             if write.install:
-                self._snapshots.installed()
+                self._snapshots.on_installed()
             self._send(write.messages)
             self._wake.set()
 
@@ -427,34 +427,34 @@ class RaftNode:
             )
             if led:
                 with contextlib.suppress(Conflict, Unavailable):
-                    await self.transfer()
+                    await self.transfer_leadership()
             raise
 
-    async def _receive(self, write: Write) -> None:
+    async def _receive(self, write: DiskWrite) -> None:
         if write.discard:
-            await self._disk.discard_received()
+            await self._disk.discard_partial_snapshot()
         for part in write.parts:
-            await self._disk.receive(part.meta, part.offset, part.data)
+            await self._disk.receive_chunk(part.meta, part.offset, part.data)
         if write.install:
-            await self._disk.install(write.install)
+            await self._disk.install_snapshot(write.install)
 
     async def _work(self) -> None:
         while not self._stopping:
             await self._wake.wait()
             self._wake.clear()
             self._do_ready_work()
-            if self._raft.has_committed:
+            if self._raft.has_entries_to_apply:
                 self._wake.set()
                 await asyncio.sleep(0)
         raise _Stopped
 
     def _do_ready_work(self) -> None:
-        ready = self._raft.ready(announce=self._announce)
+        ready = self._raft.take_pending_work(announce=self._announce)
         self._announce = False
         self._note_change()
         self._send(ready.messages)
         for request in ready.chunks:
-            self._snapshots.request(request)
+            self._snapshots.request_chunk(request)
         for token, index in ready.reads:
             if future := self._reads.pop(token, None):
                 self._applying.append((index, future))
@@ -464,20 +464,20 @@ class RaftNode:
             self._writes.put_nowait(ready.write)
         self._release_reads()
         self._snapshots.start_if_due()
-        if self._announcing is None and self._raft.has_news:
+        if self._announcing is None and self._raft.has_unannounced_commit:
             loop = asyncio.get_running_loop()
             self._announcing = loop.call_later(ANNOUNCE_S, self._announce_now)
 
     def _announce_now(self) -> None:
         self._announcing = None
-        if self._raft.has_news:
+        if self._raft.has_unannounced_commit:
             self._announce = True
             self._wake.set()
 
     def _apply(self, entry: Entry) -> None:
         if entry.kind is EntryKind.DATA:
             self._machine.apply(entry.index, entry.data)
-        self._snapshots.applied_entry(entry)
+        self._snapshots.on_entry_applied(entry)
         term, future = self._proposals.pop(entry.index, (0, None))
         if future is None or future.done():
             return
@@ -534,7 +534,7 @@ class RaftNode:
 
         If this member has lost leadership, all waiting requests fail.
         """
-        seen = identity(self._raft)
+        seen = status_change_key(self._raft)
         if seen == self._seen:
             return
         was_leader = self._seen[0] == Role.LEADER.value

@@ -25,7 +25,7 @@ BACKOFF_MAX_S = 1.0
 IDLE_S = 60.0
 
 
-class Network(Protocol):
+class RaftTransport(Protocol):
     """The interface to send messages. Messages may be lost, delayed, repeated or reordered."""
 
     def send(self, member: Member, message: bytes) -> None:
@@ -33,11 +33,11 @@ class Network(Protocol):
         ...
 
 
-class Connection(Protocol):
+class PeerConnection(Protocol):
     """A connection that sends messages to one peer."""
 
     @property
-    def waiting_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return how many bytes this connection has not passed to the kernel yet."""
         ...
 
@@ -45,19 +45,19 @@ class Connection(Protocol):
         """Send the message without waiting. If the connection is broken, nothing happens."""
         ...
 
-    async def lost(self) -> None:
+    async def wait_disconnected(self) -> None:
         """Wait until the connection is broken."""
         ...
 
     def close(self) -> None: ...
 
 
-Dial = Callable[[Member], Awaitable[Connection]]
+Dial = Callable[[Member], Awaitable[PeerConnection]]
 """Opens a connection to a member. Raises OSError, also if another member answers."""
 
 
 class Peers:
-    """Implements `Network`, with one connection and one limited queue for each peer."""
+    """Implements `RaftTransport`, with one connection and one limited queue for each peer."""
 
     def __init__(self, dial: Dial) -> None:
         self._dial = dial
@@ -96,13 +96,13 @@ class _Peer:
         self._queue: collections.deque[bytes] = collections.deque()
         self._bytes = 0
         self._filled = asyncio.Event()
-        self._connection: Connection | None = None
+        self._connection: PeerConnection | None = None
         self._used = False  # True: a message was sent since the last check
 
     def put(self, message: bytes) -> None:
         self._used = True
         if self._connection is not None:
-            if self._connection.waiting_bytes + len(message) <= QUEUE_BYTES:
+            if self._connection.buffered_bytes + len(message) <= QUEUE_BYTES:
                 self._connection.send(message)
         elif len(self._queue) < QUEUE_MESSAGES and self._bytes + len(message) <= QUEUE_BYTES:
             self._queue.append(message)
@@ -120,7 +120,7 @@ class _Peer:
                 # No connection was possible. Drop the waiting messages: they are outdated, and
                 # would only slow the peer down later.
                 self._clear()
-                await asyncio.sleep(backoff.next_s())
+                await asyncio.sleep(backoff.next_delay_s())
                 continue
             backoff.reset()
             try:
@@ -130,7 +130,7 @@ class _Peer:
                 connection.close()
             await asyncio.sleep(BACKOFF_MIN_S)
 
-    async def _send_all(self, connection: Connection) -> None:
+    async def _send_all(self, connection: PeerConnection) -> None:
         """Send all waiting messages.
 
         After that, `put` sends new messages, until the connection breaks or is not used any more.
@@ -144,7 +144,7 @@ class _Peer:
             self._used = False
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_S):
-                    await connection.lost()
+                    await connection.wait_disconnected()
                     return
 
     async def _wait(self) -> bool:

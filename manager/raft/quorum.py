@@ -4,7 +4,7 @@ import enum
 from collections.abc import Callable, Collection, Mapping
 
 
-class Outcome(enum.Enum):
+class VoteResult(enum.Enum):
     """The current result of an election."""
 
     WON = "won"
@@ -12,28 +12,28 @@ class Outcome(enum.Enum):
     OPEN = "open"
 
 
-def majority(voters: int) -> int:
+def quorum_size(voters: int) -> int:
     """Return the lowest number that is more than half of `voters`."""
     return voters // 2 + 1
 
 
-def reached(voters: Collection[str], agrees: Callable[[str], bool]) -> bool:
+def has_majority(voters: Collection[str], agrees: Callable[[str], bool]) -> bool:
     """Whether a majority of `voters` agrees. `agrees` is called with the id of each voter."""
-    return sum(map(agrees, voters)) >= majority(len(voters))
+    return sum(map(agrees, voters)) >= quorum_size(len(voters))
 
 
-def highest(voters: Collection[str], number: Callable[[str], int]) -> int:
+def majority_value(voters: Collection[str], number: Callable[[str], int]) -> int:
     """Return the highest number that a majority of `voters` has reached, or 0 without voters."""
     if not voters:
         return 0
-    return sorted(map(number, voters), reverse=True)[majority(len(voters)) - 1]
+    return sorted(map(number, voters), reverse=True)[quorum_size(len(voters)) - 1]
 
 
-def tally(voters: Collection[str], votes: Mapping[str, bool]) -> Outcome:
+def tally(voters: Collection[str], votes: Mapping[str, bool]) -> VoteResult:
     """Return the current result of an election. Only the votes of `voters` count."""
-    needed = majority(len(voters))
+    needed = quorum_size(len(voters))
     granted = sum(votes.get(voter, False) for voter in voters)
     refused = sum(not votes.get(voter, True) for voter in voters)
     if granted >= needed:
-        return Outcome.WON
-    return Outcome.LOST if refused > len(voters) - needed else Outcome.OPEN
+        return VoteResult.WON
+    return VoteResult.LOST if refused > len(voters) - needed else VoteResult.OPEN

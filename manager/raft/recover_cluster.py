@@ -11,8 +11,8 @@ The ids of the other managers are marked as removed. If such a manager comes bac
 told that it was removed, and does no harm (Raft thesis 4.2.3, 6.4).
 
 The result is a single snapshot with the state and the members. Its index is higher than the last
-index in the log. The snapshot is saved completely or not at all. So after a crash in `force`, the
-disk has either the old cluster or the new one.
+index in the log. The snapshot is saved completely or not at all. So after a crash in
+`force_single_member`, the disk has either the old cluster or the new one.
 """
 
 import contextlib
@@ -21,18 +21,18 @@ from collections.abc import Callable
 import msgspec
 
 from common.errors import Conflict
-from manager.raft.errors import OldFilesRemain
-from manager.raft.log import Log
+from manager.raft.errors import CleanupFailed
+from manager.raft.log import RaftLog
 from manager.raft.message import Configuration, Entry, EntryKind, HardState, Member, SnapshotMeta
 from manager.raft.state_machine import StateMachine
-from manager.raft.storage import FileDisk, PersistedState, Storage
+from manager.raft.storage import FileStorage, PersistedState, Storage
 
-# Number of log indexes that `rescue` skips, because the last entries of a corrupt log may be
+# Number of log indexes that `salvage_log` skips, because the last entries of a corrupt log may be
 # missing. Clients may have seen these indexes as version numbers, so they must not be used again.
 _SKIPPED = 1 << 20
 
 
-class Survey(msgspec.Struct, frozen=True):
+class LogSummary(msgspec.Struct, frozen=True):
     """A summary of a surviving manager's log.
 
     If several managers survived, the one with the highest (last_term, last_index) has the newest
@@ -47,9 +47,9 @@ class Survey(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]  # members in the newest configuration, even if it is not committed
 
 
-def survey(log: Log, term: int) -> Survey:
+def summarize_log(log: RaftLog, term: int) -> LogSummary:
     """Return a summary of a log. `term` is the newest term that the member has seen."""
-    return Survey(
+    return LogSummary(
         term=term,
         last_index=log.last_index,
         last_term=log.last_term,
@@ -59,7 +59,7 @@ def survey(log: Log, term: int) -> Survey:
     )
 
 
-def forced(configuration: Configuration, survivor: Member) -> Configuration:
+def single_member_config(configuration: Configuration, survivor: Member) -> Configuration:
     """Return `configuration` with `survivor` as its only member.
 
     All other members are marked as removed. Raises Conflict if `survivor` is not a member.
@@ -74,7 +74,7 @@ def forced(configuration: Configuration, survivor: Member) -> Configuration:
     return Configuration((alone,), (*configuration.removed, *others))
 
 
-async def force(
+async def force_single_member(
     disk: Storage, survivor: Member, machine: StateMachine, change: Callable[[], bytes]
 ) -> None:
     """Change the data on `disk` into a new cluster with `survivor` as the only member.
@@ -88,27 +88,27 @@ async def force(
     """
     stored = await disk.load()
     log = _log(stored)
-    configuration = forced(log.configuration, survivor)
-    await replay(disk, stored, machine)
+    configuration = single_member_config(log.configuration, survivor)
+    await replay_log(disk, stored, machine)
     index = log.last_index + 1
     if data := change():
         machine.apply(index, data)
     term = max(stored.hard_state.term, log.last_term)
     meta = SnapshotMeta(index, term, configuration, 0, 0)
     # The next snapshot deletes old files that remain.
-    with contextlib.suppress(OldFilesRemain):
+    with contextlib.suppress(CleanupFailed):
         await disk.save_snapshot(meta, machine.snapshot())
 
 
 async def load_state(disk: Storage, machine: StateMachine) -> Configuration:
     """Load the state on `disk` into the empty `machine`. Return the newest configuration."""
     stored = await disk.load()
-    await replay(disk, stored, machine)
+    await replay_log(disk, stored, machine)
     return _log(stored).configuration
 
 
-async def rescue(
-    damaged: FileDisk,
+async def salvage_log(
+    damaged: FileStorage,
     fresh: Storage,
     survivor: Member,
     machine: StateMachine,
@@ -117,12 +117,12 @@ async def rescue(
     """Copy the readable part of a `damaged` log to the empty disk `fresh`.
 
     The new cluster has `survivor` as its only member. Return the index of the last copied entry.
-    The corrupt log is not changed. `change` is as for `force`. Raises ShoalError.
+    The corrupt log is not changed. `change` is as for `force_single_member`. Raises ShoalError.
     """
-    stored = await damaged.load_rest()
+    stored = await damaged.load_intact_prefix()
     log = _log(stored)
-    configuration = forced(log.configuration, survivor)
-    await replay(damaged, stored, machine)
+    configuration = single_member_config(log.configuration, survivor)
+    await replay_log(damaged, stored, machine)
     term = max(stored.hard_state.term, log.last_term) + 1
     await fresh.load()
     await fresh.write(HardState(term, "", 0), ())
@@ -133,19 +133,19 @@ async def rescue(
     return log.last_index
 
 
-def _log(stored: PersistedState) -> Log:
+def _log(stored: PersistedState) -> RaftLog:
     meta = stored.snapshot
     if meta is None:
-        return Log(entries=stored.entries)
-    return Log(meta.index, meta.term, meta.configuration, stored.entries)
+        return RaftLog(entries=stored.entries)
+    return RaftLog(meta.index, meta.term, meta.configuration, stored.entries)
 
 
-async def replay(disk: Storage, stored: PersistedState, machine: StateMachine) -> None:
+async def replay_log(disk: Storage, stored: PersistedState, machine: StateMachine) -> None:
     """Load the state on `disk` into the empty `machine`, including uncommitted entries."""
     if stored.snapshot is not None:
-        restoring = machine.restoring(stored.snapshot.index)
-        await disk.feed_snapshot(stored.snapshot, restoring)
-        restoring.become()
+        restoring = machine.begin_restore(stored.snapshot.index)
+        await disk.load_snapshot_into(stored.snapshot, restoring)
+        restoring.activate()
     for entry in stored.entries:
         if entry.kind is EntryKind.DATA:
             machine.apply(entry.index, entry.data)

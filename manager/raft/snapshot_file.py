@@ -28,11 +28,11 @@ from pathlib import Path
 
 import msgspec
 
-from common.crypto.encryption import OVERHEAD, DataKey, DecryptionFailed, Sealer, new_salt
+from common.crypto.encryption import OVERHEAD, DataKey, DecryptionFailed, FileCipher, new_salt
 from common.disk import files
 from common.wire.messagepack import UNREADABLE
-from manager.raft import durable_files
-from manager.raft.errors import AuthenticationFailed, LogCorrupted, check_version
+from manager.raft import file_io
+from manager.raft.errors import IntegrityCheckFailed, LogCorrupted, check_format_version
 from manager.raft.keyring import Keyring
 from manager.raft.message import Configuration, SnapshotMeta
 
@@ -63,8 +63,8 @@ class _Description(msgspec.Struct, frozen=True, array_like=True):
         if self.frame_bytes <= 0:
             raise ValueError(f"frames cannot have {self.frame_bytes} bytes")
 
-    def sealer(self, key: DataKey) -> Sealer:
-        return Sealer.of(key, self.salt, f"shoal snapshot {self.index} {self.term}")
+    def sealer(self, key: DataKey) -> FileCipher:
+        return FileCipher.for_file(key, self.salt, f"shoal snapshot {self.index} {self.term}")
 
 
 class SnapshotWriter:
@@ -87,7 +87,7 @@ class SnapshotWriter:
         self._frame_bytes = frame_bytes
         self._frame = bytearray()
         self._number = 0
-        key = keyring.for_new_file(temporary.name)
+        key = keyring.key_for_new_file(temporary.name)
         described = _Description(
             meta.index, meta.term, meta.configuration, frame_bytes, key.id, new_salt()
         )
@@ -100,10 +100,10 @@ class SnapshotWriter:
         try:
             self._put(_MAGIC + _HEAD.pack(len(description), self._seed) + description)
         except OSError:
-            self.abandon()
+            self.abort()
             raise
 
-    def add(self, piece: bytes | memoryview) -> None:
+    def write_chunk(self, piece: bytes | memoryview) -> None:
         """Write the next bytes of the state."""
         self.size += len(piece)
         self.crc = zlib.crc32(piece, self.crc)
@@ -123,14 +123,14 @@ class SnapshotWriter:
         self._close()
         self._path.rename(path)
         files.sync_directory(path.parent)
-        self._keyring.renamed(self._path.name, path.name)
+        self._keyring.on_file_renamed(self._path.name, path.name)
         return msgspec.structs.replace(self._meta, size=self.size, crc=self.crc)
 
-    def abandon(self) -> None:
+    def abort(self) -> None:
         """Delete the incomplete file."""
         self._close()
         self._path.unlink(missing_ok=True)
-        self._keyring.forget(self._path.name)
+        self._keyring.on_file_deleted(self._path.name)
 
     def _put_frame(self, payload: bytes) -> None:
         stored = self._sealer.seal(payload, _frame_context(self._number))
@@ -139,7 +139,7 @@ class SnapshotWriter:
         self._number += 1
 
     def _put(self, data: bytes) -> None:
-        durable_files.write_at(self._handle, data, self._position)
+        file_io.write_at(self._handle, data, self._position)
         self._position += len(data)
         if self._position - self._synced >= _SYNC_BYTES:
             os.fdatasync(self._handle)
@@ -160,12 +160,12 @@ class SnapshotReader:
     def __init__(self, path: Path, keyring: Keyring) -> None:
         """Open a file, and check all parts except the frames.
 
-        Raises LogCorrupted, NewerFormat, KeyMissing, AuthenticationFailed or OSError.
+        Raises LogCorrupted, NewerFormat, EncryptionKeyMissing, IntegrityCheckFailed or OSError.
         """
         self._path = path
         self._keyring = keyring
         self.key_id = ""
-        self._sealer: Sealer | None = None
+        self._sealer: FileCipher | None = None
         self._handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             self._length = os.fstat(self._handle).st_size
@@ -186,7 +186,7 @@ class SnapshotReader:
     def read(self, offset: int, length: int) -> bytes:
         """Return `length` bytes of the state from `offset` on, or fewer at the end of the state.
 
-        Raises LogCorrupted, AuthenticationFailed or OSError.
+        Raises LogCorrupted, IntegrityCheckFailed or OSError.
         """
         length = min(length, self.meta.size - offset)
         if length <= 0:
@@ -198,7 +198,7 @@ class SnapshotReader:
         skipped = offset - first * self._frame_bytes
         return data if len(data) == length else data[skipped : skipped + length]
 
-    def check(self) -> None:
+    def verify(self) -> None:
         """Check the state for damage, without decrypting it.
 
         Raises LogCorrupted or OSError.
@@ -207,13 +207,13 @@ class SnapshotReader:
             for number in range(-(-self.meta.size // self._frame_bytes)):
                 self._stored(number)
         else:
-            for _ in self.pieces():
+            for _ in self.chunks():
                 pass
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the whole state, piece by piece.
 
-        Raises LogCorrupted, AuthenticationFailed or OSError, perhaps only after the last piece.
+        Raises LogCorrupted, IntegrityCheckFailed or OSError, perhaps only after the last piece.
         """
         crc, step = 0, self._frame_bytes or FRAME_BYTES
         for offset in range(0, self.meta.size, step):
@@ -225,7 +225,7 @@ class SnapshotReader:
 
     def _read_head(self) -> None:
         head = self._read_at(0, len(_MAGIC) + _HEAD.size)
-        check_version(self._path, head, _MAGIC)
+        check_format_version(self._path, head, _MAGIC)
         magic = head[: len(_MAGIC)]
         if magic not in (_MAGIC, _MAGIC_1) or len(head) < len(_MAGIC) + _HEAD.size:
             raise LogCorrupted(self._path, 0, "this is not a snapshot, or it has another version")
@@ -250,7 +250,9 @@ class SnapshotReader:
         described = msgspec.msgpack.decode(description, type=_Description)
         if described.key_id:
             self.key_id = described.key_id
-            self._sealer = described.sealer(self._keyring.for_file(self._path, described.key_id))
+            self._sealer = described.sealer(
+                self._keyring.key_for_file(self._path, described.key_id)
+            )
         length = _END.size + self._overhead
         place = self._length - length - _CRC.size
         stored = self._read_at(place, length + _CRC.size) if place >= self._begin else b""
@@ -288,7 +290,7 @@ class SnapshotReader:
         try:
             return self._sealer.open(stored, context) if self._sealer else stored
         except DecryptionFailed as error:
-            raise AuthenticationFailed(self._path, place, self.key_id) from error
+            raise IntegrityCheckFailed(self._path, place, self.key_id) from error
 
     def _frame(self, number: int) -> bytes:
         stored, place = self._stored(number)

@@ -8,7 +8,7 @@ memory, and are applied again at each start.
 from manager.raft.config import RaftConfig
 
 
-def is_due(config: RaftConfig, entries: int, size: int, last_size: int) -> bool:
+def is_snapshot_due(config: RaftConfig, entries: int, size: int, last_size: int) -> bool:
     """Whether to take a new snapshot.
 
     `entries` is the number of log entries since the last snapshot, and `size` is their size.

@@ -1,7 +1,7 @@
 """Receives a snapshot from the leader, part by part.
 
-Only the parts that wait for the disk are in memory. `take` returns them, and they are written to a
-file before they are confirmed to the leader.
+Only the parts that wait for the disk are in memory. `take_pending_writes` returns them, and they
+are written to a file before they are confirmed to the leader.
 """
 
 import zlib
@@ -11,7 +11,7 @@ import msgspec
 from manager.raft.message import ProtocolError, SnapshotChunk, SnapshotMeta
 
 
-class Part(msgspec.Struct, frozen=True):
+class SnapshotPart(msgspec.Struct, frozen=True):
     """A part of the state in a snapshot, from `offset` on. Offset 0 starts a new file."""
 
     meta: SnapshotMeta
@@ -33,11 +33,11 @@ class SnapshotReceiver:
         self._size_max = size_max
         self._waiting_max = waiting_max
         self._crc = 0
-        self._parts: list[Part] = []
+        self._parts: list[SnapshotPart] = []
         self._waiting = 0
         self._discard = False
 
-    def add(self, chunk: SnapshotChunk) -> None:
+    def add_chunk(self, chunk: SnapshotChunk) -> None:
         """Accept `chunk` if it is the next part, and not too much data waits for the disk.
 
         If `chunk` belongs to another snapshot, drop the current one, and receive the other.
@@ -51,33 +51,33 @@ class SnapshotReceiver:
                 f"a snapshot of {meta.size} bytes is larger than this manager accepts"
             )
         if meta != self.meta:
-            self.drop()
+            self.abort()
             self.meta = meta
         if chunk.offset != self.wanted or self.complete or self._is_held_up(size):
             return
         if self.wanted + size > meta.size:
-            self.drop()
+            self.abort()
             raise ProtocolError(f"snapshot {meta.index} is longer than announced")
         if size or not meta.size:
-            self._take(Part(meta, chunk.offset, chunk.data))
+            self._take(SnapshotPart(meta, chunk.offset, chunk.data))
 
     def _is_held_up(self, size: int) -> bool:
         return bool(self._parts) and self._waiting + size > self._waiting_max
 
-    def _take(self, part: Part) -> None:
+    def _take(self, part: SnapshotPart) -> None:
         self._parts.append(part)
         self._waiting += len(part.data)
         self._crc = zlib.crc32(part.data, self._crc)
         self.wanted += len(part.data)
         self.complete = self.wanted == part.meta.size
         if self.complete and self._crc != part.meta.crc:
-            self.drop()
+            self.abort()
             raise ProtocolError(f"snapshot {part.meta.index} was damaged on its way")
 
-    def drop(self) -> None:
+    def abort(self) -> None:
         """Stop receiving the current snapshot. Its data on disk will be deleted.
 
-        If the snapshot is already complete (see `done`), nothing happens, because its last parts
+        If the snapshot is already complete (see `finish`), nothing happens, because its last parts
         still have to be written.
         """
         if self.meta is None:
@@ -85,19 +85,19 @@ class SnapshotReceiver:
         self._discard = self._discard or self.wanted > 0
         self._parts.clear()
         self._waiting = 0
-        self.done()
+        self.finish()
 
-    def done(self) -> None:
+    def finish(self) -> None:
         """Record that the snapshot is complete. The next part belongs to another snapshot."""
         self.meta = None
         self.wanted = self._crc = 0
         self.complete = False
 
     @property
-    def has_work(self) -> bool:
+    def has_pending_writes(self) -> bool:
         return self._discard or bool(self._parts)
 
-    def take(self) -> tuple[bool, tuple[Part, ...]]:
+    def take_pending_writes(self) -> tuple[bool, tuple[SnapshotPart, ...]]:
         """Return whether to delete the data received so far, and the parts to write after that."""
         taken = (self._discard, tuple(self._parts))
         self._discard = False

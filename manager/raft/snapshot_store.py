@@ -10,14 +10,19 @@ import sys
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from common.disk import stored
-from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, NewerFormat
+from common.disk import state_files
+from manager.raft.errors import (
+    EncryptionKeyMissing,
+    IntegrityCheckFailed,
+    LogCorrupted,
+    NewerFormat,
+)
 from manager.raft.keyring import Keyring
 from manager.raft.message import SnapshotMeta
 from manager.raft.snapshot_file import SnapshotReader, SnapshotWriter
 
 _NAME = re.compile("snapshot-([0-9a-f]{16})-[0-9a-f]{16}")
-_KEPT = 2  # number of snapshots to keep; a follower may still be receiving the older one
+_RETAINED = 2  # number of snapshots to keep; a follower may still be receiving the older one
 
 
 class SnapshotStore:
@@ -35,8 +40,9 @@ class SnapshotStore:
         """Return the newest undamaged snapshot, and all corrupt ones that are newer.
 
         This also tells the keyring which data keys the snapshots need. Raises NewerFormat,
-        KeyMissing, AuthenticationFailed or OSError if a snapshot is not corrupt, but cannot be read
-        for another reason. After an undamaged snapshot was found, errors in older ones are ignored.
+        EncryptionKeyMissing, IntegrityCheckFailed or OSError if a snapshot is not corrupt, but
+        cannot be read for another reason. After an undamaged snapshot was found, errors in older
+        ones are ignored.
         """
         damaged: dict[Path, LogCorrupted] = {}
         paths = self._paths()
@@ -57,10 +63,10 @@ class SnapshotStore:
         Raises LogCorrupted if it is corrupt, and the other errors of `SnapshotReader`.
         """
         with SnapshotReader(path, self._keyring) as reader:
-            self._keyring.found(path.name, reader.key_id)
+            self._keyring.register_file(path.name, reader.key_id)
             if self._path(reader.meta) != path:
                 raise LogCorrupted(path, 0, f"its content belongs to entry {reader.meta.index}")
-            reader.check()
+            reader.verify()
             return reader.meta
 
     def _record_keys(self, paths: Iterable[Path]) -> None:
@@ -68,20 +74,22 @@ class SnapshotStore:
         for path in paths:
             with (
                 contextlib.suppress(
-                    LogCorrupted, NewerFormat, KeyMissing, AuthenticationFailed, OSError
+                    LogCorrupted, NewerFormat, EncryptionKeyMissing, IntegrityCheckFailed, OSError
                 ),
                 SnapshotReader(path, self._keyring) as reader,
             ):
-                self._keyring.found(path.name, reader.key_id)
+                self._keyring.register_file(path.name, reader.key_id)
 
-    def put_aside(self, path: Path, error: LogCorrupted) -> None:
+    def quarantine(self, path: Path, error: LogCorrupted) -> None:
         """Move a corrupt snapshot out of this directory.
 
         Otherwise, releases before 0.2.0 would read it.
         """
         moved = self._directory.with_name(f"{self._directory.name}-{path.name}")
         path.rename(moved)
-        stored.put_aside(moved, error.what, "Nothing is lost: the log still has the same data.")
+        state_files.quarantine(
+            moved, error.what, "Nothing is lost: the log still has the same data."
+        )
 
     def save(
         self, meta: SnapshotMeta, pieces: Iterable[bytes], breathe: Callable[[], None]
@@ -94,12 +102,12 @@ class SnapshotStore:
         writer = SnapshotWriter(path.with_name(path.name + ".tmp"), meta, self._keyring)
         try:
             for piece in pieces:
-                writer.add(piece)
+                writer.write_chunk(piece)
                 breathe()
             return writer.finish(path)
         except BaseException:
             with contextlib.suppress(OSError):
-                writer.abandon()
+                writer.abort()
             raise
 
     def prune(self, pinned: Collection[SnapshotMeta]) -> None:
@@ -110,17 +118,17 @@ class SnapshotStore:
         """
         kept = {self._path(meta) for meta in pinned}
         paths = [path for path in self._paths() if _NAME.fullmatch(path.name)]
-        renewed = bool(paths) and self._keyring.is_current(paths[-1].name)
+        renewed = bool(paths) and self._keyring.uses_current_key(paths[-1].name)
         for age, path in enumerate(reversed(paths[:-1]), 2):
-            stays = age <= _KEPT and (self._keyring.is_current(path.name) or not renewed)
+            stays = age <= _RETAINED and (self._keyring.uses_current_key(path.name) or not renewed)
             if path not in kept and not stays:
                 path.unlink(missing_ok=True)
-                self._keyring.forget(path.name)
+                self._keyring.on_file_deleted(path.name)
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes | None:
         """Return a part of a snapshot's state, or None if the snapshot was deleted or replaced.
 
-        Raises LogCorrupted, KeyMissing or AuthenticationFailed.
+        Raises LogCorrupted, EncryptionKeyMissing or IntegrityCheckFailed.
 
         Errors of the disk are raised as LogCorrupted too, because they only affect this snapshot.
         """
@@ -133,7 +141,7 @@ class SnapshotStore:
             what = f"it cannot be read: {error.strerror or error}"
             raise LogCorrupted(self._path(meta), offset, what) from error
 
-    def feed(
+    def stream_to(
         self,
         meta: SnapshotMeta,
         take: Callable[[memoryview], None],
@@ -142,13 +150,13 @@ class SnapshotStore:
     ) -> None:
         """Pass the whole state of a snapshot to `take`, piece by piece."""
         with self._open(meta) as reader:
-            for frame in reader.pieces():
+            for frame in reader.chunks():
                 view = memoryview(frame)
                 for begin in range(0, len(view), piece_bytes):
                     take(view[begin : begin + piece_bytes])
                     breathe()
 
-    def receive(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
+    def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
         """Write the next part of a snapshot from the leader.
 
         A part at offset 0 starts a new snapshot.
@@ -159,15 +167,15 @@ class SnapshotStore:
             self._receiving = SnapshotWriter(temporary, meta, self._keyring)
         assert self._receiving
         assert self._receiving.size == offset, "the core takes chunks in order"
-        self._receiving.add(data)
+        self._receiving.write_chunk(data)
 
     def discard_received(self) -> None:
         """Delete the received parts of an incomplete snapshot."""
         if self._receiving:
-            self._receiving.abandon()
+            self._receiving.abort()
             self._receiving = None
 
-    def install(self, meta: SnapshotMeta) -> None:
+    def install_received(self, meta: SnapshotMeta) -> None:
         """Complete the received snapshot, and store it with the other snapshots."""
         assert self._receiving
         done = self._receiving.finish(self._path(meta))
@@ -185,7 +193,7 @@ class SnapshotStore:
         return sorted(path for path in found if path.suffix != ".tmp")
 
 
-def index_of(path: Path) -> int:
+def index_from_file_name(path: Path) -> int:
     """Return the index of the last entry in a snapshot, by its file name.
 
     For an invalid name, return a number that is higher than any index.

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from typing import Protocol
 
 
-class Restoring(Protocol):
+class SnapshotLoader(Protocol):
     """A new state that is being loaded from a snapshot.
 
-    `add` and `end` may run in another thread, one at a time, while the old state can still be read.
-    No entry is applied during this time.
+    `add_chunk` and `end` may run in another thread, one at a time, while the old state can still be
+    read. No entry is applied during this time.
     """
 
-    def add(self, piece: bytes | memoryview) -> None:
+    def add_chunk(self, piece: bytes | memoryview) -> None:
         """Load the next bytes of the state. They may end in the middle of a value."""
         ...
 
@@ -19,7 +19,7 @@ class Restoring(Protocol):
         """Complete the loading, in small steps. Call it after the last bytes."""
         ...
 
-    def become(self) -> None:
+    def activate(self) -> None:
         """Replace the current state by the loaded one. This method is called on the event loop."""
         ...
 
@@ -41,6 +41,6 @@ class StateMachine(Protocol):
         """
         ...
 
-    def restoring(self, index: int) -> Restoring:
+    def begin_restore(self, index: int) -> SnapshotLoader:
         """Start to load the state that `snapshot` returned after entry `index`."""
         ...

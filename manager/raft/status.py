@@ -4,7 +4,7 @@ import msgspec
 
 from manager.raft.core import Raft
 from manager.raft.message import Member
-from manager.raft.ready import Role
+from manager.raft.pending_work import Role
 
 
 class FollowerStatus(msgspec.Struct, frozen=True):
@@ -12,7 +12,7 @@ class FollowerStatus(msgspec.Struct, frozen=True):
 
     id: str
     match: int  # index of the last entry that the follower certainly has
-    mode: str  # probe, replicate or snapshot (see progress.py)
+    mode: str  # probe, replicate or snapshot (see follower_progress.py)
     recently_active: bool
     disk_hangs: bool = False  # it answers heartbeats, but stores nothing
 
@@ -37,7 +37,7 @@ class RaftStatus(msgspec.Struct, frozen=True):
     def leader(self) -> Member | None:
         return next((member for member in self.members if member.id == self.leader_id), None)
 
-    def is_silent(self, node_id: str) -> bool:
+    def is_peer_unreachable(self, node_id: str) -> bool:
         """Whether the leader gets no messages from the member on the node `node_id`.
 
         Return False if the node has no Raft member, or if this is not the status of the leader.
@@ -49,13 +49,13 @@ class RaftStatus(msgspec.Struct, frozen=True):
 Identity = tuple[str, int, str, tuple[Member, ...], bool]
 
 
-def identity(raft: Raft) -> Identity:
+def status_change_key(raft: Raft) -> Identity:
     """Return the fields of the status whose changes end `RaftNode.wait_change`."""
     members = raft.log.configuration.members
     return (raft.role.value, raft.term, raft.leader_id, members, raft.removed)
 
 
-def status_of(raft: Raft, applied: int) -> RaftStatus:
+def build_status(raft: Raft, applied: int) -> RaftStatus:
     """Return the status of `raft`.
 
     `applied` is the index of the last entry in its state machine.
@@ -81,8 +81,9 @@ def _followers(raft: Raft) -> tuple[FollowerStatus, ...]:
             member,
             progress.match,
             progress.mode.value,
-            leadership.is_healthy(member),
-            disk_hangs=leadership.is_active(member) and not leadership.is_healthy(member),
+            leadership.is_follower_healthy(member),
+            disk_hangs=leadership.is_follower_active(member)
+            and not leadership.is_follower_healthy(member),
         )
         for member, progress in leadership.progress.items()
     )

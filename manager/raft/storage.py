@@ -24,23 +24,23 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk.reserve import is_full
+from common.disk.reserve import is_disk_full_error
 from common.errors import Conflict
-from manager.raft.errors import LogCorrupted, OldFilesRemain, SnapshotGone, StorageFailed
+from manager.raft.errors import CleanupFailed, LogCorrupted, SnapshotGone, StorageFailed
 from manager.raft.keyring import Keyring
 from manager.raft.message import Entry, HardState, SnapshotMeta
-from manager.raft.single_thread import SingleThreadExecutor
-from manager.raft.snapshot_store import SnapshotStore, index_of
-from manager.raft.state_machine import Restoring
+from manager.raft.single_thread_executor import SingleThreadExecutor
+from manager.raft.snapshot_store import SnapshotStore, index_from_file_name
+from manager.raft.state_machine import SnapshotLoader
 from manager.raft.wal import (
     Record,
-    Replay,
-    after_snapshot,
+    WalReplay,
+    entries_after_snapshot,
     entry_record,
+    hard_state_record,
     snapshot_record,
-    state_record,
 )
-from manager.raft.wal_segments import Segments
+from manager.raft.wal_segments import WalSegments
 
 SEGMENT_BYTES = 4 << 20
 _PIECE_BYTES = 16 << 10  # number of bytes of the state after which a short break is possible
@@ -63,7 +63,7 @@ class PersistedState(msgspec.Struct, frozen=True):
 
 
 def _remedy(error: OSError) -> str:
-    if is_full(error):
+    if is_disk_full_error(error):
         return "Free some space on the disk; `shoal system df` shows what uses it"
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return "Allow more open files, then restart shoald"
@@ -73,9 +73,9 @@ def _remedy(error: OSError) -> str:
 class Storage(Protocol):
     """The interface to store the log and the snapshots of one member.
 
-    Call `load` first. Calls of `write`, `receive`, `discard_received` and `install` must not
-    overlap. When a method returns, its data is on disk, except for `receive`. Each method can raise
-    StorageFailed. After that, further calls can fail, too.
+    Call `load` first. Calls of `write`, `receive_chunk`, `discard_partial_snapshot` and
+    `install_snapshot` must not overlap. When a method returns, its data is on disk, except for
+    `receive_chunk`. Each method can raise StorageFailed. After that, further calls can fail, too.
     """
 
     async def load(self) -> PersistedState:
@@ -95,45 +95,46 @@ class Storage(Protocol):
         """Save a snapshot of this member's state. Return `meta` with the size and CRC.
 
         After that, the storage may delete entries up to the snapshot's index, and older snapshots
-        that are not in `pinned`. `pieces` may be read in another thread. Raises OldFilesRemain if
+        that are not in `pinned`. `pieces` may be read in another thread. Raises CleanupFailed if
         the snapshot was saved, but this deletion failed.
         """
         ...
 
-    async def feed_snapshot(self, meta: SnapshotMeta, restoring: Restoring) -> None:
+    async def load_snapshot_into(self, meta: SnapshotMeta, restoring: SnapshotLoader) -> None:
         """Load a snapshot into `restoring`, perhaps in another thread, and call its `end`.
 
-        Raises LogCorrupted, KeyMissing or AuthenticationFailed, and errors of `restoring`.
+        Raises LogCorrupted, EncryptionKeyMissing or IntegrityCheckFailed, and errors of
+        `restoring`.
         """
         ...
 
     async def read_snapshot(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         """Return a part of a snapshot.
 
-        Raises LogCorrupted, KeyMissing or AuthenticationFailed, and SnapshotGone if the snapshot
-        was replaced.
+        Raises LogCorrupted, EncryptionKeyMissing or IntegrityCheckFailed, and SnapshotGone if the
+        snapshot was replaced.
         """
         ...
 
-    async def receive(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
+    async def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
         """Write the next part of a snapshot from the leader.
 
         A part at offset 0 starts a new snapshot.
         """
         ...
 
-    async def discard_received(self) -> None:
+    async def discard_partial_snapshot(self) -> None:
         """Delete the parts of a snapshot that was not installed."""
         ...
 
-    async def install(self, meta: SnapshotMeta) -> None:
+    async def install_snapshot(self, meta: SnapshotMeta) -> None:
         """Store the received snapshot, which replaces the log."""
         ...
 
     async def close(self) -> None: ...
 
 
-class FileDisk:
+class FileStorage:
     """Stores the Raft log and snapshots in a directory on disk."""
 
     def __init__(
@@ -150,7 +151,7 @@ class FileDisk:
         """
         self._directory = directory
         self.keyring = keyring or Keyring(directory / "keyring")
-        self._segments = Segments(
+        self._segments = WalSegments(
             directory=directory,
             member_id=member_id,
             segment_bytes=segment_bytes,
@@ -168,10 +169,11 @@ class FileDisk:
     async def load(self) -> PersistedState:
         return await self._run(self._log_thread, self._load)
 
-    async def load_rest(self) -> PersistedState:
+    async def load_intact_prefix(self) -> PersistedState:
         """Return the readable part of a corrupt log: everything before the damage.
 
-        The log is not changed on disk. Only `feed_snapshot` and `close` may be called afterwards.
+        The log is not changed on disk. Only `load_snapshot_into` and `close` may be called
+        afterwards.
         """
         return await self._run(self._log_thread, self._load_rest)
 
@@ -188,13 +190,13 @@ class FileDisk:
         try:
             await self._prune(meta, pinned)
         except StorageFailed as error:
-            raise OldFilesRemain(str(error), is_full=error.is_full) from error
+            raise CleanupFailed(str(error), is_full=error.is_full) from error
         return saved
 
-    async def feed_snapshot(self, meta: SnapshotMeta, restoring: Restoring) -> None:
+    async def load_snapshot_into(self, meta: SnapshotMeta, restoring: SnapshotLoader) -> None:
         def feed() -> None:
             breathe = self._breather()
-            self._snapshots.feed(meta, restoring.add, breathe, _PIECE_BYTES)
+            self._snapshots.stream_to(meta, restoring.add_chunk, breathe, _PIECE_BYTES)
             for _ in restoring.end():
                 breathe()
 
@@ -208,14 +210,16 @@ class FileDisk:
             raise SnapshotGone(f"the snapshot of entry {meta.index} was replaced")
         return part
 
-    async def receive(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
-        await self._run(self._chunk_thread, lambda: self._snapshots.receive(meta, offset, data))
+    async def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> None:
+        await self._run(
+            self._chunk_thread, lambda: self._snapshots.receive_chunk(meta, offset, data)
+        )
 
-    async def discard_received(self) -> None:
+    async def discard_partial_snapshot(self) -> None:
         await self._run(self._chunk_thread, self._snapshots.discard_received)
 
-    async def install(self, meta: SnapshotMeta) -> None:
-        await self._run(self._chunk_thread, lambda: self._snapshots.install(meta))
+    async def install_snapshot(self, meta: SnapshotMeta) -> None:
+        await self._run(self._chunk_thread, lambda: self._snapshots.install_received(meta))
         record = snapshot_record(meta.index, meta.term)
         await self._run(self._log_thread, lambda: self._segments.append([record]))
         await self._prune(meta, ())
@@ -228,7 +232,7 @@ class FileDisk:
         def prune() -> None:
             self._snapshots.prune(pinned)
             # The last segment cannot be removed. If it needs an old key, start a new one first.
-            self._segments.follow_key()
+            self._segments.rotate_if_key_changed()
             self._segments.prune(meta.index)
             self.keyring.drop_unused()
 
@@ -261,9 +265,9 @@ class FileDisk:
             # the disk.
             raise StorageFailed(
                 f"the Raft log in {self._directory} cannot be used: {error.strerror or error}; "
-                f"this manager {'pauses' if is_full(error) else 'stops'}. "
+                f"this manager {'pauses' if is_disk_full_error(error) else 'stops'}. "
                 f"Nothing was removed. {_remedy(error)}",
-                is_full=is_full(error),
+                is_full=is_disk_full_error(error),
             ) from error
 
     def _load(self) -> PersistedState:
@@ -275,14 +279,14 @@ class FileDisk:
         self.keyring.load()
         snapshot, damaged = self._snapshots.newest()
         try:
-            stored = self._load_after(snapshot, max(map(index_of, damaged), default=0))
+            stored = self._load_after(snapshot, max(map(index_from_file_name, damaged), default=0))
         except LogCorrupted:
             if damaged:  # the log is incomplete because a snapshot is corrupt
                 raise next(iter(damaged.values())) from None
             raise
         # The log still contains all entries of the corrupt snapshots
         for path, why in damaged.items():
-            self._snapshots.put_aside(path, why)
+            self._snapshots.quarantine(path, why)
         return stored
 
     def _load_after(self, snapshot: SnapshotMeta | None, reached: int) -> PersistedState:
@@ -291,17 +295,18 @@ class FileDisk:
         The log must reach at least the entry `reached`. If this raises LogCorrupted, nothing was
         changed on disk.
         """
-        replay = Replay()
+        replay = WalReplay()
         path = self._segments.load(replay, snapshot.index if snapshot else 0)
         stored = self._with_entries(path, replay, snapshot)
         self._check_commit(path, stored, reached)
-        self._segments.clean()
+        self._segments.repair_after_crash()
         if snapshot and not stored.entries:
             last = replay.entries[-1] if replay.entries else None
             end = (last.index, last.term) if last else replay.floor
             if end[0] and end != (snapshot.index, snapshot.term):
-                # The snapshot is newer than the log: a crash interrupted `install`, or the operator
-                # forced a new cluster. Later entries follow the snapshot, so the log must name it.
+                # The snapshot is newer than the log: a crash interrupted `install_snapshot`, or the
+                # operator forced a new cluster. Later entries follow the snapshot, so the log must
+                # name it.
                 self._segments.append([snapshot_record(snapshot.index, snapshot.term)])
         return stored
 
@@ -309,7 +314,7 @@ class FileDisk:
         self._take_lock()
         self.keyring.load()
         snapshot, _ = self._snapshots.newest()
-        replay = Replay()
+        replay = WalReplay()
         with contextlib.suppress(LogCorrupted):
             self._segments.load(replay, snapshot.index if snapshot else 0)
         try:
@@ -320,7 +325,7 @@ class FileDisk:
             return PersistedState(replay.hard_state, (), snapshot)
 
     def _with_entries(
-        self, path: Path, replay: Replay, snapshot: SnapshotMeta | None
+        self, path: Path, replay: WalReplay, snapshot: SnapshotMeta | None
     ) -> PersistedState:
         """Return a snapshot and the entries after it.
 
@@ -343,7 +348,7 @@ class FileDisk:
             what = f"entries {last + 1} to {reached} are missing"
             raise LogCorrupted(path, 0, what)
 
-    def _from_log(self, path: Path, replay: Replay) -> PersistedState:
+    def _from_log(self, path: Path, replay: WalReplay) -> PersistedState:
         if replay.floor[0]:
             raise LogCorrupted(path, 0, f"the snapshot of entry {replay.floor[0]} is missing")
         if replay.entries and replay.entries[0].index != 1:
@@ -351,17 +356,17 @@ class FileDisk:
             raise LogCorrupted(path, 0, f"it starts at entry {first} and there is no snapshot")
         return PersistedState(replay.hard_state, tuple(replay.entries))
 
-    def _after_snapshot(self, path: Path, replay: Replay, meta: SnapshotMeta) -> PersistedState:
+    def _after_snapshot(self, path: Path, replay: WalReplay, meta: SnapshotMeta) -> PersistedState:
         if replay.floor[0] > meta.index:
             raise LogCorrupted(path, 0, f"the snapshot of entry {replay.floor[0]} is missing")
-        entries = after_snapshot(replay.entries, meta.index, meta.term)
+        entries = entries_after_snapshot(replay.entries, meta.index, meta.term)
         if entries and entries[0].index != meta.index + 1:
             what = f"it continues at entry {entries[0].index} after the snapshot of {meta.index}"
             raise LogCorrupted(path, 0, what)
         return PersistedState(replay.hard_state, tuple(entries), meta)
 
     def _write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        records: list[Record] = [state_record(hard_state)] if hard_state else []
+        records: list[Record] = [hard_state_record(hard_state)] if hard_state else []
         records += map(entry_record, entries)
         self._segments.append(records)
 

@@ -40,7 +40,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from common.crypto.encryption import OVERHEAD, DataKey, Sealer
+from common.crypto.encryption import OVERHEAD, DataKey, FileCipher
 from manager.raft.message import Entry, EntryKind, HardState
 
 VERSION = 2
@@ -73,7 +73,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     payload: bytes = b""
 
 
-class Header(msgspec.Struct, frozen=True, array_like=True):
+class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     """The content of a segment's first record."""
 
     version: int
@@ -84,15 +84,15 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     key_id: str = ""  # id of the data key; "" in version 1
     salt: bytes = b""  # random value from which the file's own key is derived
 
-    def sealer(self, key: DataKey) -> Sealer:
+    def make_cipher(self, key: DataKey) -> FileCipher:
         """Return the object that encrypts and decrypts the other records of this segment."""
-        return Sealer.of(key, self.salt, f"shoal log {self.number} {self.member_id}")
+        return FileCipher.for_file(key, self.salt, f"shoal log {self.number} {self.member_id}")
 
 
-class Writer:
+class RecordWriter:
     """Encodes records for a segment. The first record will be written at `position`."""
 
-    def __init__(self, position: int = 0, chain: int = 0, sealer: Sealer | None = None) -> None:
+    def __init__(self, position: int = 0, chain: int = 0, sealer: FileCipher | None = None) -> None:
         self.position = position
         self.chain = chain
         self.sealer = sealer
@@ -132,7 +132,7 @@ class Writer:
         self.position += gap + HEAD.size + size
 
 
-class Tail(enum.Enum):
+class SegmentTail(enum.Enum):
     """The kind of data after the last good record of a segment."""
 
     CLEAN = "clean"  # only zeros follow the last record
@@ -140,17 +140,17 @@ class Tail(enum.Enum):
     DAMAGED = "damaged"
 
 
-class Scan(msgspec.Struct, frozen=True):
+class SegmentScan(msgspec.Struct, frozen=True):
     """The content of a segment."""
 
     records: list[Record]  # all good records; their payloads are not decrypted yet
     offsets: list[int]  # position of each record
     end: int  # position after the last good record
     chain: int
-    tail: Tail
+    tail: SegmentTail
 
 
-def scan(data: bytes) -> Scan:
+def scan_segment(data: bytes) -> SegmentScan:
     """Read the records of a segment, up to the first bad record."""
     records: list[Record] = []
     offsets: list[int] = []
@@ -159,13 +159,13 @@ def scan(data: bytes) -> Scan:
         begin = end + _gap(end)
         found = _read(data, begin, chain)
         if found is None:
-            return Scan(records, offsets, end, chain, _tail(data, begin, chain))
+            return SegmentScan(records, offsets, end, chain, _tail(data, begin, chain))
         record, end, chain = found
         records.append(record)
         offsets.append(begin)
 
 
-def unsealed(record: Record, offset: int, sealer: Sealer | None) -> Record:
+def decrypt_record(record: Record, offset: int, sealer: FileCipher | None) -> Record:
     """Decrypt `record`, which was read at the position `offset`. Raises DecryptionFailed."""
     if sealer is None or record.kind is RecordKind.HEADER:
         return record
@@ -173,7 +173,7 @@ def unsealed(record: Record, offset: int, sealer: Sealer | None) -> Record:
     return Record(record.kind, record.term, record.index, body)
 
 
-def size_bound(payload_bytes: int) -> int:
+def max_record_size(payload_bytes: int) -> int:
     """Return the maximum size of a record whose payload has `payload_bytes` bytes."""
     stored = payload_bytes + OVERHEAD
     return HEAD.size + 8 + stored + stored // 2
@@ -213,18 +213,22 @@ def _context(record: Record, offset: int) -> bytes:
     return _CONTEXT.pack(record.kind, record.term, record.index, offset)
 
 
-def _tail(data: bytes, begin: int, chain: int) -> Tail:
+def _tail(data: bytes, begin: int, chain: int) -> SegmentTail:
     """Return the kind of the data from `begin` on, where the last good record ends."""
-    if not any_set(data, begin, len(data)):
-        return Tail.CLEAN
+    if not has_nonzero_bytes(data, begin, len(data)):
+        return SegmentTail.CLEAN
     head = _read_head(data, begin, chain)
     end = begin + HEAD.size + (head[3] if head else 0)
     boundary = begin // SECTOR * SECTOR + SECTOR
-    lacks_sector = not any_set(data, begin, boundary) or any(
-        not any_set(data, sector, sector + SECTOR)
+    lacks_sector = not has_nonzero_bytes(data, begin, boundary) or any(
+        not has_nonzero_bytes(data, sector, sector + SECTOR)
         for sector in range(boundary, min(end, len(data)), SECTOR)
     )
-    return Tail.TORN if lacks_sector and not _has_later_write(data, begin + 1) else Tail.DAMAGED
+    return (
+        SegmentTail.TORN
+        if lacks_sector and not _has_later_write(data, begin + 1)
+        else SegmentTail.DAMAGED
+    )
 
 
 def _has_later_write(data: bytes, begin: int) -> bool:
@@ -243,7 +247,7 @@ def _has_later_write(data: bytes, begin: int) -> bool:
     return False
 
 
-def any_set(data: bytes, begin: int, end: int) -> bool:
+def has_nonzero_bytes(data: bytes, begin: int, end: int) -> bool:
     """Whether data[begin:end] contains a byte that is not zero."""
     piece = data[begin:end]
     return piece.count(0) != len(piece)
@@ -281,22 +285,22 @@ def _unwrap(payload: bytes) -> bytes | None:
 # Records and their content
 
 
-def header_record(header: Header) -> Record:
+def header_record(header: SegmentHeader) -> Record:
     return Record(RecordKind.HEADER, 0, header.number, msgspec.msgpack.encode(header))
 
 
-def read_header(record: Record) -> Header:
+def read_header(record: Record) -> SegmentHeader:
     """Return the header in `record`. Raises ValueError or MsgspecError."""
     if record.kind is not RecordKind.HEADER:
         raise ValueError("the first record is not a segment's header")
-    return msgspec.msgpack.decode(record.payload, type=Header)
+    return msgspec.msgpack.decode(record.payload, type=SegmentHeader)
 
 
 def entry_record(entry: Entry) -> Record:
     return Record(RecordKind.ENTRY, entry.term, entry.index, bytes([entry.kind]) + entry.data)
 
 
-def state_record(state: HardState) -> Record:
+def hard_state_record(state: HardState) -> Record:
     return Record(RecordKind.STATE, state.term, state.commit, msgspec.msgpack.encode(state))
 
 
@@ -304,7 +308,7 @@ def snapshot_record(index: int, term: int) -> Record:
     return Record(RecordKind.SNAPSHOT, term, index)
 
 
-class Replay:
+class WalReplay:
     """Collects the state that results from the records of all segments."""
 
     def __init__(self) -> None:
@@ -312,11 +316,11 @@ class Replay:
         self.entries: list[Entry] = []
         self.floor = (0, 0)  # (index, term) of the last snapshot that replaced the log
 
-    def restart(self) -> None:
+    def clear_entries(self) -> None:
         """Forget all entries that were added before."""
         self.entries.clear()
 
-    def add(self, record: Record) -> None:
+    def add_record(self, record: Record) -> None:
         """Add the next record. Raises ValueError, IndexError or MsgspecError if this fails."""
         match record.kind:
             case RecordKind.STATE:
@@ -345,7 +349,7 @@ class Replay:
         self.entries.clear()
 
 
-def after_snapshot(entries: Sequence[Entry], index: int, term: int) -> list[Entry]:
+def entries_after_snapshot(entries: Sequence[Entry], index: int, term: int) -> list[Entry]:
     """Return the entries that follow a snapshot of (index, term).
 
     Return no entries if the snapshot contains different entries with the same indexes.

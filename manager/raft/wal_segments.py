@@ -3,7 +3,7 @@
 A segment is filled with zeros and synced before its first log entry is written. So later syncs
 write only data, and the size of the file never changes. If a file is shorter than its header says,
 it is corrupt. The next segment is usually prepared in advance, and old files can be used again
-(file_pipeline.py).
+(wal_preallocation.py).
 
 All methods block, and their calls must not overlap. After a failed write, no more records are
 written. A failed sync is not repeated, because it is unknown which data is on the disk. The next
@@ -18,30 +18,30 @@ from pathlib import Path
 
 import msgspec
 
-from common.crypto.encryption import DecryptionFailed, Sealer, new_salt
+from common.crypto.encryption import DecryptionFailed, FileCipher, new_salt
 from common.disk import files
-from manager.raft import durable_files
-from manager.raft.errors import AuthenticationFailed, LogCorrupted, NewerFormat
-from manager.raft.file_pipeline import FilePipeline
+from manager.raft import file_io
+from manager.raft.errors import IntegrityCheckFailed, LogCorrupted, NewerFormat
 from manager.raft.keyring import Keyring
 from manager.raft.message import HardState
 from manager.raft.wal import (
     PLAIN_VERSION,
     VERSION,
-    Header,
     Record,
     RecordKind,
-    Replay,
-    Scan,
-    Tail,
-    Writer,
+    RecordWriter,
+    SegmentHeader,
+    SegmentScan,
+    SegmentTail,
+    WalReplay,
+    decrypt_record,
+    hard_state_record,
     header_record,
+    max_record_size,
     read_header,
-    scan,
-    size_bound,
-    state_record,
-    unsealed,
+    scan_segment,
 )
+from manager.raft.wal_preallocation import SegmentPreallocator
 
 _HEADER_BYTES = 1024  # bytes; more than the first records of a segment need
 
@@ -56,7 +56,7 @@ class _Segment(msgspec.Struct):
     spare_asked: bool = False  # True: a file for the next segment was already requested
 
 
-class Segments:
+class WalSegments:
     """All segments of one member, oldest first. Records are written to the last segment."""
 
     def __init__(
@@ -66,39 +66,40 @@ class Segments:
         self._member_id = member_id
         self._segment_bytes = segment_bytes
         self._keyring = keyring
-        self._spares = FilePipeline(directory, segment_bytes)
+        self._spares = SegmentPreallocator(directory, segment_bytes)
         self._segments: list[_Segment] = []
         self._handle = -1
         self._size = 0
         self._broken = 0  # errno of the write that has failed
-        self._writer = Writer()
+        self._writer = RecordWriter()
         self._hard_state = HardState()
         self._torn = False  # True: the last write in the log is incomplete
         self._reappeared: list[Path] = []  # deleted segments that reappeared after a power failure
 
-    def load(self, replay: Replay, covered: int = 0) -> Path:
+    def load(self, replay: WalReplay, covered: int = 0) -> Path:
         """Pass the records to `replay`, and open the last segment for writing.
 
         Return the path of this segment, or the path of the directory if there are no segments.
 
         `covered` is the index of the last entry in the newest snapshot. Nothing is changed on disk,
-        so call `clean` before the first `append`. Raises LogCorrupted, NewerFormat, KeyMissing,
-        AuthenticationFailed or OSError. After an error, `replay` has the records before it.
+        so call `repair_after_crash` before the first `append`. Raises LogCorrupted, NewerFormat,
+        EncryptionKeyMissing, IntegrityCheckFailed or OSError. After an error, `replay` has the
+        records before it.
         """
         self._close_file()
         self._segments.clear()
         self._torn = False
         chain = 0
-        tail = Scan([], [], 0, 0, Tail.CLEAN)
-        sealer: Sealer | None = None
+        tail = SegmentScan([], [], 0, 0, SegmentTail.CLEAN)
+        sealer: FileCipher | None = None
         paths = sorted(self._directory.glob("log-*.wal"))
         self._reappeared.clear()
         for path in paths:
             is_last = path is paths[-1]
-            data = durable_files.read_back(path) if is_last else path.read_bytes()
-            tail = scan(data)
+            data = file_io.read_uncached(path) if is_last else path.read_bytes()
+            tail = scan_segment(data)
             if self._is_beyond_gap(path, covered):
-                replay.restart()
+                replay.clear_entries()
                 self._reappeared += self._forget_all()
                 chain = 0
             header = self._check_header(path, tail, chain)
@@ -111,12 +112,12 @@ class Segments:
         if not paths:
             return self._directory
         self._hard_state = replay.hard_state
-        self._writer = Writer(tail.end, tail.chain, sealer)
+        self._writer = RecordWriter(tail.end, tail.chain, sealer)
         self._handle = os.open(paths[-1], os.O_RDWR | os.O_CLOEXEC)
-        self._torn = tail.tail is Tail.TORN
+        self._torn = tail.tail is SegmentTail.TORN
         return paths[-1]
 
-    def clean(self) -> None:
+    def repair_after_crash(self) -> None:
         """Remove an incomplete write at the log's end, and old segments that have reappeared.
 
         Call this only after the whole log was checked.
@@ -124,7 +125,7 @@ class Segments:
         if self._torn:
             # The rest of the incomplete write must not look like part of a later write.
             end = self._writer.position
-            durable_files.write_at(self._handle, bytes(self._size - end), end)
+            file_io.write_at(self._handle, bytes(self._size - end), end)
             os.fdatasync(self._handle)
             self._torn = False
         while self._reappeared:
@@ -138,7 +139,7 @@ class Segments:
         if not records:
             return
         with self._writing():
-            self._room_for(sum(size_bound(len(record.payload)) for record in records))
+            self._room_for(sum(max_record_size(len(record.payload)) for record in records))
             self._write(self._writer.position, self._writer.encode(records))
             os.fdatasync(self._handle)
         segment = self._segments[-1]
@@ -146,11 +147,11 @@ class Segments:
             self._note(segment, record)
         if self._writer.position > self._size // 2 and not segment.spare_asked:
             segment.spare_asked = True
-            self._spares.prepare()
+            self._spares.prepare_spare()
 
-    def follow_key(self) -> None:
+    def rotate_if_key_changed(self) -> None:
         """Start a new segment if the data key has changed since the last segment was created."""
-        if self._segments and self._segments[-1].key_id != self._keyring.current_id:
+        if self._segments and self._segments[-1].key_id != self._keyring.current_key_id:
             with self._writing():
                 self._next_segment(self._segment_bytes)
 
@@ -164,7 +165,7 @@ class Segments:
             gone.append(self._segments.pop(0).path)
         self._spares.recycle(gone)
         for path in gone:
-            self._keyring.forget(path.name)
+            self._keyring.on_file_deleted(path.name)
 
     def close(self) -> None:
         self._spares.close()
@@ -190,13 +191,13 @@ class Segments:
 
     def _write(self, offset: int, data: bytes) -> None:
         try:
-            durable_files.write_at(self._handle, data, offset)
+            file_io.write_at(self._handle, data, offset)
         except OSError:
             # The failed write may have left a part of a record that ends within a sector. A power
             # failure cannot cause this, so it would look like damage. Try to remove this part. If
             # that fails too, the first error is still reported.
             with contextlib.suppress(OSError):
-                durable_files.write_at(self._handle, bytes(len(data)), offset)
+                file_io.write_at(self._handle, bytes(len(data)), offset)
                 os.fdatasync(self._handle)
             raise
 
@@ -207,16 +208,16 @@ class Segments:
         """
         if self._handle >= 0 and self._writer.position + size <= self._size:
             key_id = self._segments[-1].key_id
-            if key_id and key_id == self._keyring.current_id:
+            if key_id and key_id == self._keyring.current_key_id:
                 return
         self._next_segment(max(self._segment_bytes, size + _HEADER_BYTES))
 
     def _next_segment(self, size: int) -> None:
         number = self._segments[-1].number + 1 if self._segments else 1
         path = self._directory / _name(number)
-        key = self._keyring.for_new_file(path.name)
+        key = self._keyring.key_for_new_file(path.name)
         chain = self._writer.chain
-        header = Header(
+        header = SegmentHeader(
             version=VERSION,
             member_id=self._member_id,
             number=number,
@@ -225,10 +226,10 @@ class Segments:
             key_id=key.id,
             salt=new_salt(),
         )
-        writer = Writer()
+        writer = RecordWriter()
         first = writer.encode([header_record(header)])
-        writer.sealer = header.sealer(key)
-        first += writer.encode([state_record(self._hard_state)])
+        writer.sealer = header.make_cipher(key)
+        first += writer.encode([hard_state_record(self._hard_state)])
         handle = self._make_file(path, size, first)
         self._close_file()
         self._handle, self._size, self._writer = handle, size, writer
@@ -239,13 +240,13 @@ class Segments:
 
         Return its file descriptor.
         """
-        spare = self._spares.take() if size == self._segment_bytes else None
+        spare = self._spares.take_spare() if size == self._segment_bytes else None
         if spare is None:
             files.replace(path, first.ljust(size, b"\0"), mode=0o600)
             return os.open(path, os.O_RDWR | os.O_CLOEXEC)
         handle = os.open(spare, os.O_RDWR | os.O_CLOEXEC)
         try:
-            durable_files.write_at(handle, first, 0)
+            file_io.write_at(handle, first, 0)
             os.fdatasync(handle)
             spare.rename(path)
             files.sync_directory(self._directory)
@@ -254,21 +255,23 @@ class Segments:
             raise
         return handle
 
-    def _sealer_of(self, path: Path, header: Header) -> Sealer | None:
+    def _sealer_of(self, path: Path, header: SegmentHeader) -> FileCipher | None:
         if header.version == PLAIN_VERSION:
             return None
-        self._keyring.found(path.name, header.key_id)
-        return header.sealer(self._keyring.for_file(path, header.key_id))
+        self._keyring.register_file(path.name, header.key_id)
+        return header.make_cipher(self._keyring.key_for_file(path, header.key_id))
 
-    def _feed(self, replay: Replay, segment: _Segment, found: Scan, sealer: Sealer | None) -> None:
+    def _feed(
+        self, replay: WalReplay, segment: _Segment, found: SegmentScan, sealer: FileCipher | None
+    ) -> None:
         places = zip(found.offsets[1:], found.records[1:], strict=True)
         for offset, stored in places:
             try:
-                record = unsealed(stored, offset, sealer)
-                replay.add(record)
+                record = decrypt_record(stored, offset, sealer)
+                replay.add_record(record)
                 self._note(segment, record)
             except DecryptionFailed as error:
-                raise AuthenticationFailed(segment.path, offset, segment.key_id) from error
+                raise IntegrityCheckFailed(segment.path, offset, segment.key_id) from error
             except (ValueError, IndexError, msgspec.MsgspecError) as error:
                 raise LogCorrupted(segment.path, offset, str(error)) from error
 
@@ -295,10 +298,10 @@ class Segments:
         paths = [segment.path for segment in self._segments]
         self._segments.clear()
         for path in paths:
-            self._keyring.forget(path.name)
+            self._keyring.on_file_deleted(path.name)
         return paths
 
-    def _check_header(self, path: Path, found: Scan, chain: int) -> Header:
+    def _check_header(self, path: Path, found: SegmentScan, chain: int) -> SegmentHeader:
         """Return the header of the segment `path`.
 
         Raises NewerFormat, and LogCorrupted if this segment is corrupt or does not belong here.
@@ -323,11 +326,13 @@ class Segments:
         return header
 
 
-def _check_end(path: Path, data: bytes, header: Header, found: Scan, *, is_last: bool) -> None:
+def _check_end(
+    path: Path, data: bytes, header: SegmentHeader, found: SegmentScan, *, is_last: bool
+) -> None:
     """Raise LogCorrupted if records may be missing at the end of a segment."""
     if len(data) != header.size:
         raise LogCorrupted(path, len(data), f"the file was {header.size} bytes long")
-    if found.tail is Tail.DAMAGED or (found.tail is Tail.TORN and not is_last):
+    if found.tail is SegmentTail.DAMAGED or (found.tail is SegmentTail.TORN and not is_last):
         raise LogCorrupted(path, found.end, "a record is damaged")
 
 
@@ -335,14 +340,14 @@ def _name(number: int) -> str:
     return f"log-{number:016d}.wal"
 
 
-def owner_of(directory: Path) -> str:
+def wal_member_id(directory: Path) -> str:
     """Return the id of the member whose log is in `directory`.
 
     Call it in a thread: it blocks. Raises LogCorrupted.
     """
     for path in sorted(directory.glob("log-*.wal")):
         with path.open("rb") as file:
-            records = scan(file.read(_HEADER_BYTES)).records
+            records = scan_segment(file.read(_HEADER_BYTES)).records
         if records:
             with contextlib.suppress(ValueError, msgspec.MsgspecError):
                 return read_header(records[0]).member_id

@@ -38,7 +38,7 @@ class ServiceRoute:
         return self.service.spec.labels.get(extension_labels.STACK, "")
 
 
-def routes_of(service: Service) -> list[ServiceRoute]:
+def service_routes(service: Service) -> list[ServiceRoute]:
     """Return the routes of `service`; none if it is being removed."""
     if service.pending_delete or extension_labels.ROUTE not in service.spec.labels:
         return []
@@ -62,16 +62,18 @@ def routes_of(service: Service) -> list[ServiceRoute]:
 
 def all_routes(view: View) -> list[ServiceRoute]:
     """Return all routes of the cluster, sorted by host and path."""
-    found = (route for service in view.find(Service, routed=True) for route in routes_of(service))
+    found = (
+        route for service in view.find(Service, routed=True) for route in service_routes(service)
+    )
     return sorted(found, key=lambda route: (route.host, route.path))
 
 
-def own_secret(view: View, route: ServiceRoute) -> Secret | None:
+def certificate_secret(view: View, route: ServiceRoute) -> Secret | None:
     """Return the secret that `shoal.route.cert` names, or None. That of the stack comes first."""
-    return named_secret(view, route.service, route.cert)
+    return resolve_secret(view, route.service, route.cert)
 
 
-def named_secret(view: View, service: Service, name: str) -> Secret | None:
+def resolve_secret(view: View, service: Service, name: str) -> Secret | None:
     """Return the secret that a label of `service` means by `name`, or None."""
-    names = extensions.candidates(service.spec, name) if name else ()
+    names = extensions.candidate_service_names(service.spec, name) if name else ()
     return next((secret for one in names for secret in view.find(Secret, name=one)), None)

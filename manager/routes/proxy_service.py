@@ -28,12 +28,12 @@ from common.model.task import (
 )
 from manager.routes.listing import all_routes
 from manager.specs import revisions
-from manager.specs.node_release import ROUTES, check_managers, check_release
+from manager.store.node_version_checks import ROUTES, check_manager_releases, check_release
 from manager.store.view import Tx, View
 
 Networks = tuple[NetworkAttachmentConfig, ...]
 
-_WISH = NetworkAttachmentConfig(target=routes.NETWORK_ID)
+_ATTACHMENT = NetworkAttachmentConfig(target=routes.NETWORK_ID)
 SPEC = ServiceSpec(
     name=routes.PROXY,
     mode=ServiceMode(global_=GlobalService()),
@@ -48,7 +48,7 @@ SPEC = ServiceSpec(
             stop_signal="SIGTERM",
         ),
         restart_policy=RestartPolicy(delay=2 * SECOND),
-        networks=(_WISH,),
+        networks=(_ATTACHMENT,),
     ),
     endpoint_spec=EndpointSpec(
         mode="dnsrr",
@@ -61,7 +61,7 @@ SPEC = ServiceSpec(
 
 
 def is_proxy(spec: ServiceSpec) -> bool:
-    return spec.name == routes.PROXY and _WISH in spec.task_template.networks
+    return spec.name == routes.PROXY and _ATTACHMENT in spec.task_template.networks
 
 
 def find(view: View) -> Service | None:
@@ -69,36 +69,38 @@ def find(view: View) -> Service | None:
     return next((one for one in view.find(Service, name=routes.PROXY) if is_proxy(one.spec)), None)
 
 
-def is_spare(view: View, proxy: Service, leaving: str | None = None) -> bool:
+def is_unused(view: View, proxy: Service, leaving: str | None = None) -> bool:
     """Whether `proxy` has no user's settings, and no routes but those of the stack `leaving`."""
     is_as_created = revisions.since_last_change(proxy)[0].number == 1
     return is_as_created and all(route.stack == leaving for route in all_routes(view))
 
 
-def networks(tx: Tx, spec: ServiceSpec, wanted: Networks, old: Service | None) -> Networks:
+def sync_proxy_network(
+    tx: Tx, spec: ServiceSpec, wanted: Networks, old: Service | None
+) -> Networks:
     """Return `wanted` with the proxy's network if the service needs it, and otherwise without it.
 
     Creates the network if necessary. `old` is the service before its change. Raises Invalid and
     Conflict.
     """
-    others = tuple(wish for wish in wanted if wish.target != routes.NETWORK_ID)
+    others = tuple(attachment for attachment in wanted if attachment.target != routes.NETWORK_ID)
     if extension_labels.ROUTE in spec.labels:
         _check_releases(tx, is_new=old is None or extension_labels.ROUTE not in old.spec.labels)
         _put_network(tx)
     elif spec != SPEC and not (old and is_proxy(old.spec)):
         # Clients send the stored networks back when they remove the label.
-        if others != wanted and not (old and _WISH in old.spec.task_template.networks):
+        if others != wanted and not (old and _ATTACHMENT in old.spec.task_template.networks):
             raise Invalid(
                 f"network {routes.NETWORK_NAME} is only for services with the label "
                 f"{extension_labels.ROUTE}, which join it by themselves; leave it out"
             )
         return others
-    return (*others, _WISH)  # last, because the first network gives the host name its address
+    return (*others, _ATTACHMENT)  # last, because the first network gives the host name its address
 
 
 def _check_releases(view: View, *, is_new: bool) -> None:
     """Raise Conflict unless all nodes can run a proxy, and keep tasks on its network apart."""
-    check_managers(view, ROUTES, "routes")
+    check_manager_releases(view, ROUTES, "routes")
     for node in view.find(Node) if is_new else ():
         if node.description.engine.engine_version:
             try:

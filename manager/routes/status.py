@@ -17,10 +17,10 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import http_probe
 from common.wire import transports
+from manager.queries import route_password
 from manager.routes import proxy_service
-from manager.routes.listing import ServiceRoute, named_secret
+from manager.routes.listing import ServiceRoute, resolve_secret
 from manager.routes.probes import probe_all
-from manager.specs import route_password
 from manager.store.view import View
 
 PROXY_S = 4.5  # for what a proxy does by itself: a handshake, or its own response
@@ -54,19 +54,19 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     redirect_loop: bool = False
 
     @property
-    def works(self) -> bool:
+    def is_working(self) -> bool:
         """Whether the answer is what its owner wants visitors to get."""
         if self.check == routes.CHECK_OFF:
             return self.answer not in ("", routes.NO_TASK, routes.NO_ROUTE)
         return (0 < self.status < 500 and not self.redirect_loop) or self.maintenance
 
     @property
-    def result(self) -> str:
-        page = routes.check_path(self.path, self.check)
-        return http_probe.describe(page, self.status, is_loop=self.redirect_loop)
+    def result_text(self) -> str:
+        page = routes.health_check_path(self.path, self.check)
+        return http_probe.describe_status(page, self.status, is_loop=self.redirect_loop)
 
 
-def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
+def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
     proxies = len(proxy_nodes(view))
     return [
         RouteStatus(
@@ -89,7 +89,7 @@ def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
     ]
 
 
-def representatives(found: Iterable[RouteStatus]) -> list[RouteStatus]:
+def sample_routes(found: Iterable[RouteStatus]) -> list[RouteStatus]:
     """Return the first few routes to each port of each service."""
     seen, chosen = Counter[tuple[str, int]](), []
     for route in sorted(found, key=lambda route: (route.host, route.path)):
@@ -117,7 +117,7 @@ def _serving(view: View, service_id: str) -> list[Node]:
     ]
 
 
-async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[RouteStatus]:
+async def probe_routes(view: View, found: Sequence[RouteStatus], own_id: str) -> list[RouteStatus]:
     """Return `found` with the answers to a request for each route that has tasks.
 
     The proxy of the node `own_id` is preferred, because a firewall may close the others' ports.
@@ -139,7 +139,7 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
     return [answers.get(route, route) for route in found]
 
 
-async def hanging_proxies(view: View) -> list[Node]:
+async def unresponsive_proxies(view: View) -> list[Node]:
     """Return the nodes whose proxy takes a connection, but does not answer by itself.
 
     A failed connection shows nothing, because a firewall may close the port to other nodes.
@@ -167,14 +167,14 @@ async def _hangs(address: str) -> bool:
 def _login(view: View, route: RouteStatus) -> str:
     """Return the header with the route's password. Without it, no task would be asked."""
     service = view.get(Service, route.service_id)
-    if service and (secret := named_secret(view, service, route.password_secret)):
+    if service and (secret := resolve_secret(view, service, route.password_secret)):
         with contextlib.suppress(Invalid):
-            return f"Authorization: Basic {route_password.credentials(secret)}\r\n"
+            return f"Authorization: Basic {route_password.basic_auth_token(secret)}\r\n"
     return ""
 
 
 async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: bool) -> RouteStatus:
-    scheme, host = "https" if secure else "http", http_probe.host_for(route.host)
+    scheme, host = "https" if secure else "http", http_probe.hostname_to_probe(route.host)
 
     async def connect() -> http_probe.Connection:
         async with asyncio.timeout(PROXY_S):

@@ -15,13 +15,13 @@ import msgspec
 from common.model.node import Node
 from common.model.service import Service
 from manager.specs import extensions
-from manager.specs.constraint import label_of
+from manager.specs.constraint import node_label
 from manager.specs.extensions import ServiceAffinity
 
 ALONE = "\0"  # prefix of the name of a zone that consists of one node
 
 
-class Rule(msgspec.Struct, frozen=True):
+class AffinityRule(msgspec.Struct, frozen=True):
     """Asks for a zone that has tasks of a service or, with `apart`, for a zone that has none."""
 
     service_id: str  # id of the service in the rule; "" if this service does not exist
@@ -30,23 +30,23 @@ class Rule(msgspec.Struct, frozen=True):
     apart: bool
 
 
-class Placing(msgspec.Struct, frozen=True):
+class PlacementRules(msgspec.Struct, frozen=True):
     """The placement rules of a service.
 
     `must` has the required rules, and `should` the preferred rules, the most important first. With
     `pack`, nodes are filled one after the other.
     """
 
-    must: tuple[Rule, ...] = ()
-    should: tuple[Rule, ...] = ()
+    must: tuple[AffinityRule, ...] = ()
+    should: tuple[AffinityRule, ...] = ()
     pack: bool = False
 
 
-NO_RULES = Placing()
+NO_RULES = PlacementRules()
 
 
-def zone_of(label: str, node: Node) -> str:
-    return (label_of(label, node) if label else "") or ALONE + node.id
+def node_zone(label: str, node: Node) -> str:
+    return (node_label(label, node) if label else "") or ALONE + node.id
 
 
 class _SpecRule(msgspec.Struct, frozen=True):
@@ -77,11 +77,11 @@ class Affinities:
         # Service name -> ids of the services that have this name in their rules.
         self._named_by: dict[str, dict[str, None]] = {}
 
-    def has(self, service: Service) -> bool:
+    def has_service(self, service: Service) -> bool:
         return service.id in self._names
 
-    def put(self, service: Service) -> None:
-        self.remove(service.id)
+    def put_service(self, service: Service) -> None:
+        self.remove_service(service.id)
         name = service.spec.name.lower()
         self._names[service.id] = name
         # While a service is being removed, a new service may already have the same name.
@@ -93,7 +93,7 @@ class Affinities:
             for other in _named(found):
                 self._named_by.setdefault(other, {})[service.id] = None
 
-    def remove(self, service_id: str) -> None:
+    def remove_service(self, service_id: str) -> None:
         name = self._names.pop(service_id, None)
         if name is not None and self._ids.get(name) == service_id:
             del self._ids[name]
@@ -103,11 +103,11 @@ class Affinities:
             if not self._named_by[other]:
                 del self._named_by[other]
 
-    def is_named(self, service: Service) -> bool:
+    def is_referenced(self, service: Service) -> bool:
         """Whether a placement rule of any service names `service`."""
         return service.spec.name.lower() in self._named_by
 
-    def of(self, service_id: str) -> Placing:
+    def rules_for(self, service_id: str) -> PlacementRules:
         own = self._spec_rules.get(service_id)
         others = self._named_by.get(self._names.get(service_id, ""), ())
         if own is None and not others:
@@ -116,13 +116,13 @@ class Affinities:
         for other in others:
             must += self._returned(other, service_id)
         should = tuple(self._rule(rule) for rule in own.should) if own is not None else ()
-        return Placing(tuple(dict.fromkeys(must)), should, own is not None and own.pack)
+        return PlacementRules(tuple(dict.fromkeys(must)), should, own is not None and own.pack)
 
-    def _rule(self, rule: _SpecRule) -> Rule:
+    def _rule(self, rule: _SpecRule) -> AffinityRule:
         id = next((self._ids[name] for name in rule.names if name in self._ids), "")
-        return Rule(id, rule.affinity.name, rule.affinity.label, rule.apart)
+        return AffinityRule(id, rule.affinity.name, rule.affinity.label, rule.apart)
 
-    def _returned(self, other: str, service_id: str) -> Iterable[Rule]:
+    def _returned(self, other: str, service_id: str) -> Iterable[AffinityRule]:
         """Return the rules for `service_id` that follow from the rules of the service `other`.
 
         If `other` has to stay apart from `service_id`, `service_id` also has to stay apart from
@@ -130,7 +130,7 @@ class Affinities:
         """
         for rule in self._spec_rules[other].must:
             if rule.apart and other != service_id and self._rule(rule).service_id == service_id:
-                yield Rule(other, self._names[other], rule.affinity.label, apart=True)
+                yield AffinityRule(other, self._names[other], rule.affinity.label, apart=True)
 
 
 def _read(service: Service) -> _SpecRules | None:
@@ -138,7 +138,11 @@ def _read(service: Service) -> _SpecRules | None:
 
     def read(affinities: Iterable[ServiceAffinity], *, apart: bool) -> tuple[_SpecRule, ...]:
         return tuple(
-            _SpecRule(tuple(extensions.candidates(service.spec, affinity.name)), affinity, apart)
+            _SpecRule(
+                tuple(extensions.candidate_service_names(service.spec, affinity.name)),
+                affinity,
+                apart,
+            )
             for affinity in affinities
         )
 
@@ -151,13 +155,13 @@ def _named(found: _SpecRules) -> dict[str, None]:
     return {name: None for rule in (*found.must, *found.should) for name in rule.names}
 
 
-class ZoneCounts:
+class ZoneTaskCounts:
     """Counts the tasks of services in each zone.
 
-    It counts only the services and labels for which `begin` was called.
+    It counts only the services and labels for which `start_tracking` was called.
 
     `touch` is called with the id of each node where the result of a rule may have changed. After
-    `move`, the caller has to do this for the node itself.
+    `update_node`, the caller has to do this for the node itself.
     """
 
     def __init__(self, touch: Callable[[str], None]) -> None:
@@ -167,10 +171,10 @@ class ZoneCounts:
         self._zones: dict[str, dict[str, dict[str, None]]] = {}  # label -> zone -> node ids
         self.arrivals = 0  # how many times a service got its first task in a zone
 
-    def knows(self, service_id: str, label: str) -> bool:
+    def is_tracking(self, service_id: str, label: str) -> bool:
         return label in self._tasks.get(service_id, ())
 
-    def begin(
+    def start_tracking(
         self, service_id: str, label: str, nodes: Iterable[tuple[Node, Mapping[str, int]]]
     ) -> None:
         """Start to count the tasks of a service in each zone of `label`.
@@ -180,34 +184,34 @@ class ZoneCounts:
         counts: dict[str, int] = {}
         zones = self._zones.setdefault(label, {}) if label else {}
         for node, tasks in nodes:
-            zone = zone_of(label, node)
+            zone = node_zone(label, node)
             if label:
                 zones.setdefault(zone, {})[node.id] = None
             if number := tasks.get(service_id, 0):
                 counts[zone] = counts.get(zone, 0) + number
         self._tasks.setdefault(service_id, {})[label] = counts
 
-    def tasks(self, service_id: str, label: str) -> Mapping[str, int]:
+    def counts_by_zone(self, service_id: str, label: str) -> Mapping[str, int]:
         """Return zone -> number of tasks of the service. Zones without tasks are left out."""
         return self._tasks[service_id][label]
 
-    def nodes(self, label: str, zone: str) -> Iterable[str]:
+    def nodes_in_zone(self, label: str, zone: str) -> Iterable[str]:
         return self._zones[label].get(zone, ()) if label else (zone[len(ALONE) :],)
 
-    def forget(self, service_id: str) -> None:
+    def forget_service(self, service_id: str) -> None:
         self._tasks.pop(service_id, None)
 
-    def count(self, service_id: str, node: Node, change: int) -> None:
+    def adjust_count(self, service_id: str, node: Node, change: int) -> None:
         for label, counts in self._tasks.get(service_id, {}).items():
-            self._count(counts, label, zone_of(label, node), change)
+            self._count(counts, label, node_zone(label, node), change)
 
-    def suppose(self, service_id: str, label: str, node: Node, change: int) -> None:
+    def adjust_temporarily(self, service_id: str, label: str, node: Node, change: int) -> None:
         """Change the count for one label, which the caller will undo. No task arrives by that."""
         arrivals = self.arrivals
-        self._count(self._tasks[service_id][label], label, zone_of(label, node), change)
+        self._count(self._tasks[service_id][label], label, node_zone(label, node), change)
         self.arrivals = arrivals
 
-    def move(self, old: Node | None, new: Node | None, tasks: Mapping[str, int]) -> None:
+    def update_node(self, old: Node | None, new: Node | None, tasks: Mapping[str, int]) -> None:
         """Update the counts after a node was added, was removed, or has new labels.
 
         `old` is None for a new node, and `new` is None for a removed node. `tasks` maps service ids
@@ -216,15 +220,15 @@ class ZoneCounts:
         for service_id in self._tasks.keys() & tasks.keys():
             for node, sign in ((old, -1), (new, 1)):
                 if node is not None:
-                    self.count(service_id, node, sign * tasks[service_id])
+                    self.adjust_count(service_id, node, sign * tasks[service_id])
         for label, zones in self._zones.items():
             if old is not None:
-                zone = zone_of(label, old)
+                zone = node_zone(label, old)
                 zones[zone].pop(old.id, None)
                 if not zones[zone]:
                     del zones[zone]
             if new is not None:
-                zones.setdefault(zone_of(label, new), {})[new.id] = None
+                zones.setdefault(node_zone(label, new), {})[new.id] = None
 
     def _count(self, counts: dict[str, int], label: str, zone: str, change: int) -> None:
         before = counts.pop(zone, 0)
@@ -232,5 +236,5 @@ class ZoneCounts:
             counts[zone] = after
         if bool(before) != bool(after):
             self.arrivals += not before
-            for node_id in self.nodes(label, zone):
+            for node_id in self.nodes_in_zone(label, zone):
                 self._touch(node_id)

@@ -10,28 +10,28 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from common.docker.image_reference import is_shared
+from common.docker.image_reference import is_shared_image
 from common.errors import Invalid
 from common.model import project_mounts, routes
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.reasons import Cause, Reason
 from common.releases import is_older
-from manager.scheduler.affinity import Rule, zone_of
-from manager.scheduler.lacking_resources import exceeds, lacking
+from manager.queries.cluster_volumes import cluster_mounts
+from manager.scheduler.affinity import AffinityRule, node_zone
+from manager.scheduler.insufficient_resources import describe_shortfall, exceeds_capacity
 from manager.scheduler.nodeinfo import NodeInfo
-from manager.scheduler.nodeset import NodeSet, is_ready, takes_proxy
-from manager.scheduler.task_demand import TaskResources
+from manager.scheduler.nodeset import NodeSet, accepts_proxy, is_ready
+from manager.scheduler.task_resources import TaskResources
 from manager.specs import constraint
-from manager.specs.cluster_volumes import mounts
-from manager.specs.node_release import SHARED_IMAGES
+from manager.store.node_version_checks import SHARED_IMAGES
 
-SHOWN_MAX = 3  # maximum number of constraints in an explanation
+LISTED_MAX = 3  # maximum number of constraints in an explanation
 
 Check = Callable[[NodeInfo, Node], bool]
 
 
-class Need(enum.Enum):
+class FilterKind(enum.Enum):
     """What a filter checks. `manager/diagnosis/placement_advice.py` has a remedy for each."""
 
     READY = enum.auto()
@@ -49,7 +49,7 @@ class Need(enum.Enum):
     AFFINITY = enum.auto()
 
 
-class Filter(msgspec.Struct, frozen=True):
+class NodeFilter(msgspec.Struct, frozen=True):
     """A requirement that a node must meet to run a task.
 
     In `text`, the last {} stands for a number of nodes, such as "3 nodes". `detail` returns more
@@ -57,11 +57,11 @@ class Filter(msgspec.Struct, frozen=True):
     a working task only for NO_ROOM.
     """
 
-    need: Need
+    need: FilterKind
     check: Check
     text: str
     detail: Callable[[Sequence[NodeInfo]], str] | None = None
-    rule: Rule | None = None  # for Need.AFFINITY
+    rule: AffinityRule | None = None  # for FilterKind.AFFINITY
     reason: Callable[[NodeInfo], Reason] = lambda _: Reason.NODES_UNFIT
 
     def explain(self, refused: Sequence[NodeInfo]) -> str:
@@ -72,16 +72,18 @@ class Filter(msgspec.Struct, frozen=True):
         return f"{text}: {more}" if more else text
 
 
-def filters(
-    task: Task, need: TaskResources, nodes: NodeSet, rules: Iterable[Rule] = ()
-) -> list[Filter]:
+def filters_for_task(
+    task: Task, need: TaskResources, nodes: NodeSet, rules: Iterable[AffinityRule] = ()
+) -> list[NodeFilter]:
     """Return the filters that apply to `task`, in the order in which they are checked.
 
     The placement `rules` are checked last.
     """
-    is_open = takes_proxy if routes.is_proxy(task) else is_ready
+    is_open = accepts_proxy if routes.is_proxy_task(task) else is_ready
     made = (
-        Filter(Need.READY, lambda info, node: is_open(node), "{} not available for new tasks"),
+        NodeFilter(
+            FilterKind.READY, lambda info, node: is_open(node), "{} not available for new tasks"
+        ),
         # First what stopping another task cannot change, so that an update does not try that.
         _plugins(task),
         _rights(task),
@@ -99,7 +101,7 @@ def filters(
     return [each for each in made if each is not None]
 
 
-def passes(filters: Sequence[Filter], info: NodeInfo) -> bool:
+def passes_filters(filters: Sequence[NodeFilter], info: NodeInfo) -> bool:
     """Whether the node passes all `filters`."""
     node = info.node
     if node is None:
@@ -110,7 +112,7 @@ def passes(filters: Sequence[Filter], info: NodeInfo) -> bool:
     return True
 
 
-def explain(filters: Sequence[Filter], infos: Iterable[NodeInfo]) -> Cause:
+def explain_no_suitable_node(filters: Sequence[NodeFilter], infos: Iterable[NodeInfo]) -> Cause:
     """Return why no node is suitable, with the most frequent reason first."""
     refused: list[list[NodeInfo]] = [[] for _ in filters]
     for info in infos:
@@ -130,20 +132,22 @@ def explain(filters: Sequence[Filter], infos: Iterable[NodeInfo]) -> Cause:
     return Cause(Reason.NO_NEIGHBOR if Reason.NO_NEIGHBOR in codes else Reason.NODES_UNFIT, text)
 
 
-def _resources(need: TaskResources) -> Filter | None:
+def _resources(need: TaskResources) -> NodeFilter | None:
     wanted = need.amount
     if not (wanted.nano_cpus or wanted.memory_bytes or wanted.generic):
         return None
-    return Filter(
-        Need.RESOURCES,
-        lambda info, node: info.has_room(wanted),
+    return NodeFilter(
+        FilterKind.RESOURCES,
+        lambda info, node: info.has_capacity(wanted),
         "insufficient resources on {}",
-        lambda refused: lacking(wanted, refused),
-        reason=lambda at: Reason.NODES_UNFIT if exceeds(wanted, at.capacity) else Reason.NO_ROOM,
+        lambda refused: describe_shortfall(wanted, refused),
+        reason=lambda at: (
+            Reason.NODES_UNFIT if exceeds_capacity(wanted, at.capacity) else Reason.NO_ROOM
+        ),
     )
 
 
-def _constraints(task: Task) -> Filter | None:
+def _constraints(task: Task) -> NodeFilter | None:
     placement = task.spec.placement
     if placement is None or not placement.constraints:
         return None
@@ -152,11 +156,11 @@ def _constraints(task: Task) -> Filter | None:
         parsed = constraint.parse_all(placement.constraints)
     except Invalid:
         # An invalid constraint matches no node.
-        return Filter(Need.CONSTRAINTS, lambda info, node: False, text)
+        return NodeFilter(FilterKind.CONSTRAINTS, lambda info, node: False, text)
     asked = dict(zip(placement.constraints, parsed, strict=True))
 
     def unmet(refused: Sequence[NodeInfo]) -> str:
-        """Return at most SHOWN_MAX constraints that the refused nodes do not meet.
+        """Return at most LISTED_MAX constraints that the refused nodes do not meet.
 
         The most frequent one comes first. For each node, only its first unmet constraint counts.
         """
@@ -165,94 +169,96 @@ def _constraints(task: Task) -> Filter | None:
             for info in refused
             if info.node is not None
         )
-        names = [text for text, _ in found.most_common(SHOWN_MAX)]
+        names = [text for text, _ in found.most_common(LISTED_MAX)]
         return ", ".join(names) + (", …" if len(found) > len(names) else "")
 
-    return Filter(
-        Need.CONSTRAINTS, lambda info, node: constraint.matches(parsed, node), text, unmet
+    return NodeFilter(
+        FilterKind.CONSTRAINTS, lambda info, node: constraint.matches(parsed, node), text, unmet
     )
 
 
-def _encryption(task: Task) -> Filter | None:
+def _encryption(task: Task) -> NodeFilter | None:
     # Most tasks have no networks. For them, `not attachments` saves the time for a generator.
     attachments = task.networks_attachments
     if not attachments or not any(attachment.encrypted for attachment in attachments):
         return None
     text = "no WireGuard in the kernel, for encrypted networks, on {}"
-    return Filter(Need.ENCRYPTION, lambda info, node: bool(node.description.tunnel_key), text)
+    return NodeFilter(
+        FilterKind.ENCRYPTION, lambda info, node: bool(node.description.tunnel_key), text
+    )
 
 
-def _release(task: Task) -> Filter | None:
+def _release(task: Task) -> NodeFilter | None:
     """Keep a task from nodes that would ignore its project mounts, or pull its shared image."""
     spec = task.spec.container_spec
-    if project_mounts.of(spec):
+    if project_mounts.from_spec(spec):
         what, release = "paths of projects", project_mounts.RELEASE
-    elif spec is not None and is_shared(spec.image):
+    elif spec is not None and is_shared_image(spec.image):
         what, release = "shared images", SHARED_IMAGES
     else:
         return None
-    return Filter(
-        Need.RELEASE,
+    return NodeFilter(
+        FilterKind.RELEASE,
         lambda info, node: not is_older(node.description.engine.engine_version, release),
         f"release too old for {what} on {{}}",
     )
 
 
-def _max_replicas(task: Task) -> Filter | None:
+def _max_replicas(task: Task) -> NodeFilter | None:
     most = task.spec.placement.max_replicas if task.spec.placement is not None else 0
     if most <= 0:
         return None
     service_id = task.service_id
-    return Filter(
-        Need.MAX_REPLICAS,
+    return NodeFilter(
+        FilterKind.MAX_REPLICAS,
         lambda info, node: info.active_of.get(service_id, 0) + info.replaced < most,
         "max replicas per node limit exceeded on {}",
         reason=lambda _: Reason.NO_ROOM,
     )
 
 
-def _volumes(task: Task, nodes: NodeSet) -> Filter | None:
+def _volumes(task: Task, nodes: NodeSet) -> NodeFilter | None:
     """Return the filter for the task's cluster volumes, or None if the task has none.
 
     The volumes must be usable on the node.
     """
-    if not mounts(task.spec):
+    if not cluster_mounts(task.spec):
         return None
     book = nodes.volumes
-    unusable, some = book.why_unusable(task), book.may_find(task)
-    names = ", ".join(mount.source for mount in mounts(task.spec))
+    unusable, some = book.unusable_reason(task), book.may_attach(task)
+    names = ", ".join(mount.source for mount in cluster_mounts(task.spec))
     why = unusable or f"volume {names} in use, out of reach or above the limit of its plugin"
-    return Filter(
-        Need.VOLUMES,
-        lambda info, node: some and book.find(task, node) is not None,
+    return NodeFilter(
+        FilterKind.VOLUMES,
+        lambda info, node: some and book.find_attachments(task, node) is not None,
         f"{why} on {{}}",
         reason=lambda _: Reason.NODES_UNFIT if unusable else Reason.NO_ROOM,
     )
 
 
-def _affinity(task: Task, rule: Rule, nodes: NodeSet) -> Filter:
+def _affinity(task: Task, rule: AffinityRule, nodes: NodeSet) -> NodeFilter:
     tasks, label, apart = nodes.tasks_by_zone(rule), rule.label, rule.apart
     where = f" ({label})" if label else ""
     # A service that stays near itself may go elsewhere once its old task has stopped.
     needs_other = not apart and rule.service_id != task.service_id
-    return Filter(
-        Need.AFFINITY,
-        lambda info, node: (zone_of(label, node) in tasks) is not apart,
+    return NodeFilter(
+        FilterKind.AFFINITY,
+        lambda info, node: (node_zone(label, node) in tasks) is not apart,
         f"not {'apart from' if apart else 'near'} service {rule.name}{where} on {{}}",
         rule=rule,
         reason=lambda _: Reason.NO_NEIGHBOR if needs_other else Reason.NO_ROOM,
     )
 
 
-def _host_ports(need: TaskResources, nodes: NodeSet) -> Filter | None:
+def _host_ports(need: TaskResources, nodes: NodeSet) -> NodeFilter | None:
     ports = need.ports
     if not ports:
         return None
-    return Filter(
-        Need.HOST_PORTS,
+    return NodeFilter(
+        FilterKind.HOST_PORTS,
         lambda info, node: not any(port in info.ports for port in ports),
         "host-mode port already in use on {}",
-        lambda refused: nodes.port_user(refused[0].id, ports),
+        lambda refused: nodes.describe_port_conflict(refused[0].id, ports),
         reason=lambda _: Reason.NO_ROOM,
     )
 
@@ -260,7 +266,7 @@ def _host_ports(need: TaskResources, nodes: NodeSet) -> Filter | None:
 _ALIASES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-def _platforms(task: Task) -> Filter | None:
+def _platforms(task: Task) -> NodeFilter | None:
     placement = task.spec.placement
     if placement is None or not placement.platforms:
         return None
@@ -272,7 +278,7 @@ def _platforms(task: Task) -> Filter | None:
             return False  # the node has not reported its platform yet
         return any(want_os in ("", os) and want_arch in ("", arch) for want_os, want_arch in wanted)
 
-    return Filter(Need.PLATFORM, check, "unsupported platform on {}")
+    return NodeFilter(FilterKind.PLATFORM, check, "unsupported platform on {}")
 
 
 def _normal(platform: Platform) -> tuple[str, str]:
@@ -280,7 +286,7 @@ def _normal(platform: Platform) -> tuple[str, str]:
     return platform.os.lower(), _ALIASES.get(arch, arch)
 
 
-def _rights(task: Task) -> Filter | None:
+def _rights(task: Task) -> NodeFilter | None:
     """Return the filter for the task's devices and privileges, or None if the task has none.
 
     The node must allow them.
@@ -288,9 +294,9 @@ def _rights(task: Task) -> Filter | None:
     spec = task.spec.container_spec
     if spec is None or not (spec.devices or spec.privileged):
         return None
-    wanted = spec.rights
-    return Filter(
-        Need.RIGHTS,
+    wanted = spec.required_privileges
+    return NodeFilter(
+        FilterKind.RIGHTS,
         lambda info, node: wanted <= set(node.description.service_rights),
         f"service_rights does not allow {' or '.join(sorted(wanted))} on {{}}",
     )
@@ -299,7 +305,7 @@ def _rights(task: Task) -> Filter | None:
 _BUILT_IN_LOGS = ("", "none")
 
 
-def _plugins(task: Task) -> Filter | None:
+def _plugins(task: Task) -> NodeFilter | None:
     container = task.spec.container_spec
     volumes = container.volume_drivers if container is not None else frozenset()
     log = task.spec.log_driver.name if task.spec.log_driver is not None else ""
@@ -316,10 +322,10 @@ def _plugins(task: Task) -> Filter | None:
             log in _BUILT_IN_LOGS or not logs or _untagged(log) in logs
         )
 
-    return Filter(Need.PLUGINS, check, "missing plugin on {}")
+    return NodeFilter(FilterKind.PLUGINS, check, "missing plugin on {}")
 
 
-def _network_configs(task: Task) -> Filter | None:
+def _network_configs(task: Task) -> NodeFilter | None:
     """Return the filter for config-only networks, or None if the task needs none.
 
     The node must have all config-only networks from which the task's networks get their settings.
@@ -327,8 +333,8 @@ def _network_configs(task: Task) -> Filter | None:
     wanted = {item.config for item in task.networks_attachments if item.config}
     if not wanted:
         return None
-    return Filter(
-        Need.NETWORK_CONFIGS,
+    return NodeFilter(
+        FilterKind.NETWORK_CONFIGS,
         lambda info, node: wanted <= {*node.description.network_configs},
         "missing network configuration on {}",
     )

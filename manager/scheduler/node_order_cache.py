@@ -8,17 +8,17 @@ import datetime as dt
 from collections import OrderedDict
 from collections.abc import Callable
 
-from manager.scheduler.affinity import Rule
+from manager.scheduler.affinity import AffinityRule
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.ranked import RankedSet
+from manager.scheduler.ranked_set import RankedSet
 from manager.scheduler.spread import Fits, Rank
 
 # Maximum number of stored orders. Each one needs about 200 bytes per ready node.
-KEPT_MAX = 64
+CACHED_MAX = 64
 
 # Service and spec version, placement rules to meet, and whether nodes are filled one by one.
-OrderKey = tuple[SpecKey, tuple[Rule, ...], bool]
+OrderKey = tuple[SpecKey, tuple[AffinityRule, ...], bool]
 RankAt = Callable[[NodeInfo, dt.datetime], Rank]
 
 
@@ -40,7 +40,7 @@ class SortedNodes:
         self._seen = nodes.changes
         self._fill()
 
-    def renew(self, now: dt.datetime) -> None:
+    def refresh(self, now: dt.datetime) -> None:
         """Update the order with all changes of nodes since its last use.
 
         `now` is the current time.
@@ -59,7 +59,7 @@ class SortedNodes:
             else:
                 self.put_back(info)
 
-    def take(self) -> NodeInfo | None:
+    def pop_best(self) -> NodeInfo | None:
         """Remove and return the best node, or None if none is suitable.
 
         After adding the new task to the node's record, the caller must put the node back with
@@ -73,7 +73,7 @@ class SortedNodes:
     def put_back(self, info: NodeInfo) -> None:
         """Put a node back into the order, after its record has changed."""
         if self._nodes.changes == self._seen + 1:
-            self._seen += 1  # nothing else has changed, so `renew` need not check this node again
+            self._seen += 1  # nothing else has changed, so `refresh` need not check this node again
         rank = self._rank(info, self._now)
         if rank[0]:
             self._failing[info.id] = None
@@ -83,7 +83,7 @@ class SortedNodes:
 
     def _fill(self) -> None:
         self._order, self._failing = RankedSet(), {}
-        for info in self._nodes.ready():
+        for info in self._nodes.ready_nodes():
             self.put_back(info)
 
 
@@ -103,15 +103,15 @@ class NodeOrderCache:
         if kept is None:
             kept = make()
         else:
-            kept.renew(now)
+            kept.refresh(now)
         self._kept[key] = kept
         return kept
 
-    def keep(self, key: OrderKey) -> None:
+    def enable_for(self, key: OrderKey) -> None:
         """Let the next call of `find` create an order for `key`.
 
         This is useful if the last search for nodes was long.
         """
         self._kept[key] = None
-        while len(self._kept) > KEPT_MAX:
+        while len(self._kept) > CACHED_MAX:
             self._kept.popitem(last=False)

@@ -9,7 +9,12 @@ from typing import TypeVar
 from common import generic_resources
 from common.model.node import Node
 from common.model.task import Task
-from manager.scheduler.task_demand import Amount, HostPort, TaskResources, named
+from manager.scheduler.task_resources import (
+    HostPort,
+    ResourceAmount,
+    TaskResources,
+    named_generic_resources,
+)
 
 # The scheduler avoids a node where a service failed FAILURES_MAX times within FAILURES_WINDOW.
 FAILURES_MAX = 5
@@ -19,7 +24,7 @@ K = TypeVar("K")
 SpecKey = tuple[str, int]  # service id and spec version, for which failures are counted
 
 
-def spec_key(task: Task) -> SpecKey:
+def service_version_key(task: Task) -> SpecKey:
     return task.service_id, task.spec_version.index if task.spec_version is not None else 0
 
 
@@ -29,7 +34,7 @@ class NodeInfo:
     def __init__(self, id: str) -> None:
         self.id = id
         self.node: Node | None = None
-        self.capacity = Amount()
+        self.capacity = ResourceAmount()
         self.nano_cpus = 0  # CPUs that tasks have reserved, in billionths of a CPU
         self.memory_bytes = 0
         self.load = 0  # reserved share of CPU or memory, whichever is higher, in sixteenths
@@ -40,11 +45,12 @@ class NodeInfo:
         self.active = 0  # number of tasks that should run
         # Service id -> how many tasks of the service should run on this node
         self.active_of: dict[str, int] = {}
-        self.replaced = 0  # tasks that `NodeSet.replacing` has taken out of these two counts
+        # Tasks that `NodeSet.ignore_replaced_tasks` has taken out of these two counts.
+        self.replaced = 0
         self.held = 0  # number of tasks on the node, including those that should stop
         self._failures: dict[SpecKey, deque[dt.datetime]] = {}
 
-    def has_room(self, need: Amount) -> bool:
+    def has_capacity(self, need: ResourceAmount) -> bool:
         capacity = self.capacity
         return (
             self.nano_cpus + need.nano_cpus <= capacity.nano_cpus
@@ -58,7 +64,7 @@ class NodeInfo:
             )
         )
 
-    def set_capacity(self, capacity: Amount) -> None:
+    def set_capacity(self, capacity: ResourceAmount) -> None:
         self.capacity = capacity
         self._weigh()
 
@@ -68,7 +74,7 @@ class NodeInfo:
         memory = self.memory_bytes * 16 // (capacity.memory_bytes or 1)
         self.load = cpus if cpus > memory else memory
 
-    def failures(self, key: SpecKey, now: dt.datetime) -> int:
+    def recent_failure_count(self, key: SpecKey, now: dt.datetime) -> int:
         """Return how often this service version failed on the node recently.
 
         If there were fewer than FAILURES_MAX failures, return 0.
@@ -83,7 +89,7 @@ class NodeInfo:
         count = sum(abs(now - time) < FAILURES_WINDOW for time in times)
         return count if count >= FAILURES_MAX else 0
 
-    def note_failure(self, key: SpecKey, when: dt.datetime) -> None:
+    def record_failure(self, key: SpecKey, when: dt.datetime) -> None:
         older = [other for other in self._failures if other[0] == key[0] and other[1] < key[1]]
         for other in older:
             # Failures of an older version of the service do not count any more.
@@ -99,7 +105,7 @@ class NodeInfo:
             del self._failures[key]
         return bool(gone)
 
-    def hold(self, need: TaskResources, sign: int) -> None:
+    def adjust_reserved(self, need: TaskResources, sign: int) -> None:
         """Add the resources of a task to the used ones (`sign` is 1), or remove them (-1)."""
         self.held += sign
         wanted = need.amount
@@ -115,30 +121,33 @@ class NodeInfo:
         for name in need.names:
             _count(self.names, name, sign)
 
-    def claim(self, kinds: Mapping[str, int]) -> tuple[generic_resources.GenericResource, ...]:
+    def claim_generic_resources(
+        self, kinds: Mapping[str, int]
+    ) -> tuple[generic_resources.GenericResource, ...]:
         """Return the generic resources for a task. `kinds` has the requested number of each kind.
 
         If the resources of a kind have names, such as GPUs, free ones are chosen and marked as
         used. The node must have enough free resources.
         """
         found = tuple(self._free(kinds))
-        for name in named(found):
+        for name in named_generic_resources(found):
             _count(self.names, name, 1)
         return found
 
     def _free(self, kinds: Mapping[str, int]) -> Iterator[generic_resources.GenericResource]:
         known = self.node.description.resources.generic_resources if self.node is not None else ()
-        names = generic_resources.names(known)
+        names = generic_resources.names_by_kind(known)
         for kind, count in kinds.items():
             if kind in names:
                 unclaimed = (name for name in names[kind] if (kind, name) not in self.names)
                 yield from (
-                    generic_resources.named(kind, n) for n in itertools.islice(unclaimed, count)
+                    generic_resources.named_resource(kind, n)
+                    for n in itertools.islice(unclaimed, count)
                 )
             else:
-                yield generic_resources.counted(kind, count)
+                yield generic_resources.discrete_resource(kind, count)
 
-    def count_active(self, service_id: str, sign: int) -> None:
+    def adjust_active_count(self, service_id: str, sign: int) -> None:
         """Add 1 to the number of the service's tasks that should run here, or subtract 1.
 
         `sign` is 1 or -1.

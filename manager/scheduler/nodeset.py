@@ -19,10 +19,16 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reasons import Reason
-from manager.scheduler.affinity import Affinities, Placing, Rule, ZoneCounts
-from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, spec_key
-from manager.scheduler.ranked import RankedSet
-from manager.scheduler.task_demand import HostPort, TaskResources, amount, demand, named
+from manager.scheduler.affinity import Affinities, AffinityRule, PlacementRules, ZoneTaskCounts
+from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, service_version_key
+from manager.scheduler.ranked_set import RankedSet
+from manager.scheduler.task_resources import (
+    HostPort,
+    TaskResources,
+    named_generic_resources,
+    required_resources,
+    resource_amount,
+)
 from manager.scheduler.volume_set import VolumeSet
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
@@ -39,7 +45,7 @@ def is_ready(node: Node) -> bool:
     return node.status.state is _READY and node.spec.availability is _ACTIVE
 
 
-def takes_proxy(node: Node) -> bool:
+def accepts_proxy(node: Node) -> bool:
     """Whether `node` accepts a proxy. A drained node does, because DNS records still lead there."""
     return node.status.state is _READY and node.spec.availability is not Availability.PAUSE
 
@@ -81,7 +87,7 @@ class NodeSet:
         self._names: dict[str, str] = {}  # service id -> service name
         # Service id -> id of a task that an update is replacing -> id of the new task
         self._successors: dict[str, dict[str, str]] = {}
-        self._census = ZoneCounts(self._touch)
+        self._census = ZoneTaskCounts(self._touch)
         # The cluster volumes, with the tasks that use them. `Scheduler` updates this object;
         # `NodeSet` does not.
         self.volumes = VolumeSet()
@@ -91,46 +97,48 @@ class NodeSet:
 
         Return True if tasks without a node should be tried again.
         """
-        before, is_new = self.placing(service.id), not self._affinities.has(service)
-        self._affinities.put(service)
+        before, is_new = self.placement_rules(service.id), not self._affinities.has_service(service)
+        self._affinities.put_service(service)
         self._names[service.id] = service.spec.name
-        return self.placing(service.id) != before or (is_new and self._affinities.is_named(service))
+        return self.placement_rules(service.id) != before or (
+            is_new and self._affinities.is_referenced(service)
+        )
 
-    def placing(self, service_id: str) -> Placing:
+    def placement_rules(self, service_id: str) -> PlacementRules:
         """Return the placement rules of a service.
 
         They include the rules of other services that have to stay apart from this service.
         """
-        return self._affinities.of(service_id)
+        return self._affinities.rules_for(service_id)
 
     @property
-    def arrivals(self) -> int:
+    def zone_arrival_count(self) -> int:
         """Return how many times a service got its first task in a zone.
 
         If this number has grown, tasks that must be near another service may now find a node.
         """
         return self._census.arrivals
 
-    def tasks_by_zone(self, rule: Rule) -> Mapping[str, int]:
+    def tasks_by_zone(self, rule: AffinityRule) -> Mapping[str, int]:
         """Return zone -> number of tasks of the rule's service.
 
         The mapping is updated automatically.
         """
         if not rule.service_id:
             return {}
-        if not self._census.knows(rule.service_id, rule.label):
+        if not self._census.is_tracking(rule.service_id, rule.label):
             known = ((info.node, info.active_of) for info in self._infos.values() if info.node)
-            self._census.begin(rule.service_id, rule.label, known)
-        return self._census.tasks(rule.service_id, rule.label)
+            self._census.start_tracking(rule.service_id, rule.label, known)
+        return self._census.counts_by_zone(rule.service_id, rule.label)
 
-    def near(self, rule: Rule, limit: int) -> list[NodeInfo] | None:
+    def nodes_near_service(self, rule: AffinityRule, limit: int) -> list[NodeInfo] | None:
         """Return the nodes near the rule's service, or None if there are more than `limit`.
 
         A node is near the service if it is in a zone where the service has tasks.
         """
         found: list[NodeInfo] = []
         for zone in self.tasks_by_zone(rule):
-            found += (self._infos[id] for id in self._census.nodes(rule.label, zone))
+            found += (self._infos[id] for id in self._census.nodes_in_zone(rule.label, zone))
             if len(found) > limit:
                 return None
         return found
@@ -139,19 +147,19 @@ class NodeSet:
         """Add a node, or update its data. The records of its tasks stay."""
         info = self._info(node.id)
         if info.node is None or _labels(info.node) != _labels(node):
-            self._census.move(info.node, node, info.active_of)
+            self._census.update_node(info.node, node, info.active_of)
         info.node = node
         if node.status.state is _UNKNOWN and node.spec.availability is _ACTIVE:
             self._unknown.setdefault(node.id, node.updated_at)
         else:
             self._unknown.pop(node.id, None)
-        info.set_capacity(amount(node.description.resources))
+        info.set_capacity(resource_amount(node.description.resources))
         self._touch(node.id)
 
     def remove_node(self, node_id: str) -> None:
         info = self._infos.get(node_id)
         if info is not None:
-            self._census.move(info.node, None, info.active_of)
+            self._census.update_node(info.node, None, info.active_of)
             info.node = None
             self._unknown.pop(node_id, None)
             self._touch(node_id)
@@ -164,10 +172,10 @@ class NodeSet:
         """Return all known nodes, ready or not, in the order in which they were added."""
         return [info for info in self._infos.values() if info.node is not None]
 
-    def ready(self) -> list[NodeInfo]:
+    def ready_nodes(self) -> list[NodeInfo]:
         return [info for info in self.all() if info.node is not None and is_ready(info.node)]
 
-    def gathering_until(self, now: dt.datetime) -> dt.datetime | None:
+    def node_wait_deadline(self, now: dt.datetime) -> dt.datetime | None:
         """Return when to stop waiting for more nodes, or None if there is no need to wait.
 
         Without this wait, the first nodes that connect to a new leader would get all new tasks. So
@@ -183,7 +191,7 @@ class NodeSet:
         # If `end` is more than RETURN_MAX away, the clock was set back.
         return end if now < end <= now + RETURN_MAX else None
 
-    def emptiest(self, *, last: bool = False) -> Iterator[NodeInfo]:
+    def least_loaded(self, *, last: bool = False) -> Iterator[NodeInfo]:
         """Yield the ready nodes, sorted by their number of tasks and then by load, lowest first.
 
         With `last`, the nodes with the most tasks come first.
@@ -194,11 +202,11 @@ class NodeSet:
         self._sort_ready()
         return self._ready.items(last=last)
 
-    def fewest(self, service_id: str) -> int:
+    def min_task_count(self, service_id: str) -> int:
         """Return the lowest number of tasks of this service on any ready node.
 
         Only tasks that should run are counted, including those that were added after the call of
-        `emptiest`.
+        `least_loaded`.
         """
         # this is a list, because a generator takes twice as long
         return min([info.active_of.get(service_id, 0) for info in self._ready.items()], default=0)
@@ -207,7 +215,7 @@ class NodeSet:
         """Update the record of `task`. Return whether waiting tasks may now find a node."""
         entry = None
         if task.node_id and task.status.state.on_node:
-            entry = _Entry(task.node_id, self.demand(task), task.desired_state.to_run)
+            entry = _Entry(task.node_id, self.required_resources(task), task.desired_state.to_run)
         old = self._entries.get(task.id)
         if old == entry:
             return False
@@ -242,7 +250,7 @@ class NodeSet:
         self.changes += 1
         self._log.append(node_id)
 
-    def demand(self, task: Task) -> TaskResources:
+    def required_resources(self, task: Task) -> TaskResources:
         """Return the resources that `task` needs.
 
         Successive calls are often for tasks with the same spec. These usually get the same object,
@@ -259,17 +267,19 @@ class NodeSet:
                 and not known.assigned_generic_resources
             ):
                 return need
-        need = demand(task)
+        need = required_resources(task)
         self._last = task, need
         return need
 
-    def add(self, task_id: str, node_id: str, need: TaskResources) -> None:
+    def add_task(self, task_id: str, node_id: str, need: TaskResources) -> None:
         """Record a task that was just placed on a node."""
         if task_id not in self._entries:
             self._enter(task_id, _Entry(node_id, need, True))
 
     @contextlib.contextmanager
-    def replacing(self, service_id: str, successors: Mapping[str, str]) -> Iterator[None]:
+    def ignore_replaced_tasks(
+        self, service_id: str, successors: Mapping[str, str]
+    ) -> Iterator[None]:
         """Rank nodes without the tasks that are being replaced, while new ones are placed.
 
         `successors` maps ids of old tasks to those of the new ones. An old task runs until the new
@@ -280,7 +290,7 @@ class NodeSet:
         pairs = {old: new for old, new in earlier.items() if self._is_active(new)} | {**successors}
         pairs = {old: new for old, new in pairs.items() if self._is_active(old)}
         self._successors[service_id] = pairs
-        placing = self.placing(service_id)
+        placing = self.placement_rules(service_id)
         for rule in (*placing.must, *placing.should):
             self.tasks_by_zone(rule)  # the first count of a zone needs the true numbers
         infos = [self._infos[self._entries[old].node_id] for old in pairs]
@@ -292,11 +302,11 @@ class NodeSet:
 
         def count(sign: int) -> None:
             for info in infos:
-                info.count_active(service_id, sign)
+                info.adjust_active_count(service_id, sign)
                 info.replaced -= sign
                 if info.node is not None:
                     for label in labels:
-                        self._census.suppose(service_id, label, info.node, sign)
+                        self._census.adjust_temporarily(service_id, label, info.node, sign)
                 self._touch(info.id)
 
         count(-1)
@@ -308,14 +318,18 @@ class NodeSet:
     def _is_active(self, task_id: str) -> bool:
         return (entry := self._entries.get(task_id)) is not None and entry.active
 
-    def claim(self, task_id: str) -> tuple[generic_resources.GenericResource, ...]:
+    def claim_generic_resources(
+        self, task_id: str
+    ) -> tuple[generic_resources.GenericResource, ...]:
         """Choose generic resources for a task that was just placed on a node."""
         entry = self._entries[task_id]
         kinds = entry.need.amount.generic
         if not kinds:
             return ()
-        found = self._infos[entry.node_id].claim(kinds)
-        self._entries[task_id] = replace(entry, need=replace(entry.need, names=named(found)))
+        found = self._infos[entry.node_id].claim_generic_resources(kinds)
+        self._entries[task_id] = replace(
+            entry, need=replace(entry.need, names=named_generic_resources(found))
+        )
         return found
 
     def remove_task(self, task_id: str) -> bool:
@@ -324,31 +338,31 @@ class NodeSet:
         if entry is None:
             return False
         info = self._infos[entry.node_id]
-        info.hold(entry.need, -1)
+        info.adjust_reserved(entry.need, -1)
         if entry.active:
             self._count_active(info, entry.need.service_id, -1)
         self._touch(info.id)
         self._tidy(info)
         return True
 
-    def note_failure(self, task: Task, when: dt.datetime) -> None:
+    def record_failure(self, task: Task, when: dt.datetime) -> None:
         if task.node_id in self._infos:
             # If another process on the node uses the task's port, the port will probably stay in
             # use. So one such failure is enough to avoid the node.
             for _ in range(FAILURES_MAX if _port_taken(task) else 1):
-                self._infos[task.node_id].note_failure(spec_key(task), when)
+                self._infos[task.node_id].record_failure(service_version_key(task), when)
             self._touch(task.node_id)
 
-    def has_room_without(self, task_id: str, need: TaskResources) -> bool:
+    def has_capacity_without(self, task_id: str, need: TaskResources) -> bool:
         """Whether the node of a recorded task would have room for `need` once that has ended."""
         entry = self._entries[task_id]
         info = self._infos[entry.node_id]
-        info.hold(entry.need, -1)
-        has_room = info.has_room(need.amount) and info.ports.keys().isdisjoint(need.ports)
-        info.hold(entry.need, 1)
+        info.adjust_reserved(entry.need, -1)
+        has_room = info.has_capacity(need.amount) and info.ports.keys().isdisjoint(need.ports)
+        info.adjust_reserved(entry.need, 1)
         return has_room
 
-    def frees_ports(self, node_id: str, need: TaskResources) -> bool:
+    def will_free_ports(self, node_id: str, need: TaskResources) -> bool:
         """Whether the ports in `need` will soon be free on the node.
 
         This is true if only tasks of the same service use them, and these tasks are being stopped.
@@ -359,7 +373,7 @@ class NodeSet:
             if entry.node_id == node_id and not set(need.ports).isdisjoint(entry.need.ports)
         )
 
-    def port_user(self, node_id: str, ports: Collection[HostPort]) -> str:
+    def describe_port_conflict(self, node_id: str, ports: Collection[HostPort]) -> str:
         """Return a text that names the first used port and its service, or "" if all are free."""
         for entry in self._entries.values():
             for port in entry.need.ports if entry.node_id == node_id else ():
@@ -372,8 +386,8 @@ class NodeSet:
     def forget_service(self, service_id: str) -> None:
         self._names.pop(service_id, None)
         self._successors.pop(service_id, None)
-        self._affinities.remove(service_id)
-        self._census.forget(service_id)
+        self._affinities.remove_service(service_id)
+        self._census.forget_service(service_id)
         for info in self._infos.values():
             if info.forget_failures(service_id):
                 self._touch(info.id)
@@ -381,15 +395,15 @@ class NodeSet:
     def _enter(self, task_id: str, entry: _Entry) -> None:
         info = self._info(entry.node_id)
         self._entries[task_id] = entry
-        info.hold(entry.need, 1)
+        info.adjust_reserved(entry.need, 1)
         if entry.active:
             self._count_active(info, entry.need.service_id, 1)
         self._touch(info.id)
 
     def _count_active(self, info: NodeInfo, service_id: str, sign: int) -> None:
-        info.count_active(service_id, sign)
+        info.adjust_active_count(service_id, sign)
         if info.node is not None:
-            self._census.count(service_id, info.node, sign)
+            self._census.adjust_count(service_id, info.node, sign)
 
     def _info(self, node_id: str) -> NodeInfo:
         if node_id not in self._infos:

@@ -7,13 +7,25 @@ from typing import Protocol
 
 from common.model.task import Task
 from common.reasons import NO_CAUSE, Cause, Reason
-from manager.scheduler.affinity import Rule
-from manager.scheduler.filters import Filter, Need, explain, filters, passes
+from manager.queries.cluster_volumes import cluster_mounts
+from manager.scheduler.affinity import AffinityRule
+from manager.scheduler.filters import (
+    FilterKind,
+    NodeFilter,
+    explain_no_suitable_node,
+    filters_for_task,
+    passes_filters,
+)
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
-from manager.scheduler.nodeinfo import NodeInfo, SpecKey, spec_key
+from manager.scheduler.nodeinfo import NodeInfo, SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.spread import Best, Branch, Rank, descriptors, tree
-from manager.specs.cluster_volumes import mounts
+from manager.scheduler.spread import (
+    BestNodeQueue,
+    PreferenceBranch,
+    Rank,
+    build_preference_tree,
+    spread_descriptors,
+)
 from manager.store.view import View
 
 # For a task that must be near a service: if at most this many nodes are near the service, only
@@ -21,10 +33,10 @@ from manager.store.view import View
 # may be elsewhere. With placement preferences, all nodes are searched, to count their tasks.
 NEAR_MAX = 256
 
-_HELD_BY_TASKS = (Need.RESOURCES, Need.HOST_PORTS, Need.MAX_REPLICAS)
+_HELD_BY_TASKS = (FilterKind.RESOURCES, FilterKind.HOST_PORTS, FilterKind.MAX_REPLICAS)
 
 
-def place(
+def place_tasks(
     nodes: NodeSet,
     tasks: Sequence[Task],
     now: dt.datetime,
@@ -42,7 +54,7 @@ def place(
     `among`, only these nodes are considered.
     """
     first = tasks[0]
-    placing = nodes.placing(first.service_id)
+    placing = nodes.placement_rules(first.service_id)
     must, should = placing.must, placing.should
     if must or should:
         must, should = (
@@ -52,9 +64,9 @@ def place(
     if len(tasks) > 1 and len(must) + len(should) < len(placing.must) + len(placing.should):
         # All tasks of the service should be in one zone. The node of the first task determines this
         # zone, so the first task is placed alone.
-        placed, reason = place(nodes, tasks[:1], now, choices, among=among)
+        placed, reason = place_tasks(nodes, tasks[:1], now, choices, among=among)
         if placed:
-            more, reason = place(nodes, tasks[1:], now, choices, among=among)
+            more, reason = place_tasks(nodes, tasks[1:], now, choices, among=among)
             placed |= more
         return placed, reason
     # If the task has volumes, `tasks` contains no other task.
@@ -76,14 +88,14 @@ def place(
                 rules = (*rules, rule)
         found = group(rules=rules).place(left)
         if not found:
-            asked = filters(first, nodes.demand(first), nodes, must)
-            return placed, explain(asked, nodes.all() if among is None else among)
+            asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
+            return placed, explain_no_suitable_node(asked, nodes.all() if among is None else among)
         placed |= found
         left = left[len(found) :]
     return placed, NO_CAUSE
 
 
-def _begins(nodes: NodeSet, task: Task, rule: Rule) -> bool:
+def _begins(nodes: NodeSet, task: Task, rule: AffinityRule) -> bool:
     """Whether `rule` asks `task` to be near tasks of its own service, but there are none yet."""
     own = rule.service_id == task.service_id and not rule.apart
     return own and not nodes.tasks_by_zone(rule)
@@ -95,10 +107,14 @@ def _homes(nodes: NodeSet, task: Task, now: dt.datetime) -> list[NodeInfo]:
     Volumes that several nodes can use at the same time do not count. Nodes where the task keeps
     failing are left out.
     """
-    if not mounts(task.spec):
+    if not cluster_mounts(task.spec):
         return []
-    found = (nodes.get(id) for id in nodes.volumes.homes(task))
-    return [info for info in found if info is not None and not info.failures(spec_key(task), now)]
+    found = (nodes.get(id) for id in nodes.volumes.published_nodes(task))
+    return [
+        info
+        for info in found
+        if info is not None and not info.recent_failure_count(service_version_key(task), now)
+    ]
 
 
 class _Ranking(Protocol):
@@ -112,11 +128,11 @@ def _ranking(spec: SpecKey, now: dt.datetime, *, pack: bool) -> _Ranking:
     service_id, _ = spec
 
     def packing(info: NodeInfo, now: dt.datetime = now) -> Rank:
-        return info.failures(spec, now), 0, -info.active, -info.load
+        return info.recent_failure_count(spec, now), 0, -info.active, -info.load
 
     def spreading(info: NodeInfo, now: dt.datetime = now) -> Rank:
         of_service = info.active_of.get(service_id, 0)
-        return info.failures(spec, now), of_service, info.active, info.load
+        return info.recent_failure_count(spec, now), of_service, info.active, info.load
 
     return packing if pack else spreading
 
@@ -132,32 +148,34 @@ class _Group:
         *,
         nodes: NodeSet,
         first: Task,
-        rules: tuple[Rule, ...],
+        rules: tuple[AffinityRule, ...],
         now: dt.datetime,
         choices: NodeOrderCache | None,
         pack: bool,
         among: list[NodeInfo] | None = None,
     ) -> None:
         self._nodes, self._now, self._choices, self._pack = nodes, now, choices, pack
-        self._need = nodes.demand(first)
-        self._filters = filters(first, self._need, nodes, rules)
-        self._service_id, self._spec = first.service_id, spec_key(first)
+        self._need = nodes.required_resources(first)
+        self._filters = filters_for_task(first, self._need, nodes, rules)
+        self._service_id, self._spec = first.service_id, service_version_key(first)
         self._order: OrderKey = (self._spec, rules, pack)
-        self._keys = descriptors(first.spec.placement)
+        self._keys = spread_descriptors(first.spec.placement)
         self._rules = rules
         self._is_one_of_many = bool(first.service_id and first.spec_version is not None)
         self._among = among
         self._rank = _ranking(self._spec, now, pack=pack)
-        self._fits = functools.partial(passes, self._filters)
+        self._fits = functools.partial(passes_filters, self._filters)
 
-    def _chooser(self) -> Best | Branch | SortedNodes:
+    def _chooser(self) -> BestNodeQueue | PreferenceBranch | SortedNodes:
         nodes, among = self._nodes, self._among
         if self._keys:
             known = nodes.all() if among is None else among
-            return tree(self._keys, known, self._service_id, self._rank, self._fits)
+            return build_preference_tree(
+                self._keys, known, self._service_id, self._rank, self._fits
+            )
         few = _few(nodes, self._rules) if among is None else among
         if few is not None:
-            return Best(self._rank, self._fits, few)
+            return BestNodeQueue(self._rank, self._fits, few)
         if self._choices is not None and self._is_one_of_many:
             kept = self._choices.find(
                 self._order,
@@ -166,21 +184,21 @@ class _Group:
             )
             if kept is not None:
                 return kept
-        return Best(
+        return BestNodeQueue(
             self._rank,
             self._fits,
-            nodes.emptiest(last=self._pack),
-            fewest=lambda: nodes.fewest(self._service_id),
+            nodes.least_loaded(last=self._pack),
+            fewest=lambda: nodes.min_task_count(self._service_id),
         )
 
-    def _note(self, chooser: Best | Branch | SortedNodes) -> None:
-        if isinstance(chooser, Best) and chooser.was_long and self._choices is not None:
-            self._choices.keep(self._order)
+    def _note(self, chooser: BestNodeQueue | PreferenceBranch | SortedNodes) -> None:
+        if isinstance(chooser, BestNodeQueue) and chooser.was_long and self._choices is not None:
+            self._choices.enable_for(self._order)
 
     def has_place(self) -> bool:
         """Whether there is a node for one more task."""
         chooser = self._chooser()
-        info = chooser.take()
+        info = chooser.pop_best()
         if info is not None and isinstance(chooser, SortedNodes):
             chooser.put_back(info)
         self._note(chooser)
@@ -194,16 +212,16 @@ class _Group:
         The tasks are added to the records of the nodes.
         """
         chooser = self._chooser()
-        # A `Best` is not used again after the last task, so its node need not be put back.
-        last = tasks[-1] if isinstance(chooser, Best) else None
+        # A `BestNodeQueue` is not used again after the last task, so its node need not be put back.
+        last = tasks[-1] if isinstance(chooser, BestNodeQueue) else None
         nodes, need = self._nodes, self._need
         placed: dict[str, str] = {}
         for task in tasks:
-            info = chooser.take()
+            info = chooser.pop_best()
             if info is None:
                 break
             placed[task.id] = info.id
-            nodes.add(task.id, info.id, need)
+            nodes.add_task(task.id, info.id, need)
             if task is last:
                 break
             chooser.put_back(info)
@@ -211,56 +229,62 @@ class _Group:
         return placed
 
 
-def _few(nodes: NodeSet, rules: Sequence[Rule]) -> list[NodeInfo] | None:
+def _few(nodes: NodeSet, rules: Sequence[AffinityRule]) -> list[NodeInfo] | None:
     """Return the nodes near a service, if one of `rules` requires tasks to be near it.
 
     Return None if there is no such rule, or if more than NEAR_MAX nodes are near the service.
     """
     for rule in rules:
-        if not rule.apart and (found := nodes.near(rule, NEAR_MAX)) is not None:
+        if not rule.apart and (found := nodes.nodes_near_service(rule, NEAR_MAX)) is not None:
             return found
     return None
 
 
-def check(nodes: NodeSet, task: Task) -> Cause:
+def check_preassigned_task(nodes: NodeSet, task: Task) -> Cause:
     """Check whether `task`, which is bound to a node, can run there.
 
     If it can, record the task there and return NO_CAUSE. Otherwise, return why not.
     """
-    need = nodes.demand(task)
-    asked = filters(task, need, nodes)
+    need = nodes.required_resources(task)
+    asked = filters_for_task(task, need, nodes)
     info = nodes.get(task.node_id)
     if info is None or info.node is None:
         return Cause(Reason.NODES_UNFIT, f"no suitable node (node {task.node_id} does not exist)")
-    if not passes(asked, info):
-        others = [each for each in asked if each.need is not Need.HOST_PORTS]
-        if passes(others, info) and nodes.frees_ports(info.id, need):
+    if not passes_filters(asked, info):
+        others = [each for each in asked if each.need is not FilterKind.HOST_PORTS]
+        if passes_filters(others, info) and nodes.will_free_ports(info.id, need):
             text = "waiting for the earlier task of the service to stop: it has the host-mode port"
             return Cause(Reason.PREDECESSOR_STOPPING, text)
-        return explain(asked, [info])
-    nodes.add(task.id, info.id, need)
+        return explain_no_suitable_node(asked, [info])
+    nodes.add_task(task.id, info.id, need)
     return NO_CAUSE
 
 
-def is_crowded_out(view: View, nodes: NodeSet, task: Task) -> bool:
+def is_replacement_unplaceable(view: View, nodes: NodeSet, task: Task) -> bool:
     """Whether `task` would still find no node if the task that it replaces were stopped."""
     slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
     old = [one for one in slot if one.desired_state.to_run and nodes.has_task(one.id)]
     if not old:
         return False
-    need = nodes.demand(task)
-    rules = () if task.node_id else nodes.placing(task.service_id).must
+    need = nodes.required_resources(task)
+    rules = () if task.node_id else nodes.placement_rules(task.service_id).must
     own = [rule for rule in rules if rule.service_id == task.service_id]
-    asked = filters(task, need, nodes, (rule for rule in rules if rule not in own))
-    asked = [each for each in asked if each.need is not Need.VOLUMES]
+    asked = filters_for_task(task, need, nodes, (rule for rule in rules if rule not in own))
+    asked = [each for each in asked if each.need is not FilterKind.VOLUMES]
     asked.append(
-        Filter(Need.VOLUMES, lambda _, at: nodes.volumes.may_find_after(old, task, at), "")
+        NodeFilter(
+            FilterKind.VOLUMES, lambda _, at: nodes.volumes.may_attach_after_stop(old, task, at), ""
+        )
     )
     lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
     for one in old:
         info = nodes.get(one.node_id)
-        if info is not None and passes(lasting, info) and nodes.has_room_without(one.id, need):
+        if (
+            info is not None
+            and passes_filters(lasting, info)
+            and nodes.has_capacity_without(one.id, need)
+        ):
             return False
     # With a cluster volume or a zone, the old task may also keep the new one from other nodes.
-    blocks_others = mounts(task.spec) or any(rule.label or not rule.apart for rule in own)
-    return not (blocks_others and any(passes(asked, info) for info in nodes.ready()))
+    blocks_others = cluster_mounts(task.spec) or any(rule.label or not rule.apart for rule in own)
+    return not (blocks_others and any(passes_filters(asked, info) for info in nodes.ready_nodes()))

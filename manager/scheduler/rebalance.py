@@ -14,19 +14,19 @@ import dataclasses
 from collections.abc import Container, Iterable, Sequence
 
 from common.model.task import Task
-from manager.control.chunked import by_age
-from manager.scheduler.filters import Filter, filters, passes
+from manager.control.chunked_iteration import by_age
+from manager.scheduler.filters import NodeFilter, filters_for_task, passes_filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.spread import descriptors
-from manager.scheduler.task_demand import TaskResources, demand
-from manager.specs.constraint import label_of
+from manager.scheduler.spread import spread_descriptors
+from manager.scheduler.task_resources import TaskResources, required_resources
+from manager.specs.constraint import node_label
 
 Path = tuple[str, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Move:
+class TaskMove:
     """A proposal to replace `task` on the node `source` by a task on the node `target`."""
 
     task: Task
@@ -34,16 +34,16 @@ class Move:
     target: str
 
 
-def may_gain(nodes: NodeSet, tasks: Sequence[Task]) -> bool:
+def may_improve_balance(nodes: NodeSet, tasks: Sequence[Task]) -> bool:
     """Whether a move might improve the balance, so that a search makes sense.
 
     This quick check rules out nearly all services.
     """
     if not tasks:
         return False
-    if descriptors(tasks[0].spec.placement):
+    if spread_descriptors(tasks[0].spec.placement):
         return len(tasks) > 1
-    lightest = next(nodes.emptiest(), None)
+    lightest = next(nodes.least_loaded(), None)
     if lightest is None:
         return False
     return any(
@@ -53,15 +53,15 @@ def may_gain(nodes: NodeSet, tasks: Sequence[Task]) -> bool:
     )
 
 
-def moves(
+def plan_moves(
     nodes: NodeSet, tasks: Iterable[Task], limit: int, targets: Container[str] | None = None
-) -> list[Move]:
+) -> list[TaskMove]:
     """Return at most `limit` moves for `tasks`, the running tasks of one service.
 
     With `targets`, tasks move only to these nodes. The records in `nodes` are restored afterwards.
     """
     left = sorted(tasks, key=by_age)
-    found: list[Move] = []
+    found: list[TaskMove] = []
     if not left:
         return found
     search = _Search(nodes, left, targets)
@@ -81,12 +81,12 @@ class _Search:
         first = tasks[0]
         self._nodes = nodes
         self._service_id = first.service_id
-        self._need: TaskResources = demand(first)
-        placing = nodes.placing(first.service_id)
+        self._need: TaskResources = required_resources(first)
+        placing = nodes.placement_rules(first.service_id)
         rules = (*placing.must, *placing.should)
-        self._filters: list[Filter] = filters(first, self._need, nodes, rules)
+        self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules)
         self._targets = targets
-        self._keys = descriptors(first.spec.placement)
+        self._keys = spread_descriptors(first.spec.placement)
         # Node id -> tasks on it that may be moved, the newest last
         self._on: dict[str, list[Task]] = {}
         for task in tasks:
@@ -98,7 +98,7 @@ class _Search:
             self._leaves.setdefault(self._path(info), []).append(info)
             self._count(info, info.active_of.get(self._service_id, 0))
 
-    def best(self) -> Move | None:
+    def best(self) -> TaskMove | None:
         """Return the move that improves the balance most, or None if no move does."""
         sources = [info for leaf in self._leaves.values() if (info := self._fullest(leaf))]
         targets = [info for leaf in self._leaves.values() if (info := self._emptiest(leaf))]
@@ -106,16 +106,16 @@ class _Search:
         if not pairs:
             return None
         source, target, _ = max(pairs, key=lambda pair: pair[2])
-        return Move(self._on[source.id][-1], source.id, target.id)
+        return TaskMove(self._on[source.id][-1], source.id, target.id)
 
-    def apply(self, move: Move) -> None:
+    def apply(self, move: TaskMove) -> None:
         """Record `move` as done, so that the next search continues from there."""
         self._on[move.source].pop()
         for node_id, change in ((move.source, -1), (move.target, 1)):
             if (info := self._nodes.get(node_id)) is not None:
                 self._count(info, change)
         self._nodes.remove_task(move.task.id)
-        self._nodes.add(move.task.id, move.target, self._need)
+        self._nodes.add_task(move.task.id, move.target, self._need)
 
     def _gain(self, source: NodeInfo, target: NodeInfo) -> tuple[int, ...]:
         """Return how much a move improves the balance, as a sort key.
@@ -141,13 +141,13 @@ class _Search:
 
     def _takes(self, info: NodeInfo) -> bool:
         wanted = self._targets is None or info.id in self._targets
-        return wanted and passes(self._filters, info)
+        return wanted and passes_filters(self._filters, info)
 
     def _own(self, info: NodeInfo) -> int:
         return info.active_of.get(self._service_id, 0)
 
     def _path(self, info: NodeInfo) -> Path:
-        return tuple(label_of(key, info.node) for key in self._keys)
+        return tuple(node_label(key, info.node) for key in self._keys)
 
     def _count(self, info: NodeInfo, change: int) -> None:
         path = self._path(info)

@@ -5,8 +5,8 @@ All other tasks are placed in groups with the same service and spec version. If 
 the reason is stored in the task's status. The scheduler tries again when a node changes or
 resources become free.
 
-Most tasks are never stored as PENDING: other loops let `place_new` choose the nodes before they
-write the tasks. This saves a write to the Raft log.
+Most tasks are never stored as PENDING: other loops let `place_new_tasks` choose the nodes before
+they write the tasks. This saves a write to the Raft log.
 """
 
 import datetime as dt
@@ -22,18 +22,22 @@ from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from common.reasons import NO_CAUSE, Cause, Reason
-from manager.control.chunked import for_each_in_chunks, sorted_by_age
-from manager.scheduler.local_data import place_with_data, second_writer_at
+from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
+from manager.queries.cluster_volumes import cluster_mounts
+from manager.scheduler.data_locality import place_with_data, volume_writer_conflict
 from manager.scheduler.node_order_cache import NodeOrderCache
-from manager.scheduler.nodeinfo import SpecKey, spec_key
+from manager.scheduler.nodeinfo import SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.placement import check, is_crowded_out, place
-from manager.scheduler.vacancies import Vacancies, slot_of
-from manager.specs.cluster_volumes import mounts
-from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
+from manager.scheduler.placement import (
+    check_preassigned_task,
+    is_replacement_unplaceable,
+    place_tasks,
+)
+from manager.scheduler.vacant_slots import VacantSlots, task_slot_key
+from manager.specs.local_volumes import has_data_binds, has_local_data, volume_mounts
 from manager.store.change import Event
 from manager.store.view import Tx, View
-from manager.volume_rules import new_directories
+from manager.volume_rules import missing_bind_sources
 
 # Maximum number of tasks per transaction. More tasks would need a large Raft entry, and block the
 # event loop.
@@ -67,12 +71,12 @@ class Scheduler:
         self._stuck: dict[str, None] = {}  # ids of tasks that wait until a node may be suitable
         # Ids of tasks that were just placed, and whose events have not arrived yet
         self._placed: set[str] = set()
-        self._vacancies = Vacancies()
+        self._vacancies = VacantSlots()
         self._knows = False  # True: all nodes and tasks have been loaded
         # Until this time, wait for more nodes to connect to this new leader.
         self._resume_at: dt.datetime | None = None
 
-    def restore(self, view: View) -> Iterator[None]:
+    def load_state(self, view: View) -> Iterator[None]:
         self._knows = False
         # Other loops read `_nodes`, so it is replaced only when the new object is complete.
         nodes = NodeSet()
@@ -82,24 +86,24 @@ class Scheduler:
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Node))), nodes.put_node)
         yield from for_each_in_chunks(view.find(ClusterVolume), nodes.volumes.put)
         self._dirty, self._stuck, self._placed = {}, {}, set()
-        self._vacancies = Vacancies()
+        self._vacancies = VacantSlots()
 
         def learn(task: Task) -> None:
             nodes.put_task(task)
-            self._vacancies.note(task)
+            self._vacancies.record_task(task)
             self._note(task)
             if task.volumes:
                 nodes.volumes.put_task(task)
             if _failed(task):
-                nodes.note_failure(task, task.updated_at)
+                nodes.record_failure(task, task.updated_at)
 
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Task))), learn)
         self._nodes, self._choices, self._knows = nodes, NodeOrderCache(), True
 
-    def observe(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event.object:
             case Task() as task:  # checked first, because most events are about tasks
-                if self._vacancies.slots and slot_of(task) in self._vacancies.slots:
+                if self._vacancies.slots and task_slot_key(task) in self._vacancies.slots:
                     self._retry()
                 if task.id in self._placed:  # the task was already recorded when it was placed
                     if task.status.state.has_node:
@@ -130,7 +134,7 @@ class Scheduler:
     def _observe_node(self, node: Node, event: Event) -> None:
         if event.action == "remove":
             self._nodes.remove_node(node.id)
-            self._nodes.volumes.node_removed(node.id)
+            self._nodes.volumes.on_node_removed(node.id)
         else:
             self._nodes.put_node(node)
         self._retry()
@@ -147,12 +151,12 @@ class Scheduler:
             freed = self._nodes.remove_task(task.id)
         else:
             freed = self._nodes.put_task(task)
-            if freed and self.waiting:
-                self._vacancies.note(task)
+            if freed and self.pending_count:
+                self._vacancies.record_task(task)
             self._note(task)
             old = event.old
             if _failed(task) and isinstance(old, Task) and not _failed(old):
-                self._nodes.note_failure(task, task.updated_at)
+                self._nodes.record_failure(task, task.updated_at)
         if freed:
             self._retry()
 
@@ -177,13 +181,13 @@ class Scheduler:
         return self._nodes
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """Return the number of tasks that the scheduler still has to place, check or end."""
         return len(self._dirty) + len(self._stuck)
 
     @property
-    def dirty(self) -> bool:
-        return bool(self._dirty) or self._nodes.volumes.dirty
+    def is_dirty(self) -> bool:
+        return bool(self._dirty) or self._nodes.volumes.is_dirty
 
     @property
     def wake_at(self) -> dt.datetime | None:
@@ -195,9 +199,9 @@ class Scheduler:
         return min((moment for moment in moments if moment is not None), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
-        if self._vacancies.review(tx, now):
+        if self._vacancies.drop_settled(tx, now):
             self._retry()
-        waited, self._resume_at = self._resume_at, self._nodes.gathering_until(now)
+        waited, self._resume_at = self._resume_at, self._nodes.node_wait_deadline(now)
         if self._resume_at is not None:
             self._stuck |= self._dirty
             self._dirty = {}
@@ -207,13 +211,13 @@ class Scheduler:
         self._nodes.volumes.write_publish_status(tx, now, self._node)
 
     def _place_all(self, tx: Tx, now: dt.datetime) -> None:
-        arrivals = self._nodes.arrivals
+        arrivals = self._nodes.zone_arrival_count
         # The room that an update makes is for the new task of that slot, whoever else waits.
         times = {id: _made_room_at(tx, id) for id in itertools.islice(self._dirty, TASKS_PER_TX)}
         ids, long_ago = sorted(times, key=times.__getitem__, reverse=True), now - SUCCESSOR_FIRST
         for _, equals in itertools.groupby(ids, lambda id: max(times[id], long_ago)):
             self._place_equals(tx, equals, now)
-        if self._nodes.arrivals != arrivals:
+        if self._nodes.zone_arrival_count != arrivals:
             self._retry()
 
     def _place_equals(self, tx: Tx, ids: Iterable[str], now: dt.datetime) -> None:
@@ -224,7 +228,7 @@ class Scheduler:
                 _end_task(tx, task, now)
             elif not _wants_place(task):
                 continue
-            elif task.status.err and self._vacancies.slots and not mounts(task.spec):
+            elif task.status.err and self._vacancies.slots and not cluster_mounts(task.spec):
                 # A task with a cluster volume is not held, or the volume would leave its node.
                 self._stuck[task.id] = None
             elif task.node_id:
@@ -236,8 +240,8 @@ class Scheduler:
         for tasks in groups.values():
             # Tasks with volumes are placed one by one, because each task may use up a volume that
             # the next one needs.
-            alone = len(tasks) == 1 or mounts(tasks[0].spec)
-            size = 1 if alone else tx.room_for(tasks[0])
+            alone = len(tasks) == 1 or cluster_mounts(tasks[0].spec)
+            size = 1 if alone else tx.capacity_for(tasks[0])
             # Why no node was found for a task. All tasks in `tasks` have the same requirements, so
             # the tasks after it get this reason without another search.
             reason = NO_CAUSE
@@ -251,7 +255,7 @@ class Scheduler:
                 else:
                     reason = self._place(tx, piece, now)
 
-    def place_new(self, tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
+    def place_new_tasks(self, tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
         """Choose nodes for tasks that the caller will write in `tx`.
 
         Return task id -> task, for the tasks that got a node. The caller must write these tasks as
@@ -261,29 +265,37 @@ class Scheduler:
         pass tries to place them.
         """
         found: dict[str, Task] = {}
-        if not self._knows or self._nodes.gathering_until(now) is not None:
+        if not self._knows or self._nodes.node_wait_deadline(now) is not None:
             return found
-        arrivals = self._nodes.arrivals
+        arrivals = self._nodes.zone_arrival_count
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:
-            if _wants_place(task) and not mounts(task.spec) and not _may_have_data(tx, task):
+            if (
+                _wants_place(task)
+                and not cluster_mounts(task.spec)
+                and not _may_have_data(tx, task)
+            ):
                 groups.setdefault(_group(task), []).append(task)
         for group in groups.values():
             service = tx.get(Service, group[0].service_id)
             if service is not None and self._nodes.put_service(service):
                 self._retry()
             found |= self._place_group(tx, group, now)
-        if self._nodes.arrivals != arrivals:
+        if self._nodes.zone_arrival_count != arrivals:
             self._retry()
         return found
 
     def _place_group(self, tx: Tx, tasks: list[Task], now: dt.datetime) -> dict[str, Task]:
         if tasks[0].node_id:
-            placed = {task.id: task.node_id for task in tasks if not check(self._nodes, task)}
+            placed = {
+                task.id: task.node_id
+                for task in tasks
+                if not check_preassigned_task(self._nodes, task)
+            }
         else:
             placed, _ = self._choose(tx, tasks, now, self._choices)
         status, found = _assigned(now), {}
-        claims = bool(self._nodes.demand(tasks[0]).amount.generic)
+        claims = bool(self._nodes.required_resources(tasks[0]).amount.generic)
         for task in tasks:
             if (id := placed.get(task.id)) is None:
                 continue
@@ -292,21 +304,21 @@ class Scheduler:
             if tx.get(Node, id) is not self._node(id):
                 self._nodes.remove_task(task.id)
                 continue
-            claimed = self._nodes.claim(task.id) if claims else ()
+            claimed = self._nodes.claim_generic_resources(task.id) if claims else ()
             self._placed.add(task.id)
             found[task.id] = replace(
                 task,
                 node_id=id,
                 status=status,
                 assigned_generic_resources=claimed,
-                new_directories=new_directories.on_node(tx, task, id),
+                new_directories=missing_bind_sources.directories_to_create(tx, task, id),
             )
         return found
 
     def _choose(
         self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
     ) -> tuple[dict[str, str], Cause]:
-        """Call `place`, so that the service is spread evenly once the old tasks have stopped."""
+        """Call `place_tasks`, so that the spread is even once the old tasks have stopped."""
         # Runs of a job do not replace each other, and a task that should move repels its successor.
         successors = {
             old.id: task.id
@@ -315,9 +327,9 @@ class Scheduler:
             if old.node_id and old.desired_state <= TaskState.RUNNING and not old.leaving
         }
         if not successors:
-            return place(self._nodes, tasks, now, choices)
-        with self._nodes.replacing(tasks[0].service_id, successors):
-            return place(self._nodes, tasks, now, choices)
+            return place_tasks(self._nodes, tasks, now, choices)
+        with self._nodes.ignore_replaced_tasks(tasks[0].service_id, successors):
+            return place_tasks(self._nodes, tasks, now, choices)
 
     def _node(self, id: str) -> Node | None:
         info = self._nodes.get(id)
@@ -334,8 +346,10 @@ class Scheduler:
                 yield task
 
     def _check(self, tx: Tx, task: Task, now: dt.datetime) -> None:
-        # `check` comes last, because it reserves resources for a task that passes.
-        reason = second_writer_at(tx, task, task.node_id) or check(self._nodes, task)
+        # `check_preassigned_task` comes last, because it reserves resources for a task that passes.
+        reason = volume_writer_conflict(tx, task, task.node_id) or check_preassigned_task(
+            self._nodes, task
+        )
         if reason:
             self._retry_later(tx, task, reason, now)
         else:
@@ -358,12 +372,12 @@ class Scheduler:
 
     def _place(self, tx: Tx, tasks: list[Task], now: dt.datetime) -> Cause:
         """Place `tasks`. Return why some of them have no node, or NO_CAUSE if all have one."""
-        has_volumes = bool(mounts(tasks[0].spec))
+        has_volumes = bool(cluster_mounts(tasks[0].spec))
         # The stored node orders do not consider volumes.
         choices = None if has_volumes else self._choices
         placed, reason = self._choose(tx, tasks, now, choices)
-        takes = has_volumes or bool(self._nodes.demand(tasks[0]).amount.generic)
-        takes |= bool(new_directories.candidates(tasks[0]))
+        takes = has_volumes or bool(self._nodes.required_resources(tasks[0]).amount.generic)
+        takes |= bool(missing_bind_sources.expected_directories(tasks[0]))
         status = _assigned(now)
         for task in tasks:
             if (node_id := placed.get(task.id)) is None:
@@ -377,9 +391,9 @@ class Scheduler:
 
     def _assign(self, tx: Tx, task: Task, node_id: str, status: TaskStatus) -> None:
         """Write the node of `task`, with the generic resources and volumes that it gets there."""
-        claimed, volumes = self._nodes.claim(task.id), task.volumes
-        if mounts(task.spec) and (node := self._node(node_id)) is not None:
-            volumes = self._nodes.volumes.take(task, node)
+        claimed, volumes = self._nodes.claim_generic_resources(task.id), task.volumes
+        if cluster_mounts(task.spec) and (node := self._node(node_id)) is not None:
+            volumes = self._nodes.volumes.reserve_volumes(task, node)
         self._placed.add(task.id)
         tx.change(
             task,
@@ -387,7 +401,7 @@ class Scheduler:
             status=status,
             assigned_generic_resources=claimed,
             volumes=volumes,
-            new_directories=new_directories.on_node(tx, task, node_id),
+            new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
         )
 
     def _retry_later(self, tx: Tx, task: Task, cause: Cause, now: dt.datetime) -> None:
@@ -397,7 +411,7 @@ class Scheduler:
         """
         self._stuck[task.id] = None
         lacks_room = cause.reason in (Reason.NO_ROOM, Reason.NO_NEIGHBOR)
-        if lacks_room and is_crowded_out(tx, self._nodes, task):
+        if lacks_room and is_replacement_unplaceable(tx, self._nodes, task):
             cause = Cause(Reason.CROWDED_OUT, cause.text + CROWDED_OUT, cause.subject)
         if (task.status.err, task.status.reason) != (cause.text, cause.reason):
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
@@ -409,7 +423,7 @@ def _group(task: Task) -> GroupKey:
     A task without a service or a spec version is alone in its group.
     """
     alone = "" if task.service_id and task.spec_version is not None else task.id
-    return spec_key(task), alone
+    return service_version_key(task), alone
 
 
 def _made_room_at(view: View, id: str) -> dt.datetime:
@@ -417,7 +431,7 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     task = view.get(Task, id)
     if task is None or not task.status.err or not task.service_id:
         return ZERO_TIME
-    slot = view.find(Task, slot=slot_of(task))
+    slot = view.find(Task, slot=task_slot_key(task))
     # A global task has a node id even if it never got room there.
     placed = (
         t for t in slot if t.status.state.has_node and t.status.reason is not Reason.NEVER_PLACED
@@ -429,10 +443,10 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
 def _may_have_data(view: View, task: Task) -> bool:
     """Whether files on some node may decide where `task` goes."""
     if task.node_id:  # it may be a second writer, also of a task that is not stored yet
-        return any(volume_mounts(task.spec)) or has_paths(task.spec)
+        return any(volume_mounts(task.spec)) or has_data_binds(task.spec)
     if not has_local_data(task.spec):
         return False
-    has_records = any(volume_mounts(task.spec)) or has_paths(task.spec)
+    has_records = any(volume_mounts(task.spec)) or has_data_binds(task.spec)
     return has_records or view.has(Task, slot=(task.service_id, task.slot))
 
 

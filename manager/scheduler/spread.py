@@ -1,8 +1,9 @@
 """Chooses a node for each task of a group, always the best one that is left.
 
-The best node has the fewest recent failures of the service (`NodeInfo.failures`). If several are
-equal, the number of tasks of the service decides, then the number of all tasks, then the reserved
-resources. If the service should fill one node after the other, the fullest of them is the best.
+The best node has the fewest recent failures of the service (`NodeInfo.recent_failure_count`). If
+several are equal, the number of tasks of the service decides, then the number of all tasks, then
+the reserved resources. If the service should fill one node after the other, the fullest of them is
+the best.
 
 Placement preferences have priority over all of this. They form a tree with one level for each
 label. A branch is one value of the label. At each level, the branch with the fewest tasks of the
@@ -16,11 +17,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from common.model.task import Placement
 from manager.scheduler.nodeinfo import NodeInfo
-from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL, label_of
+from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL, node_label
 
 # After reading this many nodes without a clear result, find the lowest number of tasks of the
 # service on any node. This shortens the rest of the search.
-PATIENCE = 32
+SCAN_THRESHOLD = 32
 
 # The rank of a node; the lowest is the best.
 # To spread tasks: recent failures, tasks of the service, all tasks, load.
@@ -30,7 +31,7 @@ RankOf = Callable[[NodeInfo], Rank]
 Fits = Callable[[NodeInfo], bool]
 
 
-class Best:
+class BestNodeQueue:
     """Returns the suitable nodes, the best first.
 
     `fewest` returns the lowest number of tasks of the service on any node. If it is given, `nodes`
@@ -57,7 +58,7 @@ class Best:
         self._bound: Rank = (0, 0, 0, 0)
         self.was_long = False  # True: the search had to read many nodes until the result was clear
 
-    def take(self) -> NodeInfo | None:
+    def pop_best(self) -> NodeInfo | None:
         """Remove and return the best node, or None if none is suitable.
 
         Before the next call, the caller must add the new task to the node's record, and put the
@@ -88,7 +89,7 @@ class Best:
             rank = rank_of(info)
             heapq.heappush(heap, (rank, next(tickets), info))
             # `fewest` checks all nodes, but is fast
-            if count == PATIENCE and self._fewest is not None:
+            if count == SCAN_THRESHOLD and self._fewest is not None:
                 least, self.was_long = self._fewest(), True
             self._bound = (0, least, rank[2], rank[3])
             if heap[0][0] <= self._bound:
@@ -96,7 +97,7 @@ class Best:
         self._unread = None
 
 
-class Branch:
+class PreferenceBranch:
     """A branch of the tree of placement preferences: one value of a label, or the root."""
 
     def __init__(self, keys: Sequence[str], path: tuple[str, ...] = ()) -> None:
@@ -105,21 +106,21 @@ class Branch:
         self.path = path
         # Number of tasks of the service in this branch, including those on unsuitable nodes
         self.tasks = 0
-        self.branches: dict[str, Branch] = {}
+        self.branches: dict[str, PreferenceBranch] = {}
         self.nodes: list[NodeInfo] = []
-        self.best: Best | None = None
+        self.best: BestNodeQueue | None = None
 
-    def take(self) -> NodeInfo | None:
+    def pop_best(self) -> NodeInfo | None:
         """Remove and return the next node, or None if no branch has a node left.
 
         This also adds 1 to the number of tasks of each branch that contains the node.
         """
         if self.best is not None:
-            found = self.best.take()
+            found = self.best.pop_best()
         else:
             found = None
             for branch in sorted(self.branches.values(), key=lambda each: (each.tasks, each.path)):
-                found = branch.take()
+                found = branch.pop_best()
                 if found is not None:
                     break
                 # This branch has no suitable node left, and none can become free during this pass.
@@ -131,13 +132,13 @@ class Branch:
     def put_back(self, info: NodeInfo) -> None:
         """Put a node back into its branch. Call this method only on the root of the tree."""
         branch = self
-        for key in (label_of(each, info.node) for each in self._keys):
+        for key in (node_label(each, info.node) for each in self._keys):
             branch = branch.branches[key]
         if branch.best is not None:
             branch.best.put_back(info)
 
 
-def descriptors(placement: Placement | None) -> list[str]:
+def spread_descriptors(placement: Placement | None) -> list[str]:
     """Return the labels over which tasks are spread, the outermost first."""
     if placement is None or not placement.preferences:
         return []
@@ -145,22 +146,24 @@ def descriptors(placement: Placement | None) -> list[str]:
     return [each for each in wanted if each.lower().startswith((NODE_LABEL, ENGINE_LABEL))]
 
 
-def tree(
+def build_preference_tree(
     keys: Sequence[str], nodes: Iterable[NodeInfo], service_id: str, rank: RankOf, fits: Fits
-) -> Branch:
-    """Return the root of a tree with all `nodes`. Its `take` returns only suitable nodes."""
-    root = Branch(keys)
-    leaves: dict[tuple[str, ...], Branch] = {}
+) -> PreferenceBranch:
+    """Return the root of a tree with all `nodes`. Its `pop_best` returns only suitable nodes."""
+    root = PreferenceBranch(keys)
+    leaves: dict[tuple[str, ...], PreferenceBranch] = {}
     for info in nodes:
         branch, tasks = root, info.active_of.get(service_id, 0)
         branch.tasks += tasks
         for key in keys:
-            value = label_of(key, info.node)
-            branch = branch.branches.setdefault(value, Branch(keys, (*branch.path, value)))
+            value = node_label(key, info.node)
+            branch = branch.branches.setdefault(
+                value, PreferenceBranch(keys, (*branch.path, value))
+            )
             branch.tasks += tasks
         leaves[branch.path] = branch
         if fits(info):
             branch.nodes.append(info)
     for leaf in leaves.values():
-        leaf.best = Best(rank, fits, leaf.nodes)
+        leaf.best = BestNodeQueue(rank, fits, leaf.nodes)
     return root

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeCSIInfo
 from common.model.task import Task, VolumeAttachment
-from common.model.volume import ClusterVolume, PublishState, PublishStatus, Scope, Sharing
-from manager.specs.cluster_volumes import GROUP, holds, mounts
+from common.model.volume import AccessScope, ClusterVolume, PublishState, PublishStatus, SharingMode
+from manager.queries.cluster_volumes import GROUP, cluster_mounts, may_be_using_volumes
 from manager.store.view import Tx
 
 # How long an unused volume stays published to its node, because the next task may need it there.
@@ -25,22 +25,22 @@ LINGER = dt.timedelta(seconds=5)
 NodeOf = Callable[[str], Node | None]
 
 
-class Use(NamedTuple):
+class VolumeUse(NamedTuple):
     """The use of a volume by one task."""
 
     node_id: str
     writes: bool
 
 
-class Users:
+class VolumeUsers:
     """The tasks that use one volume, and their number on each node."""
 
     def __init__(self) -> None:
-        self.tasks: dict[str, Use] = {}
+        self.tasks: dict[str, VolumeUse] = {}
         self.nodes: dict[str, int] = {}
         self.writers = 0
 
-    def put(self, task_id: str, use: Use) -> None:
+    def put(self, task_id: str, use: VolumeUse) -> None:
         self.remove(task_id)
         self.tasks[task_id] = use
         self.nodes[use.node_id] = self.nodes.get(use.node_id, 0) + 1
@@ -55,27 +55,27 @@ class Users:
                 del self.nodes[use.node_id]
 
 
-def can_have(volume: ClusterVolume, users: Users, node: Node, *, writes: bool) -> bool:
+def can_use_volume(volume: ClusterVolume, users: VolumeUsers, node: Node, *, writes: bool) -> bool:
     """Whether one more task on `node` can use `volume`, in addition to the tasks in `users`."""
-    if problem(volume):
+    if unavailable_reason(volume):
         return False
-    info = info_of(volume, node)
+    info = node_csi_info(volume, node)
     if info is None or not _reaches(info, volume):
         return False
-    if volume.access.scope is Scope.SINGLE and any(id != node.id for id in users.nodes):
+    if volume.access_mode.scope is AccessScope.SINGLE and any(id != node.id for id in users.nodes):
         return False
-    match volume.access.sharing:
-        case Sharing.NONE:
+    match volume.access_mode.sharing:
+        case SharingMode.NONE:
             return not users.tasks
-        case Sharing.READONLY:
+        case SharingMode.READONLY:
             return not writes
-        case Sharing.ONEWRITER:
+        case SharingMode.ONEWRITER:
             return not (writes and users.writers)
-        case Sharing.ALL:
+        case SharingMode.ALL:
             return True
 
 
-def problem(volume: ClusterVolume) -> str:
+def unavailable_reason(volume: ClusterVolume) -> str:
     """Return why no new task can use `volume` on any node, or "" if one may be able to."""
     if volume.pending_delete:
         return "is being deleted"
@@ -93,7 +93,7 @@ def _reaches(info: NodeCSIInfo, volume: ClusterVolume) -> bool:
     return not places or any(place.segments.items() <= own.items() for place in places)
 
 
-def needed(
+def desired_publish_status(
     volume: ClusterVolume, nodes: Collection[str], node_of: NodeOf, *, keep: bool
 ) -> tuple[PublishStatus, ...]:
     """Return the new publish status of a volume whose tasks are on `nodes`.
@@ -119,12 +119,12 @@ def needed(
 
 
 def _coming(volume: ClusterVolume, node: Node) -> PublishStatus:
-    info = info_of(volume, node)
+    info = node_csi_info(volume, node)
     name = info.node_id if info is not None else ""
     return PublishStatus(node_id=node.id, state=PublishState.PENDING_PUBLISH, plugin_node_id=name)
 
 
-def info_of(volume: ClusterVolume, node: Node) -> NodeCSIInfo | None:
+def node_csi_info(volume: ClusterVolume, node: Node) -> NodeCSIInfo | None:
     """Return what the volume's plugin reports about `node`, or None if the plugin is not there."""
     found = (info for info in node.description.csi_info if info.plugin_name == volume.driver)
     return next(found, None)
@@ -136,7 +136,7 @@ class VolumeSet:
     def __init__(self) -> None:
         self._volumes: dict[str, ClusterVolume] = {}
         self._ids: dict[str, str] = {}  # lower-case name -> volume id
-        self._users: dict[str, Users] = {}
+        self._users: dict[str, VolumeUsers] = {}
         self._of: dict[str, tuple[str, ...]] = {}  # task id -> ids of its volumes
         # Ids of volumes whose publish status may have to change
         self._stirred: dict[str, None] = {}
@@ -146,7 +146,7 @@ class VolumeSet:
     def put(self, volume: ClusterVolume) -> None:
         self._volumes[volume.id] = volume
         self._ids[volume.name.lower()] = volume.id
-        self._users.setdefault(volume.id, Users())
+        self._users.setdefault(volume.id, VolumeUsers())
         self._stirred[volume.id] = None
 
     def remove(self, volume: ClusterVolume) -> None:
@@ -158,7 +158,7 @@ class VolumeSet:
 
     def put_task(self, task: Task) -> None:
         """Record the volumes of `task`. If the task has ended, remove its record instead."""
-        if not holds(task):
+        if not may_be_using_volumes(task):
             self.remove_task(task.id)
         elif task.id not in self._of:
             self._enter(task, task.node_id, task.volumes)
@@ -174,26 +174,28 @@ class VolumeSet:
         if id not in self._volumes and id in self._users and not self._users[id].tasks:
             del self._users[id]
 
-    def node_removed(self, node_id: str) -> None:
+    def on_node_removed(self, node_id: str) -> None:
         for volume in self._volumes.values():
             if any(status.node_id == node_id for status in volume.publish_status):
                 self._stirred[volume.id] = None
 
     def _enter(self, task: Task, node_id: str, volumes: Iterable[VolumeAttachment]) -> None:
-        writable = {mount.target for mount in mounts(task.spec) if not mount.read_only}
+        writable = {mount.target for mount in cluster_mounts(task.spec) if not mount.read_only}
         uses: dict[str, bool] = {}
         for each in volumes:
             uses[each.id] = uses.get(each.id, False) or each.target in writable
         for id, writes in uses.items():
-            self._users.setdefault(id, Users()).put(task.id, Use(node_id, writes))
+            self._users.setdefault(id, VolumeUsers()).put(task.id, VolumeUse(node_id, writes))
             self._stirred[id] = None
         self._of[task.id] = tuple(uses)
 
-    def find(self, task: Task, node: Node) -> tuple[VolumeAttachment, ...] | None:
+    def find_attachments(self, task: Task, node: Node) -> tuple[VolumeAttachment, ...] | None:
         """Return volumes for all mounts of `task` on `node`, or None if a mount cannot get one."""
         found: dict[str, str] = {}  # target of a mount -> volume id
         # Mounts that accept only few volumes come first.
-        order = sorted(mounts(task.spec), key=lambda m: (m.source.startswith(GROUP), m.read_only))
+        order = sorted(
+            cluster_mounts(task.spec), key=lambda m: (m.source.startswith(GROUP), m.read_only)
+        )
         for mount in order:
             has_room = self._room(node, found.values())
             candidates = self._candidates(mount, found)
@@ -203,25 +205,27 @@ class VolumeSet:
             found[mount.target] = id
         return tuple(
             VolumeAttachment(id=found[mount.target], source=mount.source, target=mount.target)
-            for mount in mounts(task.spec)
+            for mount in cluster_mounts(task.spec)
         )
 
-    def may_find(self, task: Task) -> bool:
+    def may_attach(self, task: Task) -> bool:
         """Whether each mount of `task`, taken by itself, might get a volume on some node."""
-        return all(any(map(self._is_free, self._candidates(m, {}))) for m in mounts(task.spec))
+        return all(
+            any(map(self._is_free, self._candidates(m, {}))) for m in cluster_mounts(task.spec)
+        )
 
-    def may_find_after(self, old: Iterable[Task], task: Task, node: Node) -> bool:
+    def may_attach_after_stop(self, old: Iterable[Task], task: Task, node: Node) -> bool:
         """Whether each mount of `task` might get a volume on `node` once `old` have stopped."""
         freed = {each.id for one in old for each in one.volumes}
         return all(
             any(id in freed or self._fits(id, node, mount) for id in self._candidates(mount, {}))
-            for mount in mounts(task.spec)
+            for mount in cluster_mounts(task.spec)
         )
 
     def _is_free(self, id: str) -> bool:
         volume, users = self._volumes[id], self._users[id]
-        is_taken = volume.access.sharing is Sharing.NONE and bool(users.tasks)
-        return not is_taken and not problem(volume)
+        is_taken = volume.access_mode.sharing is SharingMode.NONE and bool(users.tasks)
+        return not is_taken and not unavailable_reason(volume)
 
     def _candidates(self, mount: Mount, taken: Mapping[str, str]) -> Iterable[str]:
         """Return the ids of the volumes that `mount` accepts: one volume, or those of a group.
@@ -241,7 +245,7 @@ class VolumeSet:
         return [volume.id for volume in found]
 
     def _fits(self, id: str, node: Node, mount: Mount) -> bool:
-        return can_have(self._volumes[id], self._users[id], node, writes=not mount.read_only)
+        return can_use_volume(self._volumes[id], self._users[id], node, writes=not mount.read_only)
 
     def _room(self, node: Node, taken: Collection[str]) -> Callable[[str], bool]:
         """Return a function that takes a volume's id, and says whether `node` can get this volume.
@@ -260,37 +264,37 @@ class VolumeSet:
             }
 
         def has_room(id: str) -> bool:
-            info, driver = info_of(self._volumes[id], node), self._volumes[id].driver
+            info, driver = node_csi_info(self._volumes[id], node), self._volumes[id].driver
             if info is None or not info.max_volumes_per_node or id in present(driver):
                 return True
             return len(present(driver)) < info.max_volumes_per_node
 
         return has_room
 
-    def take(self, task: Task, node: Node) -> tuple[VolumeAttachment, ...]:
+    def reserve_volumes(self, task: Task, node: Node) -> tuple[VolumeAttachment, ...]:
         """Choose and record the volumes of `task`, which was just placed on `node`."""
-        found = self.find(task, node) or ()
+        found = self.find_attachments(task, node) or ()
         self._enter(task, node.id, found)
         return found
 
-    def homes(self, task: Task) -> list[str]:
+    def published_nodes(self, task: Task) -> list[str]:
         """Return the ids of the nodes to which volumes of `task` are published.
 
         Volumes of a group, and volumes that several nodes can use at the same time, are left out.
         """
-        ids = (self._ids.get(mount.source.lower(), "") for mount in mounts(task.spec))
+        ids = (self._ids.get(mount.source.lower(), "") for mount in cluster_mounts(task.spec))
         found = (self._volumes.get(id) for id in ids)
         return [
             status.node_id
             for volume in found
-            if volume is not None and volume.access.scope is Scope.SINGLE
+            if volume is not None and volume.access_mode.scope is AccessScope.SINGLE
             for status in volume.publish_status
             if status.state is PublishState.PUBLISHED
         ]
 
-    def why_unusable(self, task: Task) -> str:
+    def unusable_reason(self, task: Task) -> str:
         """Return why no node can have the volumes of `task`, whatever runs there, or ""."""
-        for mount in mounts(task.spec):
+        for mount in cluster_mounts(task.spec):
             if mount.source.startswith(GROUP):
                 if not any(self._candidates(mount, {})):
                     return f"volume {mount.source} has no member"
@@ -298,12 +302,12 @@ class VolumeSet:
             volume = self._volumes.get(self._ids.get(mount.source.lower(), ""))
             if volume is None:
                 return f"volume {mount.source} does not exist"
-            if text := problem(volume):
+            if text := unavailable_reason(volume):
                 return f"volume {volume.name} {text}"
         return ""
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._stirred)
 
     @property
@@ -333,10 +337,14 @@ class VolumeSet:
             status.state is PublishState.PUBLISHED and status.node_id not in nodes
             for status in volume.publish_status
         )
-        is_wanted_elsewhere = bool(nodes) and volume.access.scope is Scope.SINGLE
+        is_wanted_elsewhere = bool(nodes) and volume.access_mode.scope is AccessScope.SINGLE
         since = self._idle.pop(volume.id, now)
-        may_stay = is_idle and not is_wanted_elsewhere and not problem(volume)
+        may_stay = is_idle and not is_wanted_elsewhere and not unavailable_reason(volume)
         keep = may_stay and now < since + LINGER
         if keep:
             self._idle[volume.id] = since
-        tx.put(replace(volume, publish_status=needed(volume, nodes, node_of, keep=keep)))
+        tx.put(
+            replace(
+                volume, publish_status=desired_publish_status(volume, nodes, node_of, keep=keep)
+            )
+        )

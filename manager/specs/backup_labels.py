@@ -17,7 +17,7 @@ def is_off(value: str) -> bool:
     return _VALUES.get(value.strip().lower(), False)
 
 
-def is_left_out(mount: Mount, default: str = "on") -> bool:
+def is_excluded(mount: Mount, default: str = "on") -> bool:
     return is_off(_value(mount, default))
 
 

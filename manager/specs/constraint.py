@@ -99,10 +99,10 @@ def parse_all(texts: Iterable[str]) -> tuple[Constraint, ...]:
 
 def matches(constraints: Iterable[Constraint], node: Node) -> bool:
     """Whether `node` meets all constraints."""
-    return all(constraint.test(value_of(constraint.key, node)) for constraint in constraints)
+    return all(constraint.test(node_attribute(constraint.key, node)) for constraint in constraints)
 
 
-def fits(texts: Iterable[str], node: Node) -> bool:
+def are_satisfied(texts: Iterable[str], node: Node) -> bool:
     """Whether `node` meets all constraints of a spec. An invalid constraint is never met."""
     try:
         return matches(parse_all(texts), node)
@@ -110,7 +110,7 @@ def fits(texts: Iterable[str], node: Node) -> bool:
         return False
 
 
-def label_of(key: str, node: Node | None) -> str:
+def node_label(key: str, node: Node | None) -> str:
     """Return the value of a label of `node`, or "" if the node does not have the label.
 
     `key` is the full key of a constraint, such as "node.labels.disk".
@@ -144,7 +144,7 @@ def _known_keys() -> str:
     return ", ".join((*_KEYS, f"{NODE_LABEL}NAME or {ENGINE_LABEL}NAME"))
 
 
-def value_of(written: str, node: Node) -> str | None:
+def node_attribute(written: str, node: Node) -> str | None:
     """Return the value of `node` for a key, or None if a label is missing.
 
     In keys, the case of letters matters only for the names of labels.

@@ -36,14 +36,14 @@ class Cron(NamedTuple):
     fields: str
     zone: dt.tzinfo
 
-    def after(self, moment: dt.datetime) -> dt.datetime | None:
+    def next_after(self, moment: dt.datetime) -> dt.datetime | None:
         """Return the first time of the schedule after `moment`, in UTC, or None."""
         # In the hour that repeats when clocks are set back, the library also gives earlier times.
         local = CronSim(self.fields, moment.astimezone(self.zone))
         return next((t for one in local if (t := one.astimezone(dt.UTC)) > moment), None)
 
 
-def names_zone(text: str) -> bool:
+def has_time_zone(text: str) -> bool:
     """Whether the schedule `text` has a time zone."""
     return text.lstrip().upper().startswith(_ZONE)
 
@@ -52,7 +52,7 @@ def names_zone(text: str) -> bool:
 def parse(text: str) -> Cron:
     """Parse a schedule. Raises Invalid, also for a time that never occurs, such as 30 February."""
     words, shown = text.split(), repr(text[:80])
-    zone = _zone(words.pop(0)[len(_ZONE) :], shown) if names_zone(text) else dt.UTC
+    zone = _zone(words.pop(0)[len(_ZONE) :], shown) if has_time_zone(text) else dt.UTC
     joined = " ".join(words).lower()
     cron = Cron(_SHORT.get(joined, joined), zone)
     if cron.fields.count(" ") != 4:
@@ -64,7 +64,7 @@ def parse(text: str) -> Cron:
         if not _ITEM.fullmatch(item):
             raise Invalid(f"schedule {shown}: {item[:20]!r} is not a number, name, range or step")
     try:
-        first = cron.after(dt.datetime(2024, 1, 1, tzinfo=dt.UTC))
+        first = cron.next_after(dt.datetime(2024, 1, 1, tzinfo=dt.UTC))
     except CronSimError as error:
         raise Invalid(f"schedule {shown}: {str(error).lower()}; {_ALLOWED}") from error
     if first is None:

@@ -57,7 +57,7 @@ class UpdateRules:
     start_first: bool
 
 
-def duration(nanoseconds: int) -> dt.timedelta:
+def to_timedelta(nanoseconds: int) -> dt.timedelta:
     """Return `nanoseconds` as a timedelta, but at most a century."""
     century = 100 * 365 * 24 * 3600 * SECOND
     return dt.timedelta(microseconds=min(nanoseconds, century) / 1000)
@@ -69,13 +69,13 @@ def restart_rules(spec: TaskSpec) -> RestartRules:
     delay = RESTART_DELAY_NS if policy.delay is None else policy.delay
     return RestartRules(
         condition=policy.condition or "any",
-        delay=duration(delay),
+        delay=to_timedelta(delay),
         max_attempts=policy.max_attempts or 0,
-        window=duration(policy.window or 0),
+        window=to_timedelta(policy.window or 0),
     )
 
 
-def restart_rules_of(spec: ServiceSpec) -> RestartRules:
+def service_restart_rules(spec: ServiceSpec) -> RestartRules:
     """Return the restart policy that applies to a service, with the defaults of its kind.
 
     Stored specs have the condition "any" and 0 attempts where the user gave none. So a scheduled
@@ -96,8 +96,8 @@ def update_rules(config: UpdateConfig | None) -> UpdateRules:
     updated before a failure is noticed.
     """
     config = config or UpdateConfig()
-    delay = duration(config.delay)
-    monitor = duration(MONITOR_NS if config.monitor is None else config.monitor)
+    delay = to_timedelta(config.delay)
+    monitor = to_timedelta(MONITOR_NS if config.monitor is None else config.monitor)
     if delay and delay >= monitor:
         monitor = delay + dt.timedelta(seconds=1)
     return UpdateRules(
@@ -139,14 +139,16 @@ def with_default_order(spec: ServiceSpec) -> ServiceSpec:
     )
 
 
-def stop_time(spec: TaskSpec) -> dt.timedelta:
+def stop_timeout(spec: TaskSpec) -> dt.timedelta:
     """Return how long a node may take to stop a task of `spec`.
 
     With a route, requests in flight get one grace period before the stop signal, too.
     """
     grace = spec.container_spec.stop_grace_period if spec.container_spec is not None else None
-    periods = 2 if any(wish.target == routes.NETWORK_ID for wish in spec.networks) else 1
-    return duration(periods * (STOP_GRACE_NS if grace is None else grace))
+    periods = (
+        2 if any(attachment.target == routes.NETWORK_ID for attachment in spec.networks) else 1
+    )
+    return to_timedelta(periods * (STOP_GRACE_NS if grace is None else grace))
 
 
 def replicas(spec: ServiceSpec) -> int:
@@ -166,7 +168,7 @@ def with_defaults(service: Service) -> Service:
     spec = with_default_order(service.spec)
     endpoint = spec.endpoint_spec or EndpointSpec()
     task = task_with_defaults(spec.task_template)
-    attempts = restart_rules_of(spec).max_attempts
+    attempts = service_restart_rules(spec).max_attempts
     policy = replace(task.restart_policy or RestartPolicy(), max_attempts=attempts)
     full = replace(
         spec,
@@ -181,7 +183,7 @@ def with_defaults(service: Service) -> Service:
 def task_with_defaults(spec: TaskSpec) -> TaskSpec:
     """Return `spec` with its default values filled in.
 
-    `task_dirty.py` uses this function to compare specs.
+    `outdated_tasks.py` uses this function to compare specs.
     """
     container = spec.container_spec
     if container is not None:
@@ -218,7 +220,7 @@ def _config_with_defaults(config: UpdateConfig | None) -> UpdateConfig:
     )
 
 
-def publishes(spec: ServiceSpec) -> bool:
+def has_ingress_ports(spec: ServiceSpec) -> bool:
     """Whether a service publishes ports on every node."""
     ports = spec.endpoint_spec.ports if spec.endpoint_spec is not None else ()
     return any(port.publish_mode == "ingress" for port in ports)

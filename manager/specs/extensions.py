@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
-from common.docker import docker_values
+from common.docker import value_syntax
 from common.errors import Invalid
 from common.model import extension_labels, route_label
 from common.model.service import ServiceSpec
-from manager.specs import api_socket, cron
+from manager.specs import api_socket_labels, cron
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
@@ -63,7 +63,7 @@ HISTORY_MAX = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Schedule:
+class JobSchedule:
     """The schedule of a job.
 
     `overlap` decides what happens if the previous run has not ended when the next one is due.
@@ -76,7 +76,7 @@ class Schedule:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Target:
+class AutoscaleTarget:
     """The target use of one replica: a number of CPUs or bytes.
 
     With `percent`, the target is a percentage of the replica's limit or reservation.
@@ -87,7 +87,7 @@ class Target:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Autoscale:
+class AutoscalePolicy:
     """The range for the number of replicas, and the target use of one replica.
 
     Within this range, replicas are removed only if fewer would have been enough for the whole time
@@ -96,13 +96,13 @@ class Autoscale:
 
     least: int
     most: int
-    cpu: Target | None = None
-    memory: Target | None = None
+    cpu: AutoscaleTarget | None = None
+    memory: AutoscaleTarget | None = None
     cooldown: dt.timedelta = dt.timedelta(minutes=3)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Backup:
+class BackupSettings:
     """The schedule for backups of a service's volumes, and the job that creates them (`by`)."""
 
     cron: Cron
@@ -148,14 +148,14 @@ class ServiceExtensions:
     devices: tuple[str, ...] = ()
     privileged: bool = False
     rebalance: bool | None = None
-    schedule: Schedule | None = None
-    autoscale: Autoscale | None = None
+    schedule: JobSchedule | None = None
+    autoscale: AutoscalePolicy | None = None
     depends_on: tuple[Dependency, ...] = ()
     loss_grace: dt.timedelta = dt.timedelta()
     time_limit: dt.timedelta = dt.timedelta()
     publish_at: tuple[str, ...] = ()
     publish_over: bool = False
-    backup: Backup | None = None
+    backup: BackupSettings | None = None
     before_backup: str = ""
     backup_pause: dt.timedelta | None = None
     backup_check: str = ""
@@ -186,12 +186,12 @@ def parse_stored(spec: ServiceSpec) -> ServiceExtensions:
     such a label, and it must not stop the loops of the leader, which use this function.
     """
     try:
-        return read(spec)
+        return parse_labels(spec)
     except Invalid:
         return _NONE
 
 
-def read(spec: ServiceSpec) -> ServiceExtensions:
+def parse_labels(spec: ServiceSpec) -> ServiceExtensions:
     """Return the settings in the labels of `spec`. Raises Invalid."""
     found = {
         name: text for name, text in spec.labels.items() if name.startswith(extension_labels.PREFIX)
@@ -212,13 +212,13 @@ def _read(given: Mapping[str, str]) -> ServiceExtensions:
     values["schedule"] = _schedule(values)
     values["autoscale"] = _autoscale(values)
     values["backup"] = _backup(values)
-    values.pop("api", None)  # `api_socket.py` reads these labels
+    values.pop("api", None)  # `api_socket_labels.py` reads these labels
     return ServiceExtensions(**values)
 
 
-def check(spec: ServiceSpec) -> None:
+def validate_labels(spec: ServiceSpec) -> None:
     """Check the labels of `spec`, and whether they fit its kind of service. Raises Invalid."""
-    found = read(spec)
+    found = parse_labels(spec)
     if found.run_of:
         raise Invalid(f"label {extension_labels.RUN_OF} is only for the jobs of `shoal stack run`")
     _check_autoscale(spec)
@@ -228,7 +228,7 @@ def check(spec: ServiceSpec) -> None:
                 f"label {name} is for jobs, and this service is {spec.mode.name}: "
                 "use mode replicated-job or global-job"
             )
-    api_socket.check(spec)
+    api_socket_labels.check(spec)
     _check_backup(spec, found)
     _check_affinity(spec, found)
     ports = spec.endpoint_spec.ports if spec.endpoint_spec is not None else ()
@@ -290,7 +290,7 @@ def _check_autoscale(spec: ServiceSpec) -> None:
             )
 
 
-def _autoscale(values: dict[str, Any]) -> Autoscale | None:
+def _autoscale(values: dict[str, Any]) -> AutoscalePolicy | None:
     """Remove the values for autoscaling from `values`, and return them as one object, or None.
 
     Raises Invalid.
@@ -310,10 +310,10 @@ def _autoscale(values: dict[str, Any]) -> Autoscale | None:
             f"label {extension_labels.AUTOSCALE} has no target: give "
             f"{extension_labels.AUTOSCALE_CPU} or {extension_labels.AUTOSCALE_MEMORY}"
         )
-    return Autoscale(*found, **more)
+    return AutoscalePolicy(*found, **more)
 
 
-def _schedule(values: dict[str, Any]) -> Schedule | None:
+def _schedule(values: dict[str, Any]) -> JobSchedule | None:
     """Remove the values for the schedule from `values`, and return them as one object, or None.
 
     Raises Invalid.
@@ -325,10 +325,10 @@ def _schedule(values: dict[str, Any]) -> Schedule | None:
             f"label {extension_labels.SCHEDULE} is missing; set it to the time of the runs, "
             "such as '30 3 * * *'"
         )
-    return None if found is None else Schedule(found, **more)
+    return None if found is None else JobSchedule(found, **more)
 
 
-def _backup(values: dict[str, Any]) -> Backup | None:
+def _backup(values: dict[str, Any]) -> BackupSettings | None:
     """Remove the values for backups from `values`, and return them as one object, or None.
 
     Raises Invalid.
@@ -343,29 +343,29 @@ def _backup(values: dict[str, Any]) -> Backup | None:
         raise Invalid(
             f"label {extension_labels.BACKUP_BY} is missing; set it to the job that makes backups"
         )
-    return None if cron is None else Backup(cron, by)
+    return None if cron is None else BackupSettings(cron, by)
 
 
-def text(name: str, text: str) -> str:
+def parse_nonempty(name: str, text: str) -> str:
     """Return the label's text. Raises Invalid if it is empty."""
     if not text:
         raise Invalid(f"label {name} is empty; give it a value, or remove it")
     return text
 
 
-def has_newer_times(labels: Mapping[str, str]) -> bool:
+def uses_new_time_syntax(labels: Mapping[str, str]) -> bool:
     """Whether a schedule or a duration in `labels` has a form that release 0.2.0 cannot read."""
     schedules = (extension_labels.SCHEDULE, extension_labels.BACKUP)
     durations = (extension_labels.LOSS_GRACE, extension_labels.AUTOSCALE_COOLDOWN)
-    return any(cron.names_zone(labels.get(name, "")) for name in schedules) or any(
+    return any(cron.has_time_zone(labels.get(name, "")) for name in schedules) or any(
         _NEWER_DURATION.search(labels.get(name, "")) for name in durations
     )
 
 
-def duration(name: str, text: str) -> dt.timedelta:
+def parse_duration_label(name: str, text: str) -> dt.timedelta:
     """Parse a duration such as 1m30s. Raises Invalid."""
     try:
-        seconds = docker_values.duration(text) / 1e9
+        seconds = value_syntax.parse_duration(text) / 1e9
     except Invalid:
         raise Invalid(
             f"label {name} = {text[:80]!r} is not a duration; write 30s, 1m30s or 2h"
@@ -375,7 +375,7 @@ def duration(name: str, text: str) -> dt.timedelta:
     return dt.timedelta(seconds=seconds)
 
 
-def dependencies(name: str, text: str) -> tuple[Dependency, ...]:
+def parse_dependencies(name: str, text: str) -> tuple[Dependency, ...]:
     """Parse dependencies such as db:healthy,migrate:completed. Raises Invalid."""
     found: dict[str, Dependency] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
@@ -392,7 +392,7 @@ def dependencies(name: str, text: str) -> tuple[Dependency, ...]:
     return tuple(found.values())
 
 
-def affinities(name: str, text: str) -> tuple[ServiceAffinity, ...]:
+def parse_affinities(name: str, text: str) -> tuple[ServiceAffinity, ...]:
     """Parse services and zones such as db,cache:node.labels.zone. Raises Invalid."""
     found: dict[ServiceAffinity, None] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
@@ -409,14 +409,14 @@ def affinities(name: str, text: str) -> tuple[ServiceAffinity, ...]:
     return tuple(found)
 
 
-def volume_policy(name: str, text: str) -> str:
+def parse_volume_policy(name: str, text: str) -> str:
     """Check whether tasks wait for the home of their volumes. Raises Invalid."""
     if text not in ("home", "anywhere"):
         raise Invalid(f"label {name} = {text[:80]!r} is not known; use home or anywhere")
     return text
 
 
-def volume_use(name: str, text: str) -> str:
+def parse_volume_use(name: str, text: str) -> str:
     """Check how a service uses its volumes. Raises Invalid."""
     if text not in ("home", "anywhere", "per-node", "shared"):
         raise Invalid(
@@ -425,36 +425,36 @@ def volume_use(name: str, text: str) -> str:
     return text
 
 
-def pause_limit(name: str, text: str) -> dt.timedelta:
+def parse_pause_limit(name: str, text: str) -> dt.timedelta:
     """Parse how long a backup may pause a service. Raises Invalid."""
-    if (limit := duration(name, text)) > dt.timedelta(minutes=10):
+    if (limit := parse_duration_label(name, text)) > dt.timedelta(minutes=10):
         raise Invalid(f"label {name} = {text[:80]!r} is too long; use 10m at most")
     return limit
 
 
-def check_kind(name: str, text: str) -> str:
+def parse_backup_check(name: str, text: str) -> str:
     """Check what a check of a backup does with a service. Raises Invalid."""
     if text not in ("start", "files"):
         raise Invalid(f"label {name} = {text[:80]!r} is not known; use start or files")
     return text
 
 
-def route_timeout(name: str, text: str) -> int:
+def parse_route_timeout(name: str, text: str) -> int:
     """Parse the timeout of a route, and return it in seconds, rounded up. Raises Invalid."""
-    seconds = duration(name, text).total_seconds()
+    seconds = parse_duration_label(name, text).total_seconds()
     if not 1 <= seconds <= 24 * 3600:
         raise Invalid(f"label {name} = {text[:80]!r} is out of range; use 1s to 24h")
     return math.ceil(seconds)
 
 
-def strategy(name: str, text: str) -> bool:
+def is_pack_strategy(name: str, text: str) -> bool:
     """Whether the strategy is "pack". Raises Invalid if it is unknown."""
     if text not in STRATEGIES:
         raise Invalid(f"label {name} = {text[:80]!r} is not known; use {' or '.join(STRATEGIES)}")
     return text == "pack"
 
 
-def devices(name: str, text: str) -> tuple[str, ...]:
+def parse_devices(name: str, text: str) -> tuple[str, ...]:
     """Parse devices such as /dev/fuse,/dev/a:/dev/b:rw. Raises Invalid."""
     found = tuple(dict.fromkeys(filter(None, (part.strip() for part in text.split(",")))))
     for part in found:
@@ -466,7 +466,7 @@ def devices(name: str, text: str) -> tuple[str, ...]:
     return found
 
 
-def ranges(name: str, text: str) -> tuple[str, ...]:
+def parse_ip_ranges(name: str, text: str) -> tuple[str, ...]:
     """Parse address ranges such as 10.0.0.0/8,192.0.2.1. Raises Invalid."""
     # A scope id may be any text, and has no place in a range.
     text = re.sub(r"(?<=[0-9a-fA-F:])%[^/,]*", "", text)
@@ -482,7 +482,7 @@ def ranges(name: str, text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(found))
 
 
-def candidates(spec: ServiceSpec, name: str) -> list[str]:
+def candidate_service_names(spec: ServiceSpec, name: str) -> list[str]:
     """Return the lower-case names of the services to which `name` may refer.
 
     Compose files write `name` without the name of the stack. So the service of the same stack comes
@@ -492,19 +492,19 @@ def candidates(spec: ServiceSpec, name: str) -> list[str]:
     return [each.lower() for each in ((f"{stack}_{name}", name) if stack else (name,))]
 
 
-def switch(name: str, text: str) -> bool:
+def parse_on_off(name: str, text: str) -> bool:
     """Parse "on" or "off". Raises Invalid."""
     if text not in ("on", "off"):
         raise Invalid(f"label {name} = {text[:80]!r} is not known; use on or off")
     return text == "on"
 
 
-def schedule(name: str, text: str) -> Cron:
+def parse_schedule(name: str, text: str) -> Cron:
     """Parse a cron expression. Raises Invalid."""
     return cron.parse(text)
 
 
-def bounds(name: str, text: str) -> tuple[int, int]:
+def parse_replica_range(name: str, text: str) -> tuple[int, int]:
     """Parse a range of numbers such as 2-10. Raises Invalid."""
     found = re.fullmatch(r"(\d{1,6})-(\d{1,6})", text)
     least, most = map(int, found.groups()) if found else (0, 0)
@@ -516,7 +516,7 @@ def bounds(name: str, text: str) -> tuple[int, int]:
     return least, most
 
 
-def target(name: str, text: str) -> Target:
+def parse_autoscale_target(name: str, text: str) -> AutoscaleTarget:
     """Parse CPUs such as 0.5, bytes such as 200m, or a percentage such as 60%. Raises Invalid."""
     found = _TARGET.fullmatch(text.lower())
     units = _SIZES if name == extension_labels.AUTOSCALE_MEMORY else {"": 1}
@@ -524,18 +524,18 @@ def target(name: str, text: str) -> Target:
         example = "200m" if name == extension_labels.AUTOSCALE_MEMORY else "0.5"
         raise Invalid(f"label {name} = {text[:80]!r} is not valid; write {example} or 60%")
     if found[2] == "%":
-        return Target(float(found[1]), percent=True)
-    return Target(float(found[1]) * units[found[2]])
+        return AutoscaleTarget(float(found[1]), percent=True)
+    return AutoscaleTarget(float(found[1]) * units[found[2]])
 
 
-def overlap(name: str, text: str) -> str:
+def parse_overlap_policy(name: str, text: str) -> str:
     """Check the rule for overlapping runs of a job. Raises Invalid."""
     if text not in OVERLAPS:
         raise Invalid(f"label {name} = {text[:80]!r} is not known; use {', '.join(OVERLAPS)}")
     return text
 
 
-def history(name: str, text: str) -> int:
+def parse_history_limit(name: str, text: str) -> int:
     """Parse the number of earlier runs of a job to keep. Raises Invalid."""
     if not re.fullmatch(r"\d{1,3}", text) or int(text) > HISTORY_MAX:
         raise Invalid(f"label {name} = {text[:80]!r} is not a number from 0 to {HISTORY_MAX}")
@@ -551,46 +551,46 @@ _PLACING = (
     extension_labels.VOLUMES,
 )
 _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
-    extension_labels.DEPENDS_ON: ("depends_on", dependencies),
-    extension_labels.LOSS_GRACE: ("loss_grace", duration),
-    extension_labels.AUTOSCALE: ("bounds", bounds),
-    extension_labels.AUTOSCALE_CPU: ("cpu", target),
-    extension_labels.AUTOSCALE_MEMORY: ("memory", target),
-    extension_labels.AUTOSCALE_COOLDOWN: ("cooldown", duration),
-    extension_labels.SCHEDULE: ("cron", schedule),
-    extension_labels.SCHEDULE_OVERLAP: ("overlap", overlap),
-    extension_labels.SCHEDULE_HISTORY: ("history", history),
-    extension_labels.TIME_LIMIT: ("time_limit", duration),
-    extension_labels.REBALANCE: ("rebalance", switch),
-    extension_labels.NEAR: ("near", affinities),
-    extension_labels.NEAR_PREFERRED: ("near_preferred", affinities),
-    extension_labels.APART: ("apart", affinities),
-    extension_labels.APART_PREFERRED: ("apart_preferred", affinities),
-    extension_labels.STRATEGY: ("pack", strategy),
-    extension_labels.DEVICES: ("devices", devices),
-    extension_labels.PRIVILEGED: ("privileged", switch),
-    extension_labels.API: ("api", text),
-    extension_labels.API_STACKS: ("api", text),
-    extension_labels.PUBLISH_AT: ("publish_at", ranges),
-    extension_labels.PUBLISH_OVER: ("publish_over", switch),
-    extension_labels.BACKUP: ("backup_cron", schedule),
-    extension_labels.BACKUP_BY: ("backup_by", text),
-    extension_labels.BACKUP_BEFORE: ("before_backup", text),
-    extension_labels.BACKUP_PAUSE: ("backup_pause", pause_limit),
-    extension_labels.BACKUP_CHECK: ("backup_check", check_kind),
-    extension_labels.BACKUP_RESTORE: ("restore", text),
-    extension_labels.BACKUP_OF: ("backup_of", text),
-    extension_labels.RUN_OF: ("run_of", text),
-    extension_labels.SOURCES: ("sources", text),
-    extension_labels.VOLUMES: ("volumes", volume_use),
-    extension_labels.VOLUMES_WITH: ("volumes_with", text),
+    extension_labels.DEPENDS_ON: ("depends_on", parse_dependencies),
+    extension_labels.LOSS_GRACE: ("loss_grace", parse_duration_label),
+    extension_labels.AUTOSCALE: ("bounds", parse_replica_range),
+    extension_labels.AUTOSCALE_CPU: ("cpu", parse_autoscale_target),
+    extension_labels.AUTOSCALE_MEMORY: ("memory", parse_autoscale_target),
+    extension_labels.AUTOSCALE_COOLDOWN: ("cooldown", parse_duration_label),
+    extension_labels.SCHEDULE: ("cron", parse_schedule),
+    extension_labels.SCHEDULE_OVERLAP: ("overlap", parse_overlap_policy),
+    extension_labels.SCHEDULE_HISTORY: ("history", parse_history_limit),
+    extension_labels.TIME_LIMIT: ("time_limit", parse_duration_label),
+    extension_labels.REBALANCE: ("rebalance", parse_on_off),
+    extension_labels.NEAR: ("near", parse_affinities),
+    extension_labels.NEAR_PREFERRED: ("near_preferred", parse_affinities),
+    extension_labels.APART: ("apart", parse_affinities),
+    extension_labels.APART_PREFERRED: ("apart_preferred", parse_affinities),
+    extension_labels.STRATEGY: ("pack", is_pack_strategy),
+    extension_labels.DEVICES: ("devices", parse_devices),
+    extension_labels.PRIVILEGED: ("privileged", parse_on_off),
+    extension_labels.API: ("api", parse_nonempty),
+    extension_labels.API_STACKS: ("api", parse_nonempty),
+    extension_labels.PUBLISH_AT: ("publish_at", parse_ip_ranges),
+    extension_labels.PUBLISH_OVER: ("publish_over", parse_on_off),
+    extension_labels.BACKUP: ("backup_cron", parse_schedule),
+    extension_labels.BACKUP_BY: ("backup_by", parse_nonempty),
+    extension_labels.BACKUP_BEFORE: ("before_backup", parse_nonempty),
+    extension_labels.BACKUP_PAUSE: ("backup_pause", parse_pause_limit),
+    extension_labels.BACKUP_CHECK: ("backup_check", parse_backup_check),
+    extension_labels.BACKUP_RESTORE: ("restore", parse_nonempty),
+    extension_labels.BACKUP_OF: ("backup_of", parse_nonempty),
+    extension_labels.RUN_OF: ("run_of", parse_nonempty),
+    extension_labels.SOURCES: ("sources", parse_nonempty),
+    extension_labels.VOLUMES: ("volumes", parse_volume_use),
+    extension_labels.VOLUMES_WITH: ("volumes_with", parse_nonempty),
     extension_labels.ROUTE: ("routes", route_label.parse),
-    extension_labels.ROUTE_CERT: ("cert", text),
-    extension_labels.ROUTE_REDIRECT: ("redirect", route_label.hosts),
-    extension_labels.ROUTE_STRIP: ("strip", switch),
-    extension_labels.ROUTE_PASSWORD: ("password", text),
-    extension_labels.ROUTE_TIMEOUT: ("timeout_s", route_timeout),
-    extension_labels.ROUTE_CHECK: ("check", route_label.check),
-    extension_labels.ROUTE_TRUSTED: ("trusted", ranges),
-    extension_labels.OPEN_TO: ("open_to", text),
+    extension_labels.ROUTE_CERT: ("cert", parse_nonempty),
+    extension_labels.ROUTE_REDIRECT: ("redirect", route_label.parse_hosts),
+    extension_labels.ROUTE_STRIP: ("strip", parse_on_off),
+    extension_labels.ROUTE_PASSWORD: ("password", parse_nonempty),
+    extension_labels.ROUTE_TIMEOUT: ("timeout_s", parse_route_timeout),
+    extension_labels.ROUTE_CHECK: ("check", route_label.parse_check_path),
+    extension_labels.ROUTE_TRUSTED: ("trusted", parse_ip_ranges),
+    extension_labels.OPEN_TO: ("open_to", parse_nonempty),
 }

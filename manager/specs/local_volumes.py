@@ -14,10 +14,11 @@ from common.model.mounts import Mount
 from common.model.node import Node, NodeDescription
 from common.model.service import Service, ServiceSpec
 from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
-from common.model.task_template import context, expand_source
-from common.model.volume import is_path, path_name
+from common.model.task_template import build_template_context, expand_mount_source
+from common.model.volume import bind_record_name as path_name
+from common.model.volume import is_bind_record_name
 from manager.specs import defaults, extensions
-from manager.specs.task_dirty import constraints
+from manager.specs.outdated_tasks import constraints
 
 # Values of the label shoal.volumes
 HOME, ANYWHERE, PER_NODE, SHARED = "home", "anywhere", "per-node", "shared"
@@ -29,7 +30,7 @@ _OF_THE_SYSTEM = (
 _DOCKER_VOLUMES = "/var/lib/docker/volumes/"  # the directories below it do have data
 
 
-class Scope(enum.Enum):
+class VolumeScope(enum.Enum):
     """Which tasks of a service get the same name for a volume."""
 
     SERVICE = enum.auto()  # all of them: data
@@ -42,7 +43,7 @@ class NamedVolume(msgspec.Struct, frozen=True):
     """A named volume of a task. `is_plain`: the mount gives it neither options nor a driver."""
 
     name: str
-    scope: Scope
+    scope: VolumeScope
     is_plain: bool
 
 
@@ -62,7 +63,7 @@ def has_local_data(spec: TaskSpec) -> bool:
     )
 
 
-def volumes_of(
+def task_volumes(
     service: Service, slot: int, spec: TaskSpec | None = None, node: Node | None = None
 ) -> list[NamedVolume]:
     """Return the named volumes of the task in `slot`, which is 0 in a global service.
@@ -79,7 +80,7 @@ def volumes_of(
     return list(found.values())
 
 
-def most_tasks(service: Service) -> int:
+def max_concurrent_tasks(service: Service) -> int:
     """Return how many tasks a replicated service or job may have at a time."""
     if (autoscale := extensions.parse_stored(service.spec).autoscale) is not None:
         return autoscale.most
@@ -87,7 +88,7 @@ def most_tasks(service: Service) -> int:
     return (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)
 
 
-def data_binds(spec: TaskSpec, *, read_only: bool = False) -> Iterator[Mount]:
+def data_bind_mounts(spec: TaskSpec, *, read_only: bool = False) -> Iterator[Mount]:
     """Yield the bind mounts in which tasks may keep data, or read it. Sources may be templates."""
     for mount in spec.container_spec.mounts if spec.container_spec is not None else ():
         path = mount.source.rstrip("/")
@@ -98,24 +99,24 @@ def data_binds(spec: TaskSpec, *, read_only: bool = False) -> Iterator[Mount]:
 
 
 def _paths(spec: TaskSpec) -> Iterator[Mount]:
-    return (mount for mount in data_binds(spec) if "{{" not in mount.source)
+    return (mount for mount in data_bind_mounts(spec) if "{{" not in mount.source)
 
 
-def has_paths(spec: TaskSpec) -> bool:
+def has_data_binds(spec: TaskSpec) -> bool:
     return any(_paths(spec))
 
 
 def _path_name(service: Service, mount: Mount) -> str:
-    return path_of(service, mount.source)
+    return bind_record_name(service, mount.source)
 
 
-def path_of(service: Service, path: str) -> str:
+def bind_record_name(service: Service, path: str) -> str:
     """Return the name of the record that `service` has for a directory of its node."""
     owner = service.spec.labels.get(extension_labels.STACK) or service.spec.name
     return path_name(owner.lower(), path.rstrip("/"))
 
 
-def paths_of(service: Service, spec: TaskSpec | None = None) -> list[str]:
+def bind_record_names(service: Service, spec: TaskSpec | None = None) -> list[str]:
     """Return the names of the records for the directories to which bind mounts let it write."""
     if service.spec.mode.is_job:
         return []
@@ -123,27 +124,31 @@ def paths_of(service: Service, spec: TaskSpec | None = None) -> list[str]:
     return list(dict.fromkeys(_path_name(service, mount) for mount in found))
 
 
-def names_of(service: Service) -> list[str]:
+def volume_record_names(service: Service) -> list[str]:
     """Return the paths, and the plain volumes of all slots, unless they are named after nodes."""
-    slots = slots_of(service)
+    slots = initial_slots(service)
     if not any("{{" in mount.source for mount in volume_mounts(service.spec.task_template)):
         slots = slots[:1]
-    found = (volume for slot in slots for volume in volumes_of(service, slot))
-    names = (v.name for v in found if v.is_plain and v.scope in (Scope.SERVICE, Scope.SLOT))
-    return [*dict.fromkeys(names), *paths_of(service)]
+    found = (volume for slot in slots for volume in task_volumes(service, slot))
+    names = (
+        v.name for v in found if v.is_plain and v.scope in (VolumeScope.SERVICE, VolumeScope.SLOT)
+    )
+    return [*dict.fromkeys(names), *bind_record_names(service)]
 
 
-def mounts_of(service: Service, name: str, slot: int, spec: TaskSpec | None = None) -> list[Mount]:
+def mounts_of_volume(
+    service: Service, name: str, slot: int, spec: TaskSpec | None = None
+) -> list[Mount]:
     """Return the mounts by which the task in `slot` has the volume or directory `name`."""
     spec = spec or service.spec.task_template
-    if is_path(name):
+    if is_bind_record_name(name):
         return [mount for mount in _paths(spec) if _path_name(service, mount) == name]
     return [m for m in volume_mounts(spec) if _name(m.source, service, slot, None)[0] == name]
 
 
-def by_target(service: Service) -> dict[str, str]:
+def sources_by_target(service: Service) -> dict[str, str]:
     """Return path in the container -> volume or directory, for the first slot."""
-    spec, slot = service.spec.task_template, slots_of(service)[0]
+    spec, slot = service.spec.task_template, initial_slots(service)[0]
     found = {m.target: _name(m.source, service, slot, None)[0] for m in volume_mounts(spec)}
     return found | {mount.target: _path_name(service, mount) for mount in _paths(spec)}
 
@@ -152,67 +157,67 @@ def find(service: Service, name: str, spec: TaskSpec | None = None) -> NamedVolu
     """Return the volume `name` as tasks of `service` have it, unless it is named after a node."""
     if spec is not None and spec is not service.spec.task_template:
         service = replace(service, spec=replace(service.spec, task_template=spec))
-    slot = slot_with(service, name)
-    found = volumes_of(service, slot) if slot is not None else ()
+    slot = first_slot_mounting(service, name)
+    found = task_volumes(service, slot) if slot is not None else ()
     return next((volume for volume in found if volume.name == name), None)
 
 
-def scope_of(service: Service, name: str, spec: TaskSpec | None = None) -> Scope:
+def volume_scope(service: Service, name: str, spec: TaskSpec | None = None) -> VolumeScope:
     found = find(service, name, spec)
-    return found.scope if found is not None else Scope.NODE
+    return found.scope if found is not None else VolumeScope.NODE
 
 
 def is_on_each_node(service: Service, name: str, spec: TaskSpec | None = None) -> bool:
     """Whether the spec itself says that the tasks with `name` need no certain node."""
-    if not slots_of(service)[0]:
+    if not initial_slots(service)[0]:
         return True
     label = extensions.parse_stored(service.spec).volumes
-    is_apart = label in (PER_NODE, ANYWHERE) and most_tasks(service) > 1
-    if is_path(name):
+    is_apart = label in (PER_NODE, ANYWHERE) and max_concurrent_tasks(service) > 1
+    if is_bind_record_name(name):
         return is_apart or label == PER_NODE
     found = find(service, name, spec)
-    if found is None or not found.is_plain or found.scope in (Scope.NODE, Scope.TASK):
+    if found is None or not found.is_plain or found.scope in (VolumeScope.NODE, VolumeScope.TASK):
         return True
-    return is_apart and found.scope is Scope.SERVICE
+    return is_apart and found.scope is VolumeScope.SERVICE
 
 
-def slots_of(service: Service) -> range:
+def initial_slots(service: Service) -> range:
     """Return the slots that `service` fills first; at least one. A global service has only 0."""
     if service.spec.mode.global_ is not None or service.spec.mode.global_job is not None:
         return range(1)
     return range(1, max(defaults.replicas(service.spec), 1) + 1)
 
 
-def slot_with(service: Service, volume: str, node: Node | None = None) -> int | None:
+def first_slot_mounting(service: Service, volume: str, node: Node | None = None) -> int | None:
     """Return the first slot whose tasks mount `volume` on `node`, or None if there is none.
 
     The slot may be empty now: `data-7` belongs to slot 7, also while there are three replicas.
     """
     sources = [mount.source for mount in volume_mounts(service.spec.task_template)]
-    slots = slots_of(service)
+    slots = initial_slots(service)
     if not any("{{" in source for source in sources):
         return slots[0] if volume in sources else None
     named = map(int, re.findall(r"[1-9]\d{0,8}", volume)) if slots[0] else ()
     for slot in (slots[0], *named, *slots[1:_SLOTS_TRIED]):
-        if any(found.name == volume for found in volumes_of(service, slot, node=node)):
+        if any(found.name == volume for found in task_volumes(service, slot, node=node)):
             return slot
     return None
 
 
-def not_in_backups(service: Service) -> dict[str, str]:
+def excluded_from_backups(service: Service) -> dict[str, str]:
     """Return the volumes of the first slot that a backup job cannot find, each with the reason."""
-    spec, slots = service.spec.task_template, slots_of(service)
+    spec, slots = service.spec.task_template, initial_slots(service)
     keys = (text.partition("==")[0].strip().lower() for text in constraints(spec))
     is_on_one_node = any(key in ("node.id", "node.hostname") for key in keys)
     is_one = len(slots) == 1 and extensions.parse_stored(service.spec).autoscale is None
     found = {}
-    for volume in volumes_of(service, slots[0]):
+    for volume in task_volumes(service, slots[0]):
         name = volume.name
-        if volume.scope is Scope.TASK:
+        if volume.scope is VolumeScope.TASK:
             found[name] = f"each task has a new volume {name}; give it a name that stays"
         elif ".Node.Labels" in name:
             found[name] = f"the name of volume {name} depends on labels of its node"
-        elif volume.scope is Scope.SLOT and not (is_one or is_on_one_node):
+        elif volume.scope is VolumeScope.SLOT and not (is_one or is_on_one_node):
             found[name] = (
                 f"each replica has its own volume, such as {name}, and a restore needs all on one "
                 "node; use one service for each replica, or a constraint node.hostname==NODE"
@@ -220,10 +225,10 @@ def not_in_backups(service: Service) -> dict[str, str]:
     return found
 
 
-def backup_obstacle(service: Service) -> str:
+def backup_blocker(service: Service) -> str:
     """Return why a backup job would find none of the volumes of `service`, or ""."""
-    reasons = list(not_in_backups(service).values())
-    is_empty = len(reasons) == len(volumes_of(service, slots_of(service)[0]))
+    reasons = list(excluded_from_backups(service).values())
+    is_empty = len(reasons) == len(task_volumes(service, initial_slots(service)[0]))
     return reasons[0] if reasons and is_empty else ""
 
 
@@ -234,10 +239,10 @@ _ONE, _OTHER = (
 )
 
 
-def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[str, Scope]:
+def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[str, VolumeScope]:
     """Fill in a template, and find out what it depends on by filling in other values."""
     if "{{" not in source:
-        return source, Scope.SERVICE
+        return source, VolumeScope.SERVICE
     if node is not None:
         return _filled_in(source, service, slot, node)
     labels = tuple(service.spec.labels.items())
@@ -247,12 +252,14 @@ def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[
 @functools.lru_cache(maxsize=1024)  # each rule asks again, and an answer renders five templates
 def _for_any_node(
     source: str, id: str, name: str, labels: tuple[tuple[str, str], ...], slot: int
-) -> tuple[str, Scope]:
+) -> tuple[str, VolumeScope]:
     service = Service(id=id, spec=ServiceSpec(name=name, labels=dict(labels)))
     return _filled_in(source, service, slot, None)
 
 
-def _filled_in(source: str, service: Service, slot: int, node: Node | None) -> tuple[str, Scope]:
+def _filled_in(
+    source: str, service: Service, slot: int, node: Node | None
+) -> tuple[str, VolumeScope]:
     def filled(slot: int = slot, node: Node = node or _ONE, id: str = "one") -> str:
         task = Task(
             id=id,
@@ -265,18 +272,18 @@ def _filled_in(source: str, service: Service, slot: int, node: Node | None) -> t
             status=TaskStatus(state=TaskState.NEW),
             desired_state=TaskState.RUNNING,
         )
-        return expand_source(source, context(task, node.description))
+        return expand_mount_source(source, build_template_context(task, node.description))
 
     try:
         name = filled()
         if name != filled(id="other"):
-            return source, Scope.TASK
+            return source, VolumeScope.TASK
         if ".Node.Labels" in source:
-            return source, Scope.NODE
+            return source, VolumeScope.NODE
         if name != filled(node=_OTHER):
-            return (name if node is not None else source), Scope.NODE
+            return (name if node is not None else source), VolumeScope.NODE
         neighbours = [other for other in (slot - 1, slot + 1) if slot and other]
         is_own = bool(neighbours) and all(filled(other) != name for other in neighbours)
     except Invalid:  # the node rejects the task with the same error
-        return source, Scope.TASK
-    return name, Scope.SLOT if is_own else Scope.SERVICE
+        return source, VolumeScope.TASK
+    return name, VolumeScope.SLOT if is_own else VolumeScope.SERVICE

@@ -28,7 +28,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(ServiceSpec)
 
 
-def first(by: str, now: dt.datetime) -> Revision | None:
+def initial_revision(by: str, now: dt.datetime) -> Revision | None:
     """Return the revision to store in a new service."""
     return Revision(number=1, at=now, cause="create", by=by) if by else None
 
@@ -43,19 +43,19 @@ def with_revision(
     """
     if replace(spec, mode=service.spec.mode) == service.spec:
         return replace(service, spec=spec)
-    old = present(service)
+    old = current_revision(service)
     kept = (*service.revisions, replace(old, packed=_pack(service.spec)))
     number = Revision(number=old.number + 1, at=now, cause=cause, by=by)
     return replace(service, spec=spec, revision=number, revisions=_newest(kept))
 
 
-def with_earlier_specs(service: Service, change: Callable[[ServiceSpec], ServiceSpec]) -> Service:
+def map_previous_specs(service: Service, change: Callable[[ServiceSpec], ServiceSpec]) -> Service:
     """Return `service` with `change` applied to the spec of each earlier revision."""
     kept = (replace(one, packed=_pack(change(_unpack(one)))) for one in service.revisions)
     return replace(service, revisions=_newest(tuple(kept)))
 
 
-def present(service: Service) -> Revision:
+def current_revision(service: Service) -> Revision:
     """Return the current revision of `service`."""
     if service.revision is not None:
         return service.revision
@@ -65,7 +65,7 @@ def present(service: Service) -> Revision:
 def history(service: Service) -> list[tuple[Revision, ServiceSpec]]:
     """Return the current revision and the earlier ones with their specs, newest first."""
     earlier = [(one, _unpack(one)) for one in service.revisions]
-    return [(present(service), service.spec), *reversed(earlier)]
+    return [(current_revision(service), service.spec), *reversed(earlier)]
 
 
 def since_last_change(service: Service) -> list[Revision]:
@@ -73,18 +73,18 @@ def since_last_change(service: Service) -> list[Revision]:
 
     Forced restarts, and new versions of secrets and configs, do not count as changes.
     """
-    wanted, found = unversioned(service.spec.task_template), [present(service)]
+    wanted, found = strip_versions(service.spec.task_template), [current_revision(service)]
     for one in reversed(service.revisions):
         spec = _unpack(one)
         rest = replace(spec, task_template=service.spec.task_template, mode=service.spec.mode)
-        is_same = rest == service.spec and unversioned(spec.task_template) == wanted
+        is_same = rest == service.spec and strip_versions(spec.task_template) == wanted
         if not is_same or found[0].cause == FAILED_UPDATE:
             break
         found.insert(0, one)
     return found
 
 
-def unversioned(spec: TaskSpec) -> TaskSpec:
+def strip_versions(spec: TaskSpec) -> TaskSpec:
     """Return `spec` without its count of forced restarts, and the ids of secrets and configs."""
     if (container := spec.container_spec) is not None:
         container = replace(
@@ -95,7 +95,7 @@ def unversioned(spec: TaskSpec) -> TaskSpec:
     return replace(spec, container_spec=container, force_update=0)
 
 
-def spec_before(service: Service) -> ServiceSpec | None:
+def spec_before_update(service: Service) -> ServiceSpec | None:
     """Return the spec from before the last update or rollback, or None if it is not known."""
     status = service.update_status
     if service.previous_spec is None and status is not None and "rollback" in status.state:
@@ -104,9 +104,9 @@ def spec_before(service: Service) -> ServiceSpec | None:
     return service.previous_spec
 
 
-def spec_of(service: Service, number: int) -> ServiceSpec:
+def spec_at_revision(service: Service, number: int) -> ServiceSpec:
     """Return the spec of an earlier revision. Raises Invalid."""
-    name, now = service.spec.name, present(service).number
+    name, now = service.spec.name, current_revision(service).number
     if number == now:
         raise Invalid(f"service {name} is in revision {number} already; name an earlier one")
     for one in service.revisions:
@@ -116,7 +116,7 @@ def spec_of(service: Service, number: int) -> ServiceSpec:
     raise Invalid(f"service {name} has no earlier revision {number}; kept: {kept}")
 
 
-def restored_spec(service: Service, spec: ServiceSpec) -> ServiceSpec:
+def rollback_spec(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec that `service` gets when it is rolled back to the earlier `spec`.
 
     If `spec` is autoscaled, the service keeps its current number of replicas, because the load may

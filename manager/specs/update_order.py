@@ -17,7 +17,7 @@ def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
     return not spec.mode.is_job and defaults.update_rules(config).start_first
 
 
-def starts_first(service: Service, *, rollback: bool = False) -> bool:
+def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     """Whether an update, or a rollback, stops an old task only after the new one runs."""
     return requests_start_first(service.spec, rollback=rollback) and not database_volume(service)
 
@@ -30,8 +30,8 @@ def database_volume(service: Service) -> str:
     if extensions.parse_stored(service.spec).volumes == local_volumes.SHARED:
         return ""
     sources = {mount.source for mount in container.mounts if not mount.read_only}
-    per_task = local_volumes.Scope.TASK
-    sources -= {v.name for v in local_volumes.volumes_of(service, 1) if v.scope is per_task}
+    per_task = local_volumes.VolumeScope.TASK
+    sources -= {v.name for v in local_volumes.task_volumes(service, 1) if v.scope is per_task}
     return next((source for source in _database_sources(service) if source in sources), "")
 
 

@@ -20,8 +20,8 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
-from common.wire.messagepack import UNREADABLE, array
-from manager.store.new_fields import check_release
+from common.wire.messagepack import UNREADABLE, encode_array
+from manager.store.new_fields import check_cluster_release
 from manager.store.tables import BY_NAME, Tables
 
 PUT = 1
@@ -63,7 +63,7 @@ class Delete(msgspec.Struct, frozen=True, gc=False):
 Change = Put | Delete
 
 
-class BadEntry(ShoalError):
+class UnreadableEntry(ShoalError):
     """A log entry or a snapshot cannot be read: it is damaged, or a later release wrote it."""
 
 
@@ -104,62 +104,64 @@ def encode_delete(kind: type[Object], id: str) -> bytes:
 
 def encode_entry(changes: list[bytes]) -> bytes:
     """Return an entry that consists of these encoded changes."""
-    return array(changes, len(changes))
+    return encode_array(changes, len(changes))
 
 
 def decode_entry(data: bytes) -> list[Change]:
     """Return the changes in an entry.
 
-    Raises BadEntry, or NewerCluster if the cluster uses a later release than this daemon.
+    Raises UnreadableEntry, or ClusterTooNew if the cluster uses a later release than this daemon.
     """
     try:
         return [_decode(*parts) for parts in _entry_decoder.decode(data)]
     except (*UNREADABLE, KeyError) as error:
-        raise BadEntry(f"an entry of the log cannot be read: {error!r}") from error
+        raise UnreadableEntry(f"an entry of the log cannot be read: {error!r}") from error
 
 
 def _decode(action: int, kind: str, body: msgspec.Raw) -> Change:
     if action == PUT:
         object = _object_decoders[kind].decode(body)
         if kind == _CLUSTER:
-            check_release(object)
+            check_cluster_release(object)
         return Put(object)
     if action == DELETE:
         return Delete(BY_NAME[kind].type, _id_decoder.decode(body))
     if action == UPDATE:
         return Put(_object_decoders[kind].decode(body), is_update=True)
-    raise BadEntry(f"an entry of the log has the unknown action {action}")
+    raise UnreadableEntry(f"an entry of the log has the unknown action {action}")
 
 
 def apply_change(tables: Tables, change: Change, version: Version) -> Event | None:
     """Apply `change` to `tables`. Changed objects get the entry's `version`.
 
-    Return the resulting event, or None if there was nothing to delete. Raises BadEntry if an update
-    refers to a missing task.
+    Return the resulting event, or None if there was nothing to delete. Raises UnreadableEntry if an
+    update refers to a missing task.
     """
     if isinstance(change, Put):
         object = change.object
         old = tables.get(type(object), object.id)
         if change.is_update:
             object = _completed(object, old)
-        return put(tables, object, old, version)
+        return apply_put(tables, object, old, version)
     old = tables.get(change.kind, change.id)
-    return None if old is None else delete(tables, old)
+    return None if old is None else apply_delete(tables, old)
 
 
 def _completed(object: Object, old: Object | None) -> Task:
     if not (isinstance(object, Task) and isinstance(old, Task)):
-        raise BadEntry(f"an entry of the log changes the task {object.id}, which does not exist")
+        raise UnreadableEntry(
+            f"an entry of the log changes the task {object.id}, which does not exist"
+        )
     return replace(object, spec=old.spec, service_annotations=old.service_annotations)
 
 
-def delete(tables: Tables, old: Object) -> Event:
+def apply_delete(tables: Tables, old: Object) -> Event:
     """Delete the existing object `old`."""
     tables.delete(old)
     return Event("remove", old, old)
 
 
-def put(tables: Tables, object: Object, old: Object | None, version: Version) -> Event:
+def apply_put(tables: Tables, object: Object, old: Object | None, version: Version) -> Event:
     """Replace the object `old` by `object`. `old` is None if there is no object with this id."""
     new = _stamped(tables, object, old, version)
     tables.put(new, old)

@@ -2,7 +2,7 @@
 
 If a manager of an earlier release became leader, it would write objects without the fields that it
 does not know, and their values would be lost. So the cluster works like a release that all managers
-know (`Cluster.release`), and fields of later releases are refused. `manager/cluster_release.py`
+know (`Cluster.release`), and fields of later releases are refused. `manager/cluster_upgrade.py`
 switches the cluster to a later release.
 """
 
@@ -26,7 +26,7 @@ from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
-from common.model.volume_outcome import VolumeOutcome
+from common.model.volume_move_result import VolumeOutcome
 from common.releases import is_older
 from common.version import VERSION
 
@@ -104,7 +104,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
 }
 
 
-class NewerCluster(ShoalError):
+class ClusterTooNew(ShoalError):
     """The cluster uses a later release than this daemon. The data is not damaged."""
 
     def __init__(self, release: str) -> None:
@@ -115,16 +115,18 @@ class NewerCluster(ShoalError):
         )
 
 
-def check_release(object: Object) -> None:
-    """Raise NewerCluster if the cluster uses a later release than this daemon.
+def check_cluster_release(object: Object) -> None:
+    """Raise ClusterTooNew if the cluster uses a later release than this daemon.
 
     Only objects of the kind Cluster are checked.
     """
     if isinstance(object, Cluster) and is_older(VERSION, object.release):
-        raise NewerCluster(object.release)
+        raise ClusterTooNew(object.release)
 
 
-def check_used(object: Object, clusters: Iterable[Cluster], nodes: Iterable[Node]) -> None:
+def check_fields_supported(
+    object: Object, clusters: Iterable[Cluster], nodes: Iterable[Node]
+) -> None:
     """Raise Conflict if `object` uses a field that was added after the cluster's release.
 
     `clusters` and `nodes` are the objects in the store. If there is no cluster object, nothing is
@@ -136,20 +138,20 @@ def check_used(object: Object, clusters: Iterable[Cluster], nodes: Iterable[Node
     for field in newer_fields(object, cluster.release):
         raise Conflict(
             f"{field.purpose} need release {field.release} on all managers, but the cluster still "
-            f"works as release {cluster.release}: {obstacle(cluster, nodes)}"
+            f"works as release {cluster.release}: {upgrade_blocker(cluster, nodes)}"
         )
 
 
-def obstacle(cluster: Cluster, nodes: Iterable[Node]) -> str:
+def upgrade_blocker(cluster: Cluster, nodes: Iterable[Node]) -> str:
     """Return why `cluster` does not use the newest release yet, and what to do."""
-    if older := older_managers(nodes):
+    if older := outdated_managers(nodes):
         return f"install release {NEWEST} on {', '.join(older)}"
     if cluster.spec.labels.get(UPGRADE) == HOLD:
         return "its upgrade is on hold; continue with: shoal swarm update --upgrade finish"
     return "it will be upgraded soon; to do that now, run: shoal swarm update --upgrade finish"
 
 
-def older_managers(nodes: Iterable[Node]) -> list[str]:
+def outdated_managers(nodes: Iterable[Node]) -> list[str]:
     """Return the names of the managers that are too old for the newest stored fields."""
     return sorted(
         node.description.hostname or node.id

@@ -49,7 +49,7 @@ class PersistentMap(msgspec.Struct, Generic[K, V], frozen=True, eq=False, gc=Fal
     _count: int = 0
 
     @classmethod
-    def small(cls, items: dict[K, V]) -> "PersistentMap[K, V] | None":
+    def from_single_leaf(cls, items: dict[K, V]) -> "PersistentMap[K, V] | None":
         """Return a mapping of `items`, or None if they do not fit into one leaf.
 
         The caller must not change `items` any more.
@@ -57,13 +57,13 @@ class PersistentMap(msgspec.Struct, Generic[K, V], frozen=True, eq=False, gc=Fal
         return cls(items, len(items)) if len(items) <= _LEAF_MAX else None
 
     @classmethod
-    def growing(cls, items: dict[K, V]) -> Generator[None, None, "PersistentMap[K, V]"]:
+    def build_incrementally(cls, items: dict[K, V]) -> Generator[None, None, "PersistentMap[K, V]"]:
         """Create a mapping of `items`, which the caller must not change any more.
 
         This is faster than adding the items one by one. It happens in small steps, so that other
         code can run in between.
         """
-        if (small := cls.small(items)) is not None:
+        if (small := cls.from_single_leaf(items)) is not None:
             return small
         branch: list[_Node] = [None] * (_WIDTH + 1)
         for count, (key, value) in enumerate(items.items()):
@@ -135,7 +135,7 @@ class PersistentMap(msgspec.Struct, Generic[K, V], frozen=True, eq=False, gc=Fal
             above[place] = leaf
         return PersistentMap(root, self._count + after - before)
 
-    def with_all(self, items: dict[K, V]) -> "PersistentMap[K, V]":
+    def put_all(self, items: dict[K, V]) -> "PersistentMap[K, V]":
         """Return a copy of this mapping with all `items` added. Each leaf is copied only once.
 
         The caller must not change `items` any more.

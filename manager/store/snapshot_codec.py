@@ -27,8 +27,8 @@ from common.model.base import Object, Version
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.wire.messagepack import UNREADABLE
-from manager.store.change import BadEntry, Event
-from manager.store.new_fields import check_release
+from manager.store.change import Event, UnreadableEntry
+from manager.store.new_fields import check_cluster_release
 from manager.store.persistent_map import STEP
 from manager.store.tables import KINDS, Table, Tables
 
@@ -52,7 +52,7 @@ _decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 }
 
 
-def ordered(objects: Iterable[Object]) -> Iterator[Object]:
+def in_stable_order(objects: Iterable[Object]) -> Iterator[Object]:
     """Yield the objects in an order that is the same on all managers, without one long sort."""
     buckets: list[list[Object]] = [[] for _ in range(_BUCKETS)]
     for object in objects:
@@ -62,14 +62,14 @@ def ordered(objects: Iterable[Object]) -> Iterator[Object]:
         yield from bucket
 
 
-def pieces(tables: Tables) -> Iterator[bytes]:
+def encode_chunks(tables: Tables) -> Iterator[bytes]:
     """Yield the encoded state in pieces of about PIECE_BYTES.
 
     A piece with a large object may be larger.
     """
     piece, count = bytearray(MAGIC), 0
     for kind in KINDS:
-        for object in ordered(tables.table(kind.type).all()):
+        for object in in_stable_order(tables.table(kind.type).all()):
             record = _encoder.encode(_written(tables, kind.name, object))
             piece += _LENGTH.pack(len(record))
             piece += record
@@ -88,11 +88,11 @@ def _written(tables: Tables, name: str, object: Object) -> tuple[str, Object]:
     return name, object
 
 
-class Decoder:
+class SnapshotDecoder:
     """Decodes a state of the store that arrives in pieces of any size.
 
-    All methods raise BadEntry, or NewerCluster if the cluster uses a later release than this
-    daemon.
+    All methods raise UnreadableEntry, or ClusterTooNew if the cluster uses a later release than
+    this daemon.
     """
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class Decoder:
         self._started = self._ended = self._is_format_1 = False
         self._count = 0
 
-    def add(self, piece: bytes | memoryview) -> None:
+    def add_chunk(self, piece: bytes | memoryview) -> None:
         self._rest += piece
         if not self._started:
             self._start()
@@ -113,7 +113,7 @@ class Decoder:
     def end(self) -> Generator[None, None, Tables]:
         """Finish the decoding in small steps, and return the whole state.
 
-        Raises BadEntry if the state is incomplete.
+        Raises UnreadableEntry if the state is incomplete.
         """
         if self._is_format_1:
             self._take_format_1()
@@ -121,7 +121,9 @@ class Decoder:
             raise _unreadable("it is incomplete")
         tables = {}
         for kind in KINDS:
-            tables[kind.type] = yield from Table.growing(kind, self._objects.pop(kind.name))
+            tables[kind.type] = yield from Table.build_incrementally(
+                kind, self._objects.pop(kind.name)
+            )
         return Tables(tables)
 
     def _start(self) -> None:
@@ -181,7 +183,7 @@ class Decoder:
             object = _decoders[name].decode(body)
         except (*UNREADABLE, KeyError) as error:
             raise _unreadable(repr(error)) from error
-        check_release(object)
+        check_cluster_release(object)
         if isinstance(object, Task):
             spec = self._spec_of_service(object) if is_of_service else self._shared_spec(object)
             object = replace(object, spec=spec)
@@ -201,14 +203,14 @@ class Decoder:
         return known if known == task.spec else task.spec
 
 
-def difference(before: Tables, after: Tables) -> Generator[None, None, list[Event]]:
+def diff_states(before: Tables, after: Tables) -> Generator[None, None, list[Event]]:
     """Return the events that change the state `before` into `after`. Removals come first."""
     removed: list[Event] = []
     written: list[Event] = []
     for kind in KINDS:
         old, new = before.table(kind.type), after.table(kind.type)
         removed += _removed(old, new)
-        for count, object in enumerate(ordered(new.all())):
+        for count, object in enumerate(in_stable_order(new.all())):
             if not count % STEP:
                 yield
             was = old.objects.get(object.id)
@@ -219,11 +221,11 @@ def difference(before: Tables, after: Tables) -> Generator[None, None, list[Even
 
 def _removed(old: Table, new: Table) -> Iterator[Event]:
     gone = (object for object in old.all() if new.objects.get(object.id) is None)
-    return (Event("remove", object, object) for object in ordered(gone))
+    return (Event("remove", object, object) for object in in_stable_order(gone))
 
 
-def _unreadable(why: str) -> BadEntry:
-    return BadEntry(f"the snapshot of the store cannot be read: {why}")
+def _unreadable(why: str) -> UnreadableEntry:
+    return UnreadableEntry(f"the snapshot of the store cannot be read: {why}")
 
 
 def _id(object: Object) -> str:

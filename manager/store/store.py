@@ -21,21 +21,21 @@ from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.model.access import Caller
 from common.model.base import Object, Version
-from common.model.caller import current_caller
+from common.model.caller_context import current_caller
 from manager.store import snapshot_codec
 from manager.store.change import PROVISIONAL, Event, apply_change, decode_entry
-from manager.store.pipeline import Pipeline, Proposer
 from manager.store.tables import KINDS, Tables
 from manager.store.view import Tx, View
 from manager.store.watch import (
     BYTES_MAX,
     COMMITS_MAX,
     EVENTS_MAX,
+    CommitBuffer,
     Kinds,
-    Ring,
     Watcher,
     WatchLagged,
 )
+from manager.store.write_pipeline import Proposer, WritePipeline
 
 __all__ = ["Event", "Proposer", "Store", "Tx", "View", "WatchLagged", "Watcher"]
 
@@ -45,8 +45,8 @@ Kind = TypeVar("Kind", bound=Object)
 _deterministic = msgspec.msgpack.Encoder(order="deterministic")
 
 
-class Guard(Protocol):
-    """Decides what the sender of a request sees and may change (`common/model/caller.py`)."""
+class AccessControl(Protocol):
+    """Decides what the sender of a request sees and may change (`caller_context.py`)."""
 
     def view(self, view: View, caller: Caller) -> View: ...
     def review(self, before: View, tx: Tx, caller: Caller) -> None: ...
@@ -62,7 +62,7 @@ class Store:
         self,
         clock: Clock,
         *,
-        guard: Guard | None = None,
+        guard: AccessControl | None = None,
         commits_max: int = COMMITS_MAX,
         events_max: int = EVENTS_MAX,
         bytes_max: int = BYTES_MAX,
@@ -71,8 +71,8 @@ class Store:
         self._guard = guard
         self._tables = Tables()
         self._version = 0
-        self._ring = Ring(commits_max, events_max, bytes_max)
-        self._pipeline: Pipeline | None = None
+        self._ring = CommitBuffer(commits_max, events_max, bytes_max)
+        self._pipeline: WritePipeline | None = None
         self._proposals: set[asyncio.Task[None]] = set()
         self._provisional = PROVISIONAL
 
@@ -85,9 +85,9 @@ class Store:
 
     def view(self) -> View:
         """Return the current committed state, as far as the current caller may see it."""
-        return self.shown(View(self._tables, self._version))
+        return self.visible_view(View(self._tables, self._version))
 
-    def shown(self, view: View) -> View:
+    def visible_view(self, view: View) -> View:
         """Return what the current caller may see of `view`."""
         caller = current_caller()
         return view if caller is None or self._guard is None else self._guard.view(view, caller)
@@ -101,7 +101,7 @@ class Store:
         if since is not None and since > self._version:
             # The caller has read `since` from a manager that was ahead of this one. So this manager
             # does not know the changes after `since` yet.
-            return self._ring.watch_lost(kinds)
+            return self._ring.lagged_watcher(kinds)
         return self._ring.watch(since, kinds)
 
     async def observe(self, kind: type[Kind], notice: Callable[[Kind], None]) -> None:
@@ -109,7 +109,7 @@ class Store:
 
         A removal passes the last state. If changes were missed, all objects are passed again.
         """
-        with self._ring.watch_lost(frozenset({kind})) as watcher:
+        with self._ring.lagged_watcher(frozenset({kind})) as watcher:
             while True:
                 try:
                     found = [cast(Kind, event.object) for event in await watcher.next()]
@@ -124,7 +124,7 @@ class Store:
             while not is_so(self.view()):
                 await watcher.wait()
 
-    def keep_only_unread(self) -> None:
+    def drop_read_history(self) -> None:
         """Drop changes as soon as all watchers have read them: nobody will use `since` any more."""
         self._ring.keeps_read = False
 
@@ -139,7 +139,7 @@ class Store:
                     yield event
 
     @property
-    def history(self) -> tuple[int, int]:
+    def watch_history_size(self) -> tuple[int, int]:
         """Return the number of commits kept for watchers, and the size of their entries.
 
         The size is in bytes.
@@ -155,15 +155,15 @@ class Store:
 
     # Writing
 
-    def lead(self, proposer: Proposer) -> None:
+    def become_leader(self, proposer: Proposer) -> None:
         """Accept writes, and pass them to `proposer`.
 
         `proposer` must refuse writes after the end of its term.
         """
-        self.follow()
-        self._pipeline = Pipeline(proposer, self._tables, self._proposals)
+        self.become_follower()
+        self._pipeline = WritePipeline(proposer, self._tables, self._proposals)
 
-    def follow(self) -> None:
+    def become_follower(self) -> None:
         """Refuse new writes, and writes that still wait to be proposed.
 
         Writes that were proposed still get their result from the proposer.
@@ -172,14 +172,14 @@ class Store:
             self._pipeline.stop()
         self._pipeline = None
 
-    async def wait_refused(self) -> None:
+    async def wait_read_only(self) -> None:
         """Wait until writes are refused, for example because this manager no longer leads."""
         if self._pipeline is not None:
             await self._pipeline.wait_stopped()
 
     async def close(self) -> None:
         """Stop writing. Writes that were already proposed fail with ProposalUncertain."""
-        self.follow()
+        self.become_follower()
         # Let new tasks start. If a task is cancelled before its start, its callers get no error.
         await asyncio.sleep(0)
         for task in self._proposals:
@@ -190,8 +190,8 @@ class Store:
         """Run `fn` on the newest state, commit its changes, and return its result.
 
         `fn` is called once, and must not wait. This happens immediately, unless too many earlier
-        writes are waiting for the log, or `update_apart` runs. If `fn` raises an error or changes
-        nothing, nothing is written.
+        writes are waiting for the log, or `update_in_thread` runs. If `fn` raises an error or
+        changes nothing, nothing is written.
 
         `update` returns the result, or raises the error of `fn`, only when the changes, and all
         earlier writes that `fn` could see, are committed and applied here. So the caller never sees
@@ -202,35 +202,35 @@ class Store:
         """
         pipeline = self._pipeline
         if pipeline is not None:
-            await pipeline.wait_room()
-        if pipeline is None or pipeline.stopped:
-            raise Pipeline.not_leader()
+            await pipeline.wait_for_capacity()
+        if pipeline is None or pipeline.is_stopped:
+            raise WritePipeline.not_leader_error()
         tx = self._begin(pipeline)
         try:
-            result = self.run(fn, tx)
+            result = self.run_authorized(fn, tx)
         except Exception:
-            await pipeline.settled()
+            await pipeline.wait_committed()
             raise
         await pipeline.commit(tx)
         return result
 
-    async def update_apart(self, fn: Callable[[Tx], T]) -> T:
+    async def update_in_thread(self, fn: Callable[[Tx], T]) -> T:
         """Like `update`, but run `fn` in a thread, because it may take seconds.
 
         Other writes wait meanwhile. Reads, heartbeats and Raft's messages do not.
         """
         pipeline = self._pipeline
         if pipeline is None:
-            raise Pipeline.not_leader()
-        async with pipeline.alone():
+            raise WritePipeline.not_leader_error()
+        async with pipeline.exclusive_access():
             tx = self._begin(pipeline)
-            result = await read_in_thread(self.run, fn, tx)
-            if pipeline.stopped:
-                raise Pipeline.not_leader()
+            result = await read_in_thread(self.run_authorized, fn, tx)
+            if pipeline.is_stopped:
+                raise WritePipeline.not_leader_error()
         await pipeline.commit(tx)
         return result
 
-    def run(self, fn: Callable[[Tx], T], tx: Tx) -> T:
+    def run_authorized(self, fn: Callable[[Tx], T], tx: Tx) -> T:
         """Return `fn(tx)`. Raises the guard's error if the current caller may not do that."""
         caller = current_caller()
         if caller is None or self._guard is None:
@@ -240,22 +240,25 @@ class Store:
         self._guard.review(before, tx, caller)
         return result
 
-    def _begin(self, pipeline: Pipeline) -> Tx:
+    def _begin(self, pipeline: WritePipeline) -> Tx:
         self._provisional += 1
-        return Tx(pipeline.newest().fork(), self._version, self._clock.now(), self._provisional)
+        return Tx(
+            pipeline.latest_state().fork(), self._version, self._clock.now(), self._provisional
+        )
 
     # State machine of the Raft log
 
     def apply(self, index: int, data: bytes) -> None:
         """Apply the committed entry `index`.
 
-        Raises BadEntry, or NewerCluster if the cluster uses a later release than this daemon.
+        Raises UnreadableEntry, or ClusterTooNew if the cluster uses a later release than this
+        daemon.
         """
         if index <= self._version:
             raise ValueError(f"entry {index} after entry {self._version}")
         made = None
         if self._pipeline is not None:
-            made = self._pipeline.committed(index, data, self._tables)
+            made = self._pipeline.on_committed(index, data, self._tables)
         tables, events = self._made_by(index, data) if made is None else made
         self._commit(index, tables, events, len(data))
 
@@ -266,18 +269,18 @@ class Store:
 
     def snapshot(self) -> Iterator[bytes]:
         """Return the current state as a stream of pieces, which another thread can read."""
-        return snapshot_codec.pieces(self._tables)
+        return snapshot_codec.encode_chunks(self._tables)
 
-    def restoring(self, index: int) -> "Restoring":
+    def begin_restore(self, index: int) -> "StoreSnapshotLoader":
         """Start to load a state that `snapshot` returned on this manager or another one."""
-        before = self._tables if self._ring.watched else None
-        return Restoring(before, lambda *state: self._become(index, *state))
+        before = self._tables if self._ring.has_watchers else None
+        return StoreSnapshotLoader(before, lambda *state: self._become(index, *state))
 
     def _become(self, index: int, tables: Tables, events: list[Event] | None, size: int) -> None:
-        if events is None and self._ring.watched:
-            self._ring.restart()
+        if events is None and self._ring.has_watchers:
+            self._ring.reset()
         self._commit(index, tables, events or [], size)
-        self._ring.begin(index)
+        self._ring.set_base_version(index)
 
     def _commit(self, index: int, tables: Tables, events: list[Event], size: int) -> None:
         self._tables = tables
@@ -293,11 +296,11 @@ class Store:
         ]
 
 
-class Restoring:
+class StoreSnapshotLoader:
     """A new state that is being loaded.
 
-    `add` and `end` may run in another thread. Both raise BadEntry if the state cannot be read, or
-    NewerCluster if the cluster uses a later release than this daemon.
+    `add_chunk` and `end` may run in another thread. Both raise UnreadableEntry if the state cannot
+    be read, or ClusterTooNew if the cluster uses a later release than this daemon.
     """
 
     def __init__(
@@ -308,23 +311,23 @@ class Restoring:
         """`before` is the current state of the store if there are watchers, otherwise None."""
         self._before = before
         self._become = become
-        self._decoder = snapshot_codec.Decoder()
+        self._decoder = snapshot_codec.SnapshotDecoder()
         self._size = 0
         self._tables: Tables | None = None
         self._events: list[Event] | None = None
 
-    def add(self, piece: bytes | memoryview) -> None:
+    def add_chunk(self, piece: bytes | memoryview) -> None:
         """Decode the next bytes of the state."""
-        self._decoder.add(piece)
+        self._decoder.add_chunk(piece)
         self._size += len(piece)
 
     def end(self) -> Iterator[None]:
-        """Create the tables in small steps, after `add` got the last bytes."""
+        """Create the tables in small steps, after `add_chunk` got the last bytes."""
         self._tables = yield from self._decoder.end()
         if self._before is not None:
-            self._events = yield from snapshot_codec.difference(self._before, self._tables)
+            self._events = yield from snapshot_codec.diff_states(self._before, self._tables)
 
-    def become(self) -> None:
+    def activate(self) -> None:
         """Replace the state of the store by the loaded one.
 
         Watchers get the differences between the two states as events. If there were no watchers

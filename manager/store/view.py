@@ -15,7 +15,14 @@ from common.model.base import ZERO_TIME, Object, Version
 from common.model.cluster import Cluster
 from common.model.node import Node
 from manager.store import new_fields
-from manager.store.change import Event, delete, encode_delete, encode_put, encode_update, put
+from manager.store.change import (
+    Event,
+    apply_delete,
+    apply_put,
+    encode_delete,
+    encode_put,
+    encode_update,
+)
 from manager.store.new_fields import NEW_FIELDS
 from manager.store.tables import BY_TYPE, Tables
 
@@ -103,7 +110,7 @@ class Tx(View):
         """Return the time that the written objects get."""
         return self._now
 
-    def committed(self, index: int) -> None:
+    def set_commit_index(self, index: int) -> None:
         """Fill in the index of the log entry that contains the changes."""
         force_setattr(self._written, "index", index)
 
@@ -116,14 +123,14 @@ class Tx(View):
         return self.size >= ENTRY_BYTES_MAX or len(self.events) >= ENTRY_CHANGES_MAX
 
     @property
-    def room(self) -> int:
+    def remaining_capacity(self) -> int:
         """Return how many more changes this transaction has room for, or 0 if it is full."""
         return 0 if self.is_full else ENTRY_CHANGES_MAX - len(self.events)
 
-    def room_for(self, object: Object) -> int:
+    def capacity_for(self, object: Object) -> int:
         """Return how many more objects like `object` this transaction has room for, at least 1."""
         size = len(encode_put(object))
-        return max(min(self.room, (ENTRY_BYTES_MAX - self.size) // size), 1)
+        return max(min(self.remaining_capacity, (ENTRY_BYTES_MAX - self.size) // size), 1)
 
     def put(self, object: O) -> O:
         """Create or replace `object`. Return it as it was stored, with its new version.
@@ -136,7 +143,7 @@ class Tx(View):
             return object
         self._check_name(object, old)
         if type(object) in NEW_FIELDS:
-            new_fields.check_used(object, self.all(Cluster), self.all(Node))
+            new_fields.check_fields_supported(object, self.all(Cluster), self.all(Node))
         if old is not None:
             created_at = old.created_at
         else:
@@ -144,16 +151,18 @@ class Tx(View):
         written = replace(
             object, created_at=created_at, updated_at=self._now, version=self._written
         )
-        event = put(self._tables, written, old, self._written)
+        event = apply_put(self._tables, written, old, self._written)
         self._note(event, encode_put(written) if old is None else encode_update(written, old))
         stamped: Any = event.object  # the annotation replaces a `cast`, which would cost a call
         return stamped  # type: ignore[no-any-return]
 
     def change(self, old: O, **fields: Any) -> O:
-        """Change some fields of `old`, which must be the current object. This is faster than `put`.
+        """Change some fields of `old`, which must be the current object.
 
-        The change must not affect the spec or the name. Unlike `put`, this method always writes. It
-        does not check whether `old` is current. If it is not, newer changes are lost.
+        This is faster than `apply_put`.
+
+        The change must not affect the spec or the name. Unlike `apply_put`, this method always
+        writes. It does not check whether `old` is current. If it is not, newer changes are lost.
         """
         written: Any = replace(old, updated_at=self._now, version=self._written, **fields)
         self._tables.put(written, old)
@@ -164,7 +173,7 @@ class Tx(View):
         """Delete the object with this id, if it exists."""
         old = self._tables.get(kind, id)
         if old is not None:
-            self._note(delete(self._tables, old), encode_delete(kind, id))
+            self._note(apply_delete(self._tables, old), encode_delete(kind, id))
 
     def _note(self, event: Event, encoded: bytes) -> None:
         self.events.append(event)

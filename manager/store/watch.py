@@ -28,7 +28,7 @@ class WatchLagged(Exception):
     """
 
 
-class Ring:
+class CommitBuffer:
     """The latest commits: for each, its version, its events, and the size of its entry in bytes."""
 
     def __init__(
@@ -50,10 +50,10 @@ class Ring:
         self.keeps_read = True  # whether commits that all watchers have read stay, for `since`
 
     @property
-    def end(self) -> int:
+    def end_position(self) -> int:
         return self.start + len(self._commits)
 
-    def begin(self, version: int) -> None:
+    def set_base_version(self, version: int) -> None:
         """Record that the individual changes up to `version` are not known.
 
         This is the case after a snapshot was loaded. Existing watchers continue, because they get
@@ -67,12 +67,12 @@ class Ring:
         return len(self._commits), self._bytes
 
     @property
-    def watched(self) -> bool:
+    def has_watchers(self) -> bool:
         return bool(self._watchers)
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Forget all commits. Every watcher gets WatchLagged."""
-        self.start = self.end + 1
+        self.start = self.end_position + 1
         self._commits.clear()
         self._events = self._bytes = 0
         for watcher in self._watchers:
@@ -80,7 +80,7 @@ class Ring:
 
     def push(self, version: int, events: list[Event], size: int) -> None:
         kinds = {type(event.object) for event in events}
-        before = self.end
+        before = self.end_position
         self._commits.append((version, events, size))
         self._events += len(events)
         self._bytes += size
@@ -99,17 +99,17 @@ class Ring:
             self._bytes -= freed
             self.start += 1
         for watcher in self._watchers:
-            watcher.pushed(kinds, before)
+            watcher.on_commit(kinds, before)
 
     def _oldest_unread(self, newest: int) -> int:
-        places = (watcher.unread for watcher in self._watchers)
+        places = (watcher.oldest_unread for watcher in self._watchers)
         return min((place for place in places if place is not None), default=newest)
 
-    def after(self, version: int) -> int | None:
+    def position_after(self, version: int) -> int | None:
         """Return the position of the first commit after `version`, or None if it was dropped."""
         if version < self._lost_version:
             return None
-        place = self.end
+        place = self.end_position
         for known, _, _ in reversed(self._commits):
             if known <= version:
                 break
@@ -124,9 +124,11 @@ class Ring:
         return found
 
     def watch(self, since: int | None, kinds: Kinds = None) -> "Watcher":
-        return self._watch(self.end if since is None else self.after(since), kinds)
+        return self._watch(
+            self.end_position if since is None else self.position_after(since), kinds
+        )
 
-    def watch_lost(self, kinds: Kinds = None) -> "Watcher":
+    def lagged_watcher(self, kinds: Kinds = None) -> "Watcher":
         """Return a watcher whose user has to read the whole state first.
 
         Its first `next` raises WatchLagged.
@@ -138,27 +140,27 @@ class Ring:
         self._watchers[watcher] = None
         return watcher
 
-    def forget(self, watcher: "Watcher") -> None:
+    def remove_watcher(self, watcher: "Watcher") -> None:
         self._watchers.pop(watcher, None)
 
 
 class Watcher:
-    """Reads the latest commits from a `Ring`.
+    """Reads the latest commits from a `CommitBuffer`.
 
     Use it in a `with` statement, so that the ring forgets it afterwards.
     """
 
-    def __init__(self, ring: Ring, place: int | None, kinds: Kinds = None) -> None:
+    def __init__(self, ring: CommitBuffer, place: int | None, kinds: Kinds = None) -> None:
         self._ring = ring
         self._kinds = kinds
         self._place = place  # position of the next commit to read; None: events were lost
         self._news = asyncio.Event()
         self._has_taken = self._has_woken = self._only_waits = False
-        if place != ring.end:
+        if place != ring.end_position:
             self._news.set()
 
     @property
-    def unread(self) -> int | None:
+    def oldest_unread(self) -> int | None:
         """The position of the oldest commit that this watcher still needs, if any.
 
         One that waits again and again, and has never taken events, needs none.
@@ -172,7 +174,7 @@ class Watcher:
 
         Raises WatchLagged if events were lost. After that, the next call returns later events.
         """
-        while not (events := self.take()):
+        while not (events := self.take_events()):
             await self.wait()
         return events
 
@@ -188,14 +190,14 @@ class Watcher:
         self._news.clear()
         return True
 
-    def take(self) -> list[Event]:
+    def take_events(self) -> list[Event]:
         """Return the events since the last call, without waiting for new ones.
 
         The result may be empty. Raises WatchLagged.
         """
         self._news.clear()
         self._has_taken, self._only_waits = True, False
-        place, self._place = self._place, self._ring.end
+        place, self._place = self._place, self._ring.end_position
         if place is None or place < self._ring.start:
             raise WatchLagged(
                 "this watcher was too slow, or asked for changes that are not kept any more"
@@ -205,7 +207,7 @@ class Watcher:
             return events
         return [event for event in events if type(event.object) in self._kinds]
 
-    def pushed(self, kinds: set[type[Object]], place: int) -> None:
+    def on_commit(self, kinds: set[type[Object]], place: int) -> None:
         """Handle a new commit at the position `place`, with objects of `kinds`.
 
         If the watcher reports none of these kinds, it does not wake up. If it has read all earlier
@@ -214,13 +216,13 @@ class Watcher:
         if self._kinds is None or not self._kinds.isdisjoint(kinds):
             self._news.set()
         elif self._place == place:
-            self._place = self._ring.end
+            self._place = self._ring.end_position
 
     def wake(self) -> None:
         self._news.set()
 
     def close(self) -> None:
-        self._ring.forget(self)
+        self._ring.remove_watcher(self)
 
     def __enter__(self) -> "Watcher":
         return self

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, has_exited
-from manager.specs.servers import is_server
+from manager.specs.long_running import must_keep_running
 
 CRASHES = 3  # so many in a row, in one slot and within `WINDOW`, are a crash loop
 WINDOW = dt.timedelta(hours=1)
@@ -36,7 +36,11 @@ def find(service: Service, tasks: Sequence[Task], now: dt.datetime) -> CrashLoop
 def _have_crashed(service: Service, tasks: Sequence[Task]) -> bool:
     """Whether the last of `tasks` runs, and all others have crashed not long before."""
     *earlier, last = tasks
-    crashes = (TaskState.FAILED, TaskState.COMPLETE) if is_server(service) else (TaskState.FAILED,)
+    crashes = (
+        (TaskState.FAILED, TaskState.COMPLETE)
+        if must_keep_running(service)
+        else (TaskState.FAILED,)
+    )
     return (
         last.status.state is last.desired_state is TaskState.RUNNING
         and all(task.status.state in crashes and task.spec == last.spec for task in earlier)

@@ -10,28 +10,28 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from common.model.deployment import Step
+from common.model.deployment import DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.reasons import UPDATE_HELD, Reason
-from common.verdict import State
-from manager.control.chunked import by_age
-from manager.orchestrator import absent_nodes, dependencies, time_limit, update
-from manager.orchestrator.global_services import takes_new
+from common.verdict import VerdictState
+from manager.control.chunked_iteration import by_age
+from manager.orchestrator import dependencies, job_time_limit, unavailable_nodes, update
+from manager.orchestrator.global_services import accepts_new_task
 from manager.orchestrator.reconcile_state import (
-    deadline,
     has_completed,
     has_exited,
-    is_active,
-    key_of,
     node_is_down,
+    pending_deadline,
+    should_run,
+    slot_key,
 )
-from manager.queries.nodes import name_of, obstacle
+from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import defaults, extensions, revisions
-from manager.specs.servers import is_server
-from manager.specs.task_dirty import is_dirty
+from manager.specs.long_running import must_keep_running
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 from manager.verdicts import crash_loops
 from manager.volume_rules import homes
@@ -43,7 +43,7 @@ NO_NODE = "no node is available that matches the service's constraints"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Progress:
+class ServiceProgress:
     """The state of one service.
 
     `failure` says why the service will not get ready, and `task` is the one that shows it.
@@ -64,38 +64,52 @@ class Progress:
     doubt: str = ""
     since: dt.datetime | None = None
     is_live: bool = False
-    awaited: Sequence["Progress"] = ()
+    awaited: Sequence["ServiceProgress"] = ()
 
     @property
-    def state(self) -> State:
+    def state(self) -> VerdictState:
         if self.failure or self.overtaken:
-            return State.FAILED
-        return State.UNVERIFIED if self.doubt else State.READY if self.is_ready else State.WAITING
+            return VerdictState.FAILED
+        return (
+            VerdictState.UNVERIFIED
+            if self.doubt
+            else VerdictState.READY
+            if self.is_ready
+            else VerdictState.WAITING
+        )
 
 
-def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False) -> Progress:
+def evaluate_deploy_step(
+    view: View, step: DeploymentStep, now: dt.datetime, *, has_ended: bool = False
+) -> ServiceProgress:
     """`has_ended`: the deployment is over, so restarts and new secrets no longer overtake it."""
     service = next(iter(view.find(Service, name=step.name)), None)
     if (service.id if service is not None else "") != step.service_id:
         what = "removed" if step.service_id else "created"
-        return Progress(what, overtaken=f"service {step.name} was {what} meanwhile")
+        return ServiceProgress(what, overtaken=f"service {step.name} was {what} meanwhile")
     if service is not None:
-        since = revisions.since_last_change(service) if has_ended else [revisions.present(service)]
+        since = (
+            revisions.since_last_change(service)
+            if has_ended
+            else [revisions.current_revision(service)]
+        )
         if all(one.number != step.revision for one in since):
             if since[0].cause == revisions.FAILED_UPDATE and step.applied_at is not None:
-                return of_rollback(view, service, step.applied_at)
+                return evaluate_rollback(view, service, step.applied_at)
             by = f" by {since[0].by}" if since[0].by else ""
-            return Progress("changed", overtaken=f"service {step.name} was changed meanwhile{by}")
-    if service is None or step.is_held:
-        return Progress(f"waits for {', '.join(step.awaits)}")
+            return ServiceProgress(
+                "changed", overtaken=f"service {step.name} was changed meanwhile{by}"
+            )
+    if service is None or step.is_pending:
+        return ServiceProgress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:
-        return Progress(of_idle_job(service), is_ready=True)
-    found = of_service(view, service, now, since=step.applied_at)
+        return ServiceProgress(describe_idle_job(service), is_ready=True)
+    found = evaluate_service(view, service, now, since=step.applied_at)
     if found.is_ready or found.failure or not (cause := _absent_home(view, service, "it")):
         return found
-    if step.is_changed or step.is_one_time or update.is_under_way(service):
+    if step.is_changed or step.is_one_time or update.is_in_progress(service):
         # Its own tasks name their home, but not that of a dependency.
-        is_own = absent_nodes.awaited_home(view, service) is not None
+        is_own = unavailable_nodes.awaited_volume_node(view, service) is not None
         return found if is_own else dataclasses.replace(found, blocked=cause)
     # The deployment has no part in this, and a rollback would not help.
     return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True, doubt=cause)
@@ -103,29 +117,31 @@ def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False
 
 def _absent_home(view: View, service: Service, own_name: str) -> str:
     """Say that `service`, or one that it waits for, lacks the node with its volumes; or ""."""
-    for one in (service, *dependencies.blockers(view, service)):
+    for one in (service, *dependencies.blocking_services(view, service)):
         in_stack = one.spec.labels.get(STACK) == service.spec.labels.get(STACK)
         if (
             in_stack
             and defaults.replicas(one.spec)
-            and (node := absent_nodes.awaited_home(view, one))
+            and (node := unavailable_nodes.awaited_volume_node(view, one))
         ):
-            why = obstacle(view, node.id, TaskSpec())
+            why = placement_blocker(view, node.id, TaskSpec())
             name = own_name if one is service else one.spec.name
-            return f"{name} is down: its volume is on node {name_of(node)}, which {why}"
+            return f"{name} is down: its volume is on node {hostname_or_id(node)}, which {why}"
     return ""
 
 
-def of_rollback(view: View, service: Service, since: dt.datetime) -> Progress:
+def evaluate_rollback(view: View, service: Service, since: dt.datetime) -> ServiceProgress:
     tasks = view.find(Task, service_id=service.id)
-    task = _troubled([t for t in tasks if t.created_at >= since and _is_old(view, service, t)])
-    why = f": {ending(task)}" if task is not None else ""
-    return Progress(
+    task = _find_failing_task(
+        [t for t in tasks if t.created_at >= since and _is_old(view, service, t)]
+    )
+    why = f": {task_status_reason(task)}" if task is not None else ""
+    return ServiceProgress(
         "rolled back", failure=f"its update has failed, and ends with a rollback{why}", task=task
     )
 
 
-def of_idle_job(service: Service) -> str:
+def describe_idle_job(service: Service) -> str:
     status = service.job_status
     if status is not None and status.next_execution is not None:
         return f"scheduled: next run at {status.next_execution:%Y-%m-%dT%H:%M:%SZ}"
@@ -133,14 +149,14 @@ def of_idle_job(service: Service) -> str:
     return "scheduled" if is_scheduled else "is not run"
 
 
-def of_service(
+def evaluate_service(
     view: View,
     service: Service,
     now: dt.datetime | None,
     since: dt.datetime | None = None,
     *,
     is_restart: bool = False,
-) -> Progress:
+) -> ServiceProgress:
     """Return whether `service` runs as its spec says, or has done its job.
 
     Tasks that were closed and replaced before `since` are history. Without `now`, tasks need not
@@ -150,15 +166,15 @@ def of_service(
     everything = view.find(Task, service_id=service.id)
     loop = crash_loops.find(service, everything, now) if now is not None else None
     if since is not None:
-        last = {key_of(task): task.id for task in everything}
+        last = {slot_key(task): task.id for task in everything}
         everything = [
             task
             for task in everything
-            if is_active(task) or task.updated_at >= since or last[key_of(task)] == task.id
+            if should_run(task) or task.updated_at >= since or last[slot_key(task)] == task.id
         ]
     if (status := service.job_status) is not None:
         tasks = [task for task in everything if task.job_iteration == status.job_iteration]
-        found = _of_job(view, service, tasks)
+        found = _evaluate_job(view, service, tasks)
     else:
         takes_old = is_restart and update.is_paused(service)
         tasks = [task for task in everything if takes_old or not _is_old(view, service, task)]
@@ -166,14 +182,16 @@ def of_service(
             places = _places(view, service, everything)
             tasks = [task for task in tasks if task.node_id in places]
         judged = replace(service, update_status=None) if takes_old else service
-        found = _of_lasting(view, judged, tasks, everything, now)
+        found = _evaluate_long_running(view, judged, tasks, everything, now)
         if takes_old and found.is_ready:
             state = "is stopped, and" if is_scaled_to_zero(service) else "runs, but"
             found = dataclasses.replace(found, doubt=f"it {state} its update is still paused")
     if found.is_ready and loop is not None and now is not None:
-        text = f"its tasks keep failing: {ending(loop.tasks[-2])}"
+        text = f"its tasks keep failing: {task_status_reason(loop.tasks[-2])}"
         is_slow = loop.ends_at - now > _CRASH_WATCH
-        found = Progress(text, is_ready=True, doubt=text) if is_slow else Progress(text)
+        found = (
+            ServiceProgress(text, is_ready=True, doubt=text) if is_slow else ServiceProgress(text)
+        )
     return dataclasses.replace(found, service=service, tasks=tasks, since=since)
 
 
@@ -181,27 +199,29 @@ def is_scaled_to_zero(service: Service) -> bool:
     return service.spec.mode.name == "replicated" and not defaults.replicas(service.spec)
 
 
-def _of_job(view: View, service: Service, tasks: Sequence[Task]) -> Progress:
+def _evaluate_job(view: View, service: Service, tasks: Sequence[Task]) -> ServiceProgress:
     if service.run_skipped:
-        return Progress("is not run", is_ready=True)
+        return ServiceProgress("is not run", is_ready=True)
     job = service.spec.mode.replicated_job
     total = len(_places(view, service, tasks)) if job is None else job.total_completions or 0
     done = sum(map(has_completed, tasks))
     text = f"{done} of {total} tasks completed"
     if done >= total and (tasks or job is not None):
-        return Progress(f"{text}: job done", is_ready=True)
-    if ended := given_up(tasks):
-        return Progress(f"{text}: failed", failure=ending(ended[-1]), task=ended[-1])
-    return Progress(_with_trouble(text, tasks))
+        return ServiceProgress(f"{text}: job done", is_ready=True)
+    if ended := tasks_not_restarted(tasks):
+        return ServiceProgress(
+            f"{text}: failed", failure=task_status_reason(ended[-1]), task=ended[-1]
+        )
+    return ServiceProgress(_with_task_error(text, tasks))
 
 
-def _of_lasting(
+def _evaluate_long_running(
     view: View,
     service: Service,
     tasks: Sequence[Task],
     everything: Sequence[Task],
     now: dt.datetime | None,
-) -> Progress:
+) -> ServiceProgress:
     spec, status = service.spec, service.update_status
     is_global = spec.mode.global_ is not None
     wanted = len(_places(view, service, everything)) if is_global else defaults.replicas(spec)
@@ -212,75 +232,81 @@ def _of_lasting(
         text = f"{len(running)} of {wanted} updated, {serving} running"
     if status is not None and update.is_paused(service):
         since = status.started_at or service.updated_at
-        task = _troubled([task for task in tasks if task.created_at >= since])
-        why = ending(task) if task is not None and has_exited(task) else status.message
+        task = _find_failing_task([task for task in tasks if task.created_at >= since])
+        why = task_status_reason(task) if task is not None and has_exited(task) else status.message
         what = "update" if status.state == "paused" else "rollback"
-        return Progress(text, failure=f"its {what} is paused: {why}", task=task)
-    if status is not None and update.is_under_way(service):
+        return ServiceProgress(text, failure=f"its {what} is paused: {why}", task=task)
+    if status is not None and update.is_in_progress(service):
         if _is_making_room(tasks, everything):
-            return Progress(text)
-        waits = update_waits(service)
-        text = f"{text}: {waits}" if waits else _with_trouble(text, tasks)
-        return Progress(text, is_live=len(running) == serving == wanted)
-    ended = given_up(tasks)
-    if bad := [task for task in ended if is_failure(service, task)]:
-        failure = f"a task ended and will not be restarted: {ending(bad[-1])}"
-        return Progress(text, failure=failure, task=bad[-1])
+            return ServiceProgress(text)
+        waits = update_wait_reason(service)
+        text = f"{text}: {waits}" if waits else _with_task_error(text, tasks)
+        return ServiceProgress(text, is_live=len(running) == serving == wanted)
+    ended = tasks_not_restarted(tasks)
+    if bad := [task for task in ended if is_exit_a_failure(service, task)]:
+        failure = f"a task ended and will not be restarted: {task_status_reason(bad[-1])}"
+        return ServiceProgress(text, failure=failure, task=bad[-1])
     if is_global and not wanted:
-        return Progress(f"{text}: {NO_NODE}")
+        return ServiceProgress(f"{text}: {NO_NODE}")
     if is_global and (blocked := _kept_by_pause(view, service, everything)):
-        return Progress(f"{text}: {blocked}", blocked=blocked)
+        return ServiceProgress(f"{text}: {blocked}", blocked=blocked)
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
-        return Progress(_with_trouble(text, tasks))
+        return ServiceProgress(_with_task_error(text, tasks))
     unchecked = () if _has_check(service) else (t for t in running if not _is_healthy(t))
-    if now is not None and any(deadline(now, task.updated_at, STABLE) for task in unchecked):
-        return Progress(
+    if now is not None and any(
+        pending_deadline(now, task.updated_at, STABLE) for task in unchecked
+    ):
+        return ServiceProgress(
             f"{text}; waiting {STABLE.seconds} s to see that they stay up", is_live=True
         )
     if excused:
         text = f"{text}, {excused} waiting for a node that is away"
-        return Progress(text, is_ready=True, doubt=_missing_files(view, service, tasks))
-    return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
+        return ServiceProgress(text, is_ready=True, doubt=_missing_files(view, service, tasks))
+    return ServiceProgress(
+        f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True
+    )
 
 
 def _is_making_room(tasks: Sequence[Task], everything: Sequence[Task]) -> bool:
     """Whether a new task lacks a node only until the old one of its slot has stopped."""
-    old = {key_of(task): task for task in everything if task.status.state is TaskState.RUNNING}
+    old = {slot_key(task): task for task in everything if task.status.state is TaskState.RUNNING}
     return any(
         task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
-        and (task.desired_state is TaskState.READY or not is_active(old[key_of(task)]))
-        for task in filter(is_active, tasks)
-        if task.status.state is TaskState.PENDING and key_of(task) in old
+        and (task.desired_state is TaskState.READY or not should_run(old[slot_key(task)]))
+        for task in filter(should_run, tasks)
+        if task.status.state is TaskState.PENDING and slot_key(task) in old
     )
 
 
 def _missing_files(view: View, service: Service, tasks: Sequence[Task]) -> str:
     """Say which replica waits for its own files, or return "". No other one can stand in for it."""
-    for task in filter(is_active, tasks):
+    for task in filter(should_run, tasks):
         if not task.status.state.has_node and any(
             at.node_id or at.doubt for at in homes.locate_all(view, service, task.slot, task.spec)
         ):
-            return f"replica {task.slot} does not run: {ending(task)}"
+            return f"replica {task.slot} does not run: {task_status_reason(task)}"
     return ""
 
 
 def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
     """Count the replicas that do not run only because a node is away."""
-    nodes = absent_nodes.suitable_for(view, service.spec)
+    nodes = unavailable_nodes.eligible_nodes(view, service.spec)
     if not nodes:
         return 0
     down = {node.id for node in nodes if node_is_down(node)}
     slots = {
         task.slot
-        for task in filter(is_active, tasks)
+        for task in filter(should_run, tasks)
         if task.node_id in down or (task.status.state is TaskState.PENDING and task.status.err)
         if task.status.reason is not Reason.VOLUME_MOVING
     }
-    return min(len(slots), sum(absent_nodes.capacity(node, service.spec) for node in nodes))
+    return min(
+        len(slots), sum(unavailable_nodes.task_capacity(node, service.spec) for node in nodes)
+    )
 
 
-def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
+def absent_node_warnings(view: View, names: Iterable[str]) -> list[str]:
     """Name the nodes that are down, and other absent ones that these services lack."""
     short: dict[str, list[str]] = {node.id: [] for node in view.all(Node) if node_is_down(node)}
     outages = set()
@@ -288,14 +314,14 @@ def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
         if cause := _absent_home(view, service, service.spec.name):
             outages.add(f"{cause}; see: shoal why")
             continue
-        nodes, mode = absent_nodes.suitable_for(view, service.spec), service.spec.mode
+        nodes, mode = unavailable_nodes.eligible_nodes(view, service.spec), service.spec.mode
         tasks = view.find(Task, service_id=service.id) if nodes else []
         if mode.global_ is not None or (not mode.is_job and _excused(view, service, tasks)):
             busy = {task.node_id for task in tasks if _runs(view, task)}
             for node in (one for one in nodes if one.id not in busy):
                 short.setdefault(node.id, []).append(service.spec.name)
     return sorted(
-        f"node {name_of(node)} {obstacle(view, id, TaskSpec())}"
+        f"node {hostname_or_id(node)} {placement_blocker(view, id, TaskSpec())}"
         + (f", so {', '.join(sorted(own))} will have fewer tasks until it is back" if own else "")
         for id, own in short.items()
         for node in filter(None, [view.get(Node, id)])
@@ -304,39 +330,42 @@ def absence_warnings(view: View, names: Iterable[str]) -> list[str]:
 
 def _kept_by_pause(view: View, service: Service, tasks: Sequence[Task]) -> str:
     """Say which paused node the update of a global service has left out, or return ""."""
-    for task in filter(is_active, tasks):
+    for task in filter(should_run, tasks):
         node = view.get(Node, task.node_id)
         if node and node.spec.availability is Availability.PAUSE and _is_old(view, service, task):
-            return f"node {name_of(node)} is paused, and keeps its old task; activate or drain it"
+            return (
+                f"node {hostname_or_id(node)} is paused, and keeps its old task; activate or "
+                "drain it"
+            )
     return ""
 
 
-def update_waits(service: Service) -> str:
+def update_wait_reason(service: Service) -> str:
     """Return why the update of `service` waits, or ""."""
     status = service.update_status
     if status is None or status.reason not in (*UPDATE_HELD, Reason.TASK_UNPLACED):
         return ""
     # The first word is "update" or "rollback".
-    return status.message.partition(" ")[2] if update.is_under_way(service) else ""
+    return status.message.partition(" ")[2] if update.is_in_progress(service) else ""
 
 
-def given_up(tasks: Sequence[Task]) -> list[Task]:
+def tasks_not_restarted(tasks: Sequence[Task]) -> list[Task]:
     """Return the last task of each slot that stays empty, by restart policy or time limit.
 
     The orchestrator creates a successor in the same transaction in which it closes an ended task.
     """
-    latest = {key_of(task): task for task in sorted(tasks, key=by_age)}
+    latest = {slot_key(task): task for task in sorted(tasks, key=by_age)}
     return [
         task
         for task in latest.values()
-        if time_limit.has_hit(task)
+        if job_time_limit.was_cut_short(task)
         or (task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task))
     ]
 
 
-def is_failure(service: Service, ended: Task) -> bool:
+def is_exit_a_failure(service: Service, ended: Task) -> bool:
     """Without restarts, a command may be meant to end. But not one that has to answer."""
-    return ended.status.state is not TaskState.COMPLETE or is_server(service)
+    return ended.status.state is not TaskState.COMPLETE or must_keep_running(service)
 
 
 def _may_give_up(task: Task) -> bool:
@@ -346,7 +375,7 @@ def _may_give_up(task: Task) -> bool:
     return rules.condition == "none" or bool(rules.max_attempts) or is_end or is_job
 
 
-def ending(task: Task) -> str:
+def task_status_reason(task: Task) -> str:
     """Return why `task` has ended, or why it waits."""
     if task.status.err or task.status.state is not TaskState.COMPLETE:
         return task.status.err or task.status.message or f"task {task.status.state.value}"
@@ -355,15 +384,15 @@ def ending(task: Task) -> str:
 
 def _places(view: View, service: Service, tasks: Sequence[Task]) -> set[str]:
     """Return the ids of the nodes that have to run a task of a global service."""
-    nodes = {node.id for node in view.all(Node) if takes_new(service.spec, node)}
-    others = {task.node_id for task in tasks if is_active(task)} - nodes
+    nodes = {node.id for node in view.all(Node) if accepts_new_task(service.spec, node)}
+    others = {task.node_id for task in tasks if should_run(task)} - nodes
     # A job's task may have completed on a node that is down now, or may still be working there.
     is_job = service.spec.mode.is_job
     return nodes | {id for id in others if is_job or not node_is_down(view.get(Node, id))}
 
 
 def _is_old(view: View, service: Service, task: Task) -> bool:
-    return is_dirty(service, task, view.get(Node, task.node_id))
+    return is_task_outdated(service, task, view.get(Node, task.node_id))
 
 
 def _runs(view: View, task: Task) -> bool:
@@ -384,13 +413,15 @@ def _has_check(service: Service) -> bool:
     return check is not None and check.test[:1] not in ((), ("NONE",))
 
 
-def _with_trouble(text: str, tasks: Sequence[Task]) -> str:
-    up = {key_of(task) for task in tasks if task.status.state is TaskState.RUNNING}
-    task = _troubled([task for task in tasks if key_of(task) not in up and task.status.err])
-    return text if task is None else f"{text}: {ending(task)}"
+def _with_task_error(text: str, tasks: Sequence[Task]) -> str:
+    up = {slot_key(task) for task in tasks if task.status.state is TaskState.RUNNING}
+    task = _find_failing_task(
+        [task for task in tasks if slot_key(task) not in up and task.status.err]
+    )
+    return text if task is None else f"{text}: {task_status_reason(task)}"
 
 
-def _troubled(tasks: Sequence[Task]) -> Task | None:
+def _find_failing_task(tasks: Sequence[Task]) -> Task | None:
     """Return the newest task that has ended by itself, or else the newest one with an error."""
     found = [task for task in tasks if has_exited(task) or task.status.err]
     return max(found, key=lambda task: (has_exited(task), by_age(task)), default=None)

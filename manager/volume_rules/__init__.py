@@ -5,13 +5,14 @@ cluster keeps one record for each name (`common.model.volume.VolumeRecord`), and
 starts without acknowledged files, or beside another writer, only if a command said so beforehand,
 or the user chose it. While files are split, stale or lost, `shoal why` says so.
 
-  records     reads and writes the records; `earlier_homes` does that in the form of release 0.3.0
-  users       which services mount a volume, and which of them would be a second writer
-  sharing     which tasks have to run where the files are
-  homes       where that is, and why a task waits
-  changes     what a placed task, or the user's choice, does to a record
-  reports     what a node's report does to a record, and which mark the node gets
-  old_copies  which of the copies that were set aside an undo takes
-  hazards     what endangers files until the user acts; `change_warnings` adds what a change risks
-  remedies    the commands that both suggest
+  records          reads and writes the records; `legacy_format` does that for release 0.3.0
+  consumers        which services mount a volume, and which of them would be a second writer
+  sharing          which tasks have to run where the files are
+  homes            where that is, and why a task waits
+  record_updates   what a placed task, or the user's choice, does to a record
+  node_reports     what a node's report does to a record, and which mark the node gets
+  old_copies       which of the copies that were set aside an undo takes
+  data_risks       what endangers files until the user acts
+  change_warnings  what a change risks
+  remedies         the commands that both suggest
 """

@@ -5,112 +5,143 @@ from collections.abc import Iterator
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.model.volume import CopyState, VolumeRecord, is_path
+from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.protocol.problem import Problem
 from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.specs.local_volumes import PER_NODE
 from manager.store.view import View
-from manager.volume_rules import hazards, homes, records, sharing, users
-from manager.volume_rules.nodes import names_of
-from manager.volume_rules.remedies import SHOWN_MAX, allow_twin, label, set_home
-from manager.volume_rules.sharing import Sharing
+from manager.volume_rules import consumers, data_risks, homes, records, sharing
+from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.remedies import (
+    SHOWN_MAX,
+    second_writer_remedy,
+    set_home_commands,
+    set_policy_remedy,
+)
+from manager.volume_rules.sharing import SharingMode
 
 
-def warnings(view: View, service: Service) -> list[str]:
+def volume_warnings(view: View, service: Service) -> list[str]:
     """Return the warnings for the user who has just created or changed `service`."""
-    if users.is_visitor(service.spec):  # the cluster puts it next to the files
+    if consumers.is_helper_job(service.spec):  # the cluster puts it next to the files
         return []
-    found = [*hazards.lasting(view, service), *_of_change(view, service)][: 2 * SHOWN_MAX]
+    found = [*data_risks.find_volume_hazards(view, service), *_check_change(view, service)][
+        : 2 * SHOWN_MAX
+    ]
     return [f"{service.spec.name} {one.text}; {one.remedy!s}" for one in found]
 
 
-def _of_change(view: View, service: Service) -> Iterator[Problem]:
+def _check_change(view: View, service: Service) -> Iterator[Problem]:
     """Yield what the next tasks of `service` will lack, or wait for."""
-    if not users.is_active(service) and not service.spec.mode.is_job:
+    if not consumers.is_always_on(service) and not service.spec.mode.is_job:
         return
     spec = service.spec.task_template
-    for record in records.of_service(view, service):
-        volume, others = record.id, users.services_of(view, record.id)
-        near = (o for o in others if users.is_active(o) and not sharing.are_apart(view, spec, o))
-        for twin in users.twins_of(volume, service, near)[:1]:
-            is_first = any(users.name_of(service) in copy.users for copy in record.copies)
-            is_second = any(users.name_of(twin) in copy.users for copy in record.copies)
-            if not users.may_write_together(record, service, twin) and (is_second or not is_first):
+    for record in records.list_for_service(view, service):
+        volume, others = record.id, consumers.services_mounting(view, record.id)
+        near = (
+            o
+            for o in others
+            if consumers.is_always_on(o) and not sharing.have_disjoint_constraints(view, spec, o)
+        )
+        for twin in consumers.duplicate_services(volume, service, near)[:1]:
+            is_first = any(consumers.consumer_name(service) in copy.users for copy in record.copies)
+            is_second = any(consumers.consumer_name(twin) in copy.users for copy in record.copies)
+            if not consumers.may_write_together(record, service, twin) and (
+                is_second or not is_first
+            ):
                 yield Problem.for_service(
-                    service, homes.second_writer_reason(twin, volume), allow_twin(service, twin)
+                    service,
+                    homes.writer_conflict_reason(twin, volume),
+                    second_writer_remedy(service, twin),
                 )
-        yield from _of_sharing(view, service, record, [o for o in others if o.id != service.id])
-        files = [c for c in records.existing(record) if c.state is not CopyState.OLD]
-        own = [copy for copy in files if users.name_of(service) in copy.users]
+        yield from _check_sharing(view, service, record, [o for o in others if o.id != service.id])
+        files = [c for c in records.existing_copies(record) if c.state is not CopyState.OLD]
+        own = [copy for copy in files if consumers.consumer_name(service) in copy.users]
         home = [copy for copy in own or files if copy.node_id == record.home]
-        is_each = sharing.of(view, service, record) is Sharing.EACH
+        is_each = sharing.sharing_mode(view, service, record) is SharingMode.EACH
         files = (own if is_each else home) or own or home or files
-        is_bound = sharing.of(view, service, record) is not Sharing.EACH
+        is_bound = sharing.sharing_mode(view, service, record) is not SharingMode.EACH
         # A global service, too, may be a database that a constraint keeps on one node.
         before = service.previous_spec.task_template if service.previous_spec else spec
-        is_bound |= any(nodes.fits(view, c.node_id, before) for c in files)
-        is_out_of_reach = files and not any(nodes.fits(view, c.node_id, spec) for c in files)
+        is_bound |= any(nodes.constraints_allow(view, c.node_id, before) for c in files)
+        is_out_of_reach = files and not any(
+            nodes.constraints_allow(view, c.node_id, spec) for c in files
+        )
         if (
             is_bound
             and is_out_of_reach
-            and not (record.is_path and homes.is_of_others(view, service, record))
+            and not (record.is_bind_mount and homes.is_used_only_by_others(view, service, record))
         ):
             yield Problem.for_service(
                 service,
                 f"starts without the files of volume {volume}, because its constraints exclude "
-                + names_of(files[:SHOWN_MAX]),
+                + format_copy_nodes(files[:SHOWN_MAX]),
                 "if it needs them, change the constraints",
             )
-    yield from _of_first_start(view, service)
-    yield from _of_new_names(view, service)
-    yield from _of_directories(view, service)
-    yield from _of_other_owners(view, service)
+    yield from _check_first_start(view, service)
+    yield from _check_renamed_volumes(view, service)
+    yield from _check_bind_mounts(view, service)
+    yield from _check_other_owners(view, service)
 
 
-def _of_first_start(view: View, service: Service) -> Iterator[Problem]:
+def _check_first_start(view: View, service: Service) -> Iterator[Problem]:
     """Yield which part of a split volume the first replica will lack, unless it runs already."""
-    tasks = list(filter(nodes.was_on_node, view.find(Task, slot=(service.id, 1))))
+    tasks = list(filter(nodes.was_ever_placed, view.find(Task, slot=(service.id, 1))))
     for at in homes.locate_all(view, service, 1):
         record = records.get(view, at.volume)
-        marked = [copy for copy in record.having(CopyState.FOUND) if copy.generation]
-        split = (hazards.split_copies(view, record) or marked) if at.node_id else []
+        marked = [copy for copy in record.copies_in_state(CopyState.FOUND) if copy.generation]
+        split = (data_risks.split_copies(view, record) or marked) if at.node_id else []
         rest = [copy for copy in split if copy.node_id != at.node_id and not copy.is_missing]
         has_run = any(
             t.node_id == at.node_id and t.status.state >= TaskState.RUNNING for t in tasks
         )
-        is_common = is_path(at.volume) and len(users.services_of(view, at.volume)) > 1
+        is_common = (
+            is_bind_record_name(at.volume) and len(consumers.services_mounting(view, at.volume)) > 1
+        )
         if rest and len(split) > 1 and not has_run and not is_common:
             yield Problem.for_service(
                 service,
-                f"starts without the files of volume {at.volume} on {names_of(rest[:SHOWN_MAX])}, "
+                f"starts without the files of volume {at.volume} on "
+                f"{format_copy_nodes(rest[:SHOWN_MAX])}, "
                 f"and with those on {at.hostname}",
-                "if it needs the others: " + set_home(view, at.volume, rest[0].node_id),
+                "if it needs the others: " + set_home_commands(view, at.volume, rest[0].node_id),
             )
 
 
-def _of_other_owners(view: View, service: Service) -> Iterator[Problem]:
+def _check_other_owners(view: View, service: Service) -> Iterator[Problem]:
     """Yield a problem if another stack or service has files in a directory of `service`."""
-    for name in local_volumes.paths_of(service):
+    for name in local_volumes.bind_record_names(service):
         record, spec = records.get(view, name), service.spec.task_template
-        twins = dict(homes.in_the_way(view, service, record))
-        twins = {id: twin for id, twin in twins.items() if users.named_by(twin, name) != name}
-        if twins and (places := hazards.likely_nodes(view, service)) and places <= twins.keys():
+        twins = dict(homes.conflicting_writers(view, service, record))
+        twins = {
+            id: twin
+            for id, twin in twins.items()
+            if consumers.volume_record_name(twin, name) != name
+        }
+        if (
+            twins
+            and (places := data_risks.candidate_nodes(view, service))
+            and places <= twins.keys()
+        ):
             twin = twins[min(places)]
             yield Problem.for_service(
-                service, homes.second_writer_reason(twin, name), allow_twin(service, twin)
+                service,
+                homes.writer_conflict_reason(twin, name),
+                second_writer_remedy(service, twin),
             )
             continue
-        if records.existing(record) or homes.inherited(view, record, spec):
+        if records.existing_copies(record) or homes.inherited_copy(view, record, spec):
             continue
-        for other in records.of_other_owners(view, record)[:1]:
+        for other in records.list_for_other_owners(view, record)[:1]:
             owner, _, path = other.id.partition(":")
-            is_used = bool(users.services_of(view, other.id, removed=True))
+            is_used = bool(consumers.services_mounting(view, other.id, removed=True))
             # The scheduler may have placed its first task by now.
             if is_used or other.home != record.home:
                 yield Problem.for_service(
                     service,
-                    f"mounts {path}, where {owner} has files on {names_of(records.existing(other))}"
+                    f"mounts {path}, where {owner} has files on "
+                    f"{format_copy_nodes(records.existing_copies(other))}"
                     ": on another node it starts without them"
                     + (", and there it waits" if twins else ", and there it is a second writer")
                     * is_used,
@@ -119,78 +150,100 @@ def _of_other_owners(view: View, service: Service) -> Iterator[Problem]:
                 )
 
 
-def _of_directories(view: View, service: Service) -> Iterator[Problem]:
+def _check_bind_mounts(view: View, service: Service) -> Iterator[Problem]:
     """Yield a problem if tasks of a stack write to one path, but may run on different nodes.
 
     It does not last, because many such mounts have settings, and only lack `:ro`.
     """
-    if not users.stack_of(service.spec) or hazards.has_own_files(service):
+    if not consumers.service_stack(service.spec) or data_risks.allows_per_node_files(service):
         return
-    bound = sharing.with_homes(view, service, local_volumes.slots_of(service)[-1])
+    bound = sharing.pinned_volumes(view, service, local_volumes.initial_slots(service)[-1])
     if any(
-        not is_path(name) and not records.is_elsewhere(records.get(view, name)) for name in bound
+        not is_bind_record_name(name) and not records.is_remote_storage(records.get(view, name))
+        for name in bound
     ):
         bound = []  # its volumes decide
-    for name in local_volumes.paths_of(service):
-        all_ = users.services_of(view, name)
-        if name in bound or sharing.of(view, service, records.get(view, name)) is Sharing.UNSAID:
-            continue  # `hazards.py` speaks of the second
-        if len(all_) < 2 and local_volumes.most_tasks(service) <= 1:
+    for name in local_volumes.bind_record_names(service):
+        all_ = consumers.services_mounting(view, name)
+        if (
+            name in bound
+            or sharing.sharing_mode(view, service, records.get(view, name)) is SharingMode.UNSAID
+        ):
+            continue  # `data_risks.py` speaks of the second
+        if len(all_) < 2 and local_volumes.max_concurrent_tasks(service) <= 1:
             continue
         specs = [one.spec.task_template for one in all_]
-        if sum(any(nodes.fits(view, n.id, spec) for spec in specs) for n in view.all(Node)) > 1:
+        if (
+            sum(
+                any(nodes.constraints_allow(view, n.id, spec) for spec in specs)
+                for n in view.all(Node)
+            )
+            > 1
+        ):
             others = sorted(one.spec.name for one in all_ if one.id != service.id)
             yield Problem.for_service(
                 service,
                 f"writes to the directory {name.partition(':')[2]}, which is another one on each "
                 f"node, so it may not share the files with {(*others, 'its other replicas')[0]}",
                 "to share them, use a named volume; or, if it only reads them, add :ro; or, if "
-                "each node may have its own files: " + label(service, PER_NODE),
+                "each node may have its own files: " + set_policy_remedy(service, PER_NODE),
             )
             return
 
 
-def _of_sharing(
+def _check_sharing(
     view: View, service: Service, record: VolumeRecord, others: list[Service]
 ) -> Iterator[Problem]:
-    kind, volume = sharing.of(view, service, record), record.id
-    if sharing.label_of(service) or record.is_path or len(hazards.split_copies(view, record)) > 1:
-        return
-    if records.is_elsewhere(record) or not (others or records.in_use(view, record)):
-        return
-    if kind is Sharing.EACH or any(
-        sharing.are_apart(view, service.spec.task_template, o) for o in others
+    kind, volume = sharing.sharing_mode(view, service, record), record.id
+    if (
+        sharing.policy_label(service)
+        or record.is_bind_mount
+        or len(data_risks.split_copies(view, record)) > 1
     ):
-        why = sharing.spread_by(view, service, others) or "its replicas"
+        return
+    if records.is_remote_storage(record) or not (others or records.copies_in_use(view, record)):
+        return
+    if kind is SharingMode.EACH or any(
+        sharing.have_disjoint_constraints(view, service.spec.task_template, o) for o in others
+    ):
+        why = sharing.separating_setting(view, service, others) or "its replicas"
         whose = f" with {others[0].spec.name}" if others else ""
         yield Problem.for_service(
             service,
             f"does not share the files of volume {volume}{whose}: because of {why}, it runs on "
             "nodes that have a volume of their own",
-            "if that is meant: " + label(service, PER_NODE),
+            "if that is meant: " + set_policy_remedy(service, PER_NODE),
         )
-    elif kind is Sharing.ONE and sharing.sharers(view, service, volume):
+    elif kind is SharingMode.ONE and sharing.services_sharing(view, service, volume):
         before = service.previous_spec
-        was_one = before is None or local_volumes.most_tasks(Service(id="", spec=before)) <= 1
-        if was_one and hazards.has_several_writers(service, volume) and records.existing(record):
+        was_one = (
+            before is None or local_volumes.max_concurrent_tasks(Service(id="", spec=before)) <= 1
+        )
+        if (
+            was_one
+            and data_risks.has_several_writers(service, volume)
+            and records.existing_copies(record)
+        ):
             yield Problem.for_service(
-                service, hazards.SEVERAL_WRITERS + volume, "run a database with one replica"
+                service, data_risks.SEVERAL_WRITERS + volume, "run a database with one replica"
             )
 
 
-def _of_new_names(view: View, service: Service) -> Iterator[Problem]:
+def _check_renamed_volumes(view: View, service: Service) -> Iterator[Problem]:
     """Yield a problem for each path at which the spec before had another volume."""
     if service.previous_spec is None:
         return
     before = Service(id=service.id, spec=service.previous_spec)
-    now = local_volumes.by_target(service)
-    for target, name in local_volumes.by_target(before).items():
+    now = local_volumes.sources_by_target(service)
+    for target, name in local_volumes.sources_by_target(before).items():
         old, new = records.get(view, name), now.get(target, "")
-        own = [c for c in records.existing(old) if users.name_of(service) in c.users]
+        own = [
+            c for c in records.existing_copies(old) if consumers.consumer_name(service) in c.users
+        ]
         if own and name not in now.values() and new:
             yield Problem.for_service(
                 service,
                 f"gets volume {new} at {target}, without the files of {name}, which stay on "
-                f"{names_of(own[:SHOWN_MAX])}",
+                f"{format_copy_nodes(own[:SHOWN_MAX])}",
                 "if it needs them, use the old name",
             )

@@ -3,36 +3,36 @@
 import datetime as dt
 import re
 
-from common.byte_count import byte_count
+from common.byte_sizes import format_bytes
 from common.model import extension_labels
 from common.model.backups import BackupStatus
 from common.model.node import Node
-from common.model.remedy import Remedy, Words, command, joined
+from common.model.remedy import Remedy, Words, command, join_remedies
 from common.model.service import Service
 from common.model.volume import VolumeCopy
 from manager.queries import nodes
 from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
-from manager.volume_rules import earlier_homes, homes, records, sharing, users
-from manager.volume_rules.sharing import Sharing
+from manager.volume_rules import consumers, homes, legacy_format, records, sharing
+from manager.volume_rules.sharing import SharingMode
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
 _PIN = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
 FINISH_UPGRADE = command("swarm", "update", "--upgrade", "finish")
 
 
-def label(service: Service, value: str) -> Words:
+def set_policy_remedy(service: Service, value: str) -> Words:
     """Return how to give `service` the label shoal.volumes."""
     name = extension_labels.VOLUMES
-    if users.stack_of(service.spec):
+    if consumers.service_stack(service.spec):
         return f"write {name}: {value} under deploy: labels:"
     return command("service", "update", "--label-add", f"{name}={value}", service.spec.name)
 
 
-def described(copy: VolumeCopy) -> str:
+def describe_copy(copy: VolumeCopy) -> str:
     """Return a text such as "m2: 41 MB, last changed 2026-01-31 08:15 UTC"."""
-    facts = [byte_count(copy.size)] if copy.size >= 0 else ["not measured yet"]
+    facts = [format_bytes(copy.size)] if copy.size >= 0 else ["not measured yet"]
     if copy.changed_at:
         moment = dt.datetime.fromtimestamp(copy.changed_at, dt.UTC)
         facts.append(f"last changed {moment:%Y-%m-%d %H:%M} UTC")
@@ -41,34 +41,38 @@ def described(copy: VolumeCopy) -> str:
     return f"{copy.hostname}: {', '.join(facts)}"
 
 
-def while_stopped(services: list[Service], step: Words) -> Remedy:
+def with_services_stopped(services: list[Service], step: Words) -> Remedy:
     """Return the commands that stop `services`, run `step`, and start them again."""
     counts = {s.spec.name: defaults.replicas(s.spec) for s in services if s.spec.mode.replicated}
     before = (command("service", "scale", f"{name}=0") for name in counts)
     after = (command("service", "scale", f"{name}={count}") for name, count in counts.items())
-    return joined("; ", (*before, step, *after))
+    return join_remedies("; ", (*before, step, *after))
 
 
-def unhindered(view: View, volume: str, step: Words) -> Remedy:
+def with_blockers_stopped(view: View, volume: str, step: Words) -> Remedy:
     """Return `step`, a restore or its undoing, with the stops that it needs."""
     home, stopped = records.get(view, volume).home, []
-    for one in users.services_of(view, volume):
-        places = {t.node_id for t in users.tasks_with(view, one, volume) if t.desired_state.to_run}
+    for one in consumers.services_mounting(view, volume):
+        places = {
+            t.node_id for t in consumers.tasks_mounting(view, one, volume) if t.desired_state.to_run
+        }
         is_updating = one.update_status is not None and "completed" not in one.update_status.state
-        may_spread = "" in places and not sharing.stays(view, one)
-        if users.is_active(one) and (places - {home, ""} or is_updating or may_spread):
+        may_spread = "" in places and not sharing.is_pinned_to_home(view, one)
+        if consumers.is_always_on(one) and (places - {home, ""} or is_updating or may_spread):
             stopped.append(one)
-    return while_stopped(stopped, step)
+    return with_services_stopped(stopped, step)
 
 
 def can_restore(view: View, service: Service, volume: str = "") -> bool:
     """Whether `volume`, or any of `service`, has backups, and no global service is in the way."""
     all_ = (
-        one for name in local_volumes.names_of(service) for one in users.services_of(view, name)
+        one
+        for name in local_volumes.volume_record_names(service)
+        for one in consumers.services_mounting(view, name)
     )
     has_global = any(one.spec.mode.global_ is not None for one in all_)
     has_job = extension_labels.BACKUP_BY in service.spec.labels
-    names = [volume] if volume else local_volumes.names_of(service)
+    names = [volume] if volume else local_volumes.volume_record_names(service)
     return (has_job or _is_in_repository(view, names)) and not has_global
 
 
@@ -76,11 +80,15 @@ def _is_in_repository(view: View, volumes: list[str]) -> bool:
     return any((status := view.get(BackupStatus, name)) and status.made_at for name in volumes)
 
 
-def from_backup(view: View, service: Service, volume: str, *, needs_node: bool = True) -> Remedy:
-    group = "backup" if _is_in_repository(view, local_volumes.names_of(service)) else "volume"
+def restore_remedy(view: View, service: Service, volume: str, *, needs_node: bool = True) -> Remedy:
+    group = (
+        "backup"
+        if _is_in_repository(view, local_volumes.volume_record_names(service))
+        else "volume"
+    )
     to = ("--to", "NODE") if needs_node else ()
     restore = command(group, "restore", service.spec.name, *to)
-    return "from a backup: " + unhindered(view, volume, restore)
+    return "from a backup: " + with_blockers_stopped(view, volume, restore)
 
 
 def can_be_home(view: View, volume: str, node_id: str) -> bool:
@@ -88,40 +96,43 @@ def can_be_home(view: View, volume: str, node_id: str) -> bool:
     record = records.get(view, volume)
     needed = (
         records.get(view, at.volume)
-        for one in users.services_of(view, volume)
-        if sharing.of(view, one, record) is not Sharing.EACH
-        for at in homes.locate_all(view, one, local_volumes.slot_with(one, volume) or 1)
+        for one in consumers.services_mounting(view, volume)
+        if sharing.sharing_mode(view, one, record) is not SharingMode.EACH
+        for at in homes.locate_all(view, one, local_volumes.first_slot_mounting(one, volume) or 1)
         if at.volume != volume and (at.doubt or at.node_id not in ("", node_id))
     )
     return view.get(Node, node_id) is not None and all(
-        other.is_path or other.on(node_id) in records.existing(other) for other in needed
+        other.is_bind_mount or other.find_copy(node_id) in records.existing_copies(other)
+        for other in needed
     )
 
 
-def set_home(view: View, volume: str, node_id: str, *copies: str) -> Remedy:
+def set_home_commands(view: View, volume: str, node_id: str, *copies: str) -> Remedy:
     """Return the commands that give `volume` the files on a node, or its `copies` there."""
     steps, record = (
-        [] if earlier_homes.are_stored(view) else [FINISH_UPGRADE],
+        [] if legacy_format.is_supported(view) else [FINISH_UPGRADE],
         records.get(view, volume),
     )
     node = view.get(Node, node_id)
-    for service in users.services_of(view, volume):
-        unmet = nodes.unmet(node, service.spec.task_template) if node is not None else []
+    for service in consumers.services_mounting(view, volume):
+        unmet = (
+            nodes.unmet_constraints(node, service.spec.task_template) if node is not None else []
+        )
         if copies:  # the undo of a move changes a constraint that followed it
             unmet = [text for text in unmet if not _PIN.match(text)]
-        if unmet and sharing.of(view, service, record) is not Sharing.EACH:
+        if unmet and sharing.sharing_mode(view, service, record) is not SharingMode.EACH:
             flags = (word for text in unmet for word in ("--constraint-rm", text))
             steps.append(command("service", "update", "--detach", *flags, service.spec.name))
     named = [word for copy in copies for word in ("--copy", copy)]
-    to = nodes.to_type(view, node_id)
-    return joined("; ", (*steps, command("volume", "set-home", *named, volume, to)))
+    to = nodes.node_reference(view, node_id)
+    return join_remedies("; ", (*steps, command("volume", "set-home", *named, volume, to)))
 
 
-def allow_twin(service: Service, other: Service) -> Remedy:
+def second_writer_remedy(service: Service, other: Service) -> Remedy:
     """Return the remedy for a task of `service` that waits for `other` to stop."""
     return (
         f"if {service.spec.name} replaces it: "
         + command("service", "rm", other.spec.name)
         + "; or, if both can write to the same files: "
-        + label(service, SHARED)
+        + set_policy_remedy(service, SHARED)
     )

@@ -12,46 +12,46 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from common import reasons
-from common.errors import NotLeader, ShoalError, machine_errors, reason_of
+from common.errors import NotLeader, ShoalError, error_reason_code, wrap_system_errors
 from common.reasons import Reason
-from node.api.access.gate import gate, identified
-from node.api.audit.recording import recorded
+from node.api.access.authorization import with_authentication, with_authorization
+from node.api.audit.middleware import with_audit_log
 from node.api.audit.routes import AuditRoutes
-from node.api.cluster.accesses import AccessRoutes
 from node.api.cluster.alerts import AlertRoutes
-from node.api.cluster.backup import BackupRoutes
-from node.api.cluster.backups import RepositoryRoutes
+from node.api.cluster.backups import BackupRepositoryRoutes
 from node.api.cluster.certificates import CertificateRoutes
+from node.api.cluster.client_access import AccessRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
+from node.api.cluster.disaster_recovery import RecoveryRoutes
+from node.api.cluster.leader_routing import route_to_leader
 from node.api.cluster.nodes import NodeRoutes
-from node.api.cluster.on_leader import on_leader
-from node.api.cluster.recovery import RecoveryRoutes
-from node.api.cluster.routes import ProxyRoutes
+from node.api.cluster.proxy_routes import ProxyRoutes
 from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.cluster.services import ServiceRoutes
-from node.api.cluster.shared_images import ShareRoutes
+from node.api.cluster.shared_images import SharedImageRoutes
 from node.api.cluster.stack_run import StackRunRoutes
 from node.api.cluster.stacks import StackRoutes
+from node.api.cluster.state_backups import StateBackupRoutes
 from node.api.cluster.swarm import SwarmRoutes
 from node.api.cluster.tasks import TaskRoutes
-from node.api.containers.archive import FileRoutes
+from node.api.containers.archive import ContainerFileRoutes
 from node.api.containers.containers import ContainerRoutes
 from node.api.containers.exec import ExecRoutes
 from node.api.images.build import BuildRoutes
 from node.api.images.images import ImageRoutes
 from node.api.images.registries import RegistryRoutes
 from node.api.networks import NetworkRoutes
-from node.api.server import api_versions, browser_requests
+from node.api.server import api_versions, csrf
 from node.api.server.backend import Backend
-from node.api.server.route import API_VERSION_ASKED, Handler, readable
-from node.api.server.streaming import until_gone
+from node.api.server.route import CLIENT_API_VERSION, Handler, printable_path
+from node.api.server.streaming import cancel_on_disconnect
 from node.api.server.version_prefix import VersionedPaths
-from node.api.system.disk_usage import UsageRoutes
+from node.api.system.disk_usage import DiskUsageRoutes
 from node.api.system.metrics import MetricsRoutes
 from node.api.system.prune import PruneRoutes
 from node.api.system.system import SystemRoutes
-from node.api.system.unsupported import RefusedRoutes
+from node.api.system.unsupported import UnsupportedRoutes
 from node.api.volume_copies import VolumeCopyRoutes
 from node.api.volume_moves import VolumeMoveRoutes
 from node.api.volumes import VolumeRoutes
@@ -82,20 +82,20 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         SystemRoutes(daemon),
         ContainerRoutes(daemon),
         ExecRoutes(daemon),
-        FileRoutes(daemon),
+        ContainerFileRoutes(daemon),
         ImageRoutes(daemon),
         BuildRoutes(daemon),
-        ShareRoutes(daemon),
+        SharedImageRoutes(daemon),
         NetworkRoutes(daemon),
         VolumeRoutes(daemon),
         VolumeCopyRoutes(daemon),
         VolumeMoveRoutes(daemon),
         SwarmRoutes(daemon),
-        BackupRoutes(daemon),
+        StateBackupRoutes(daemon),
         RecoveryRoutes(daemon),
         AccessRoutes(daemon),
         AlertRoutes(daemon),
-        RepositoryRoutes(daemon),
+        BackupRepositoryRoutes(daemon),
         NodeRoutes(daemon),
         ServiceRoutes(daemon),
         ServiceExecRoutes(daemon),
@@ -110,20 +110,20 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         AuditRoutes(daemon),
         RegistryRoutes(daemon),
         PruneRoutes(daemon),
-        UsageRoutes(daemon),
+        DiskUsageRoutes(daemon),
         MetricsRoutes(daemon),
-        RefusedRoutes(),
+        UnsupportedRoutes(),
     ):
         for route in resource.routes():
             handler = route.handler
             if route.on_leader:
-                handler = on_leader(daemon, handler, stale=route.stale)
+                handler = route_to_leader(daemon, handler, stale=route.stale)
             if route.endless:
-                handler = until_gone(handler)
-            handler = api_versions.reading(route.path, handler)
-            handler = gate(daemon, route, handler)
-            handler = identified(daemon, route, handler, forwarded=forwarded)
-            handler = recorded(daemon, route, handler)
+                handler = cancel_on_disconnect(handler)
+            handler = api_versions.ignore_unsupported_params(route.path, handler)
+            handler = with_authorization(daemon, route, handler)
+            handler = with_authentication(daemon, route, handler, forwarded=forwarded)
+            handler = with_audit_log(daemon, route, handler)
             app.router.add_route(route.method, route.path, handler)
     app.router.register_resource(VersionedPaths(app.router))
     app.on_response_prepare.append(_add_headers)
@@ -139,11 +139,11 @@ def _errors(api_names: Collection[str]) -> Middleware:
     @web.middleware
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            browser_requests.check(request, api_names)
-            with machine_errors():
+            csrf.check_same_origin(request, api_names)
+            with wrap_system_errors():
                 return await handler(request)
         except ShoalError as error:
-            response = error_response(str(error), error.http_status, reason_of(error))
+            response = error_response(str(error), error.http_status, error_reason_code(error))
             if isinstance(error, NotLeader):
                 response.headers[NOT_LEADER] = "1"
             return response
@@ -171,7 +171,7 @@ def _errors(api_names: Collection[str]) -> Middleware:
 
 def error_response(message: str, status: int, reason: Reason = Reason.OTHER) -> web.Response:
     return web.Response(
-        body=msgspec.json.encode({"message": readable(message)}),
+        body=msgspec.json.encode({"message": printable_path(message)}),
         status=status,
         headers={reasons.HEADER: str(reason if reason in reasons.API_ERRORS else Reason.OTHER)},
         content_type="application/json",
@@ -181,7 +181,9 @@ def error_response(message: str, status: int, reason: Reason = Reason.OTHER) -> 
 @web.middleware
 async def _versions(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Store the API version that the client uses. Refuse versions that Shoal does not support."""
-    request[API_VERSION_ASKED] = api_versions.asked(request.match_info.get("api_version", ""))
+    request[CLIENT_API_VERSION] = api_versions.parse_path_version(
+        request.match_info.get("api_version", "")
+    )
     return await handler(request)
 
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from manager.store.store import View
 
 
-def users(view: "View", network_id: str, *, verbose: bool) -> dict[str, Any]:
+def network_peers_json(view: "View", network_id: str, *, verbose: bool) -> dict[str, Any]:
     """Return the nodes with running tasks on the network as `Peers`.
 
     With `verbose`, also return the network's services by name as `Services`.

@@ -8,10 +8,16 @@ from typing import Any
 
 from aiohttp import web
 
-from common.docker.list_filters import check_names, has_label, id_matches, name_matches, parse_bool
+from common.docker.list_filters import (
+    check_filter_names,
+    has_label,
+    id_matches,
+    name_matches,
+    parse_bool,
+)
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from common.model.base import to_builtins
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.container import EndpointConfig, NetworkConnect, NetworkDisconnect
 from common.model.extension_labels import STACK
 from common.model.network import (
@@ -22,12 +28,18 @@ from common.model.network import (
     IPAMConfig,
     Network,
     NetworkSpec,
-    ingress,
+    build_ingress_network,
 )
 from common.protocol.endpoint_table import OverlayNetwork
-from node.api.cluster.on_leader import READ_WAIT_S, catch_up, manager_or_none, mark_stale, on_leader
+from node.api.cluster.leader_routing import (
+    READ_WAIT_S,
+    manager_or_none,
+    mark_stale,
+    route_to_leader,
+    sync_with_leader,
+)
 from node.api.cluster.services import leading_manager
-from node.api.network_peers import used_addresses, users
+from node.api.network_peers import network_peers_json, used_addresses
 from node.api.server import params
 from node.api.server.api_versions import NETWORK, NETWORK_ROW
 from node.api.server.backend import Backend
@@ -41,13 +53,13 @@ _MOST = (1 << 64) - 1  # highest count of addresses: clients cannot read larger 
 class NetworkRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._create_overlay = on_leader(daemon, self._create)
-        self._remove_overlay = on_leader(daemon, self._remove)
-        self._release_endpoint = on_leader(daemon, self._release)
+        self._create_overlay = route_to_leader(daemon, self._create)
+        self._remove_overlay = route_to_leader(daemon, self._remove)
+        self._release_endpoint = route_to_leader(daemon, self._release)
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/networks", self.index),
+            Route("GET", "/networks", self.list_networks),
             Route("POST", "/networks/create", self.create),
             Route("GET", "/networks/{id}", self.inspect),
             Route("DELETE", "/networks/{id}", self.remove),
@@ -55,16 +67,18 @@ class NetworkRoutes:
             Route("POST", "/networks/{id}/disconnect", self.disconnect),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_networks(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
         of_stack = any(text.partition("=")[0] == STACK for text in wanted.get("label", ()))
         if here is None and of_stack:  # `docker stack` creates what is not listed
             filters = json.dumps(wanted | {"scope": ["swarm"]})
             if (told := await self._ask_leader_if_paused(request, filters=filters)) is not None:
                 return told
-        fresh = here is None or await catch_up(here)
+        fresh = here is None or await sync_with_leader(here)
         rows = [*self._own(), *self._overlays(wanted)]
-        found = [NETWORK_ROW.shown(request, row) for row in rows if matches(row, wanted)]
+        found = [
+            NETWORK_ROW.adapt_response(request, row) for row in rows if matches_filters(row, wanted)
+        ]
         answer = json_response(found)
         return answer if here is None or fresh else mark_stale(answer, here)
 
@@ -72,7 +86,7 @@ class NetworkRoutes:
         ref, scope = request.match_info["id"], request.query.get("scope", "")
 
         def shown(row: dict[str, Any]) -> web.Response:
-            return json_response(NETWORK.shown(request, row))
+            return json_response(NETWORK.adapt_response(request, row))
 
         if scope not in ("", "local", "swarm"):
             raise NotFound(f"network {ref} not found: none has the scope {scope[:40]!r}")
@@ -81,13 +95,13 @@ class NetworkRoutes:
                 row = self._of_node(ref)
                 on = row["Containers"].values()
                 taken = filter(None, (one[f"IPv{n}Address"] for one in on for n in (4, 6)))
-                return shown(row | {"Status": addresses(row, taken)})
+                return shown(row | {"Status": ipam_status(row, taken)})
         if scope == "local":
             raise NotFound(f"network {ref} not found")
         here = manager_or_none(self._daemon)
         if here is None:
             try:
-                return shown(find(self._overlays({}), ref))
+                return shown(find_network(self._overlays({}), ref))
             except NotFound:
                 if (told := await self._ask_leader_if_paused(request, scope="swarm")) is None:
                     raise
@@ -98,15 +112,15 @@ class NetworkRoutes:
         # exists before they attach a service to it.
         if ref in ON_EVERY_NODE:
             spec = NetworkSpec(name=ref, driver=ref)
-            return shown(overlay_json(Network(id=ref, spec=spec)))
+            return shown(overlay_network_json(Network(id=ref, spec=spec)))
         # This node answers the request itself, because only it knows which of its containers use
         # the network.
-        fresh = await catch_up(here)
+        fresh = await sync_with_leader(here)
         network = here.api.networks.get(ref)
         verbose = params.strict_flag(request, "verbose")
-        view, row = here.store.view(), self._shown(network)
-        more = {"Status": addresses(row, used_addresses(view, network.id))}
-        answer = shown(row | more | users(view, network.id, verbose=verbose))
+        view, row = here.store.view(), self._network_json(network)
+        more = {"Status": ipam_status(row, used_addresses(view, network.id))}
+        answer = shown(row | more | network_peers_json(view, network.id, verbose=verbose))
         return answer if fresh else mark_stale(answer, here)
 
     async def _ask_leader_if_paused(
@@ -116,25 +130,26 @@ class NetworkRoutes:
 
         Without a leader, return None, so that docker compose still works with this node's networks.
         """
-        if self._daemon.swarm.paused:
+        if self._daemon.swarm.paused_manager:
             with contextlib.suppress(Unavailable):
                 changed = request.clone(rel_url=request.rel_url.update_query(query))
                 return await self._daemon.forward(changed, READ_WAIT_S)
         return None
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        spec = await params.read(request, NetworkSpec)
+        spec = await params.read_body(request, NetworkSpec)
         shared = spec.driver == OVERLAY or spec.scope == "swarm"
         if not shared and (caller := restricted_caller()):
             raise Forbidden(
-                f"{caller.limit}; a network of one node needs the role admin, so use the driver "
+                f"{caller.permission_summary}; a network of one node needs the role admin, so "
+                "use the driver "
                 "overlay"
             )
         if FORWARDED_HEADER not in request.headers:
             self._check_name(spec.name, shared)
         if shared:
             return await self._create_overlay(request)
-        network_id = self._daemon.ids.hex(64)
+        network_id = self._daemon.ids.new_hex(64)
         await self._daemon.networks.create(spec, network_id)
         return json_response({"Id": network_id, "Warning": ""}, status=201)
 
@@ -149,10 +164,10 @@ class NetworkRoutes:
             raise Conflict(f"network with name {name} already exists")
 
     async def _create(self, request: web.Request) -> web.StreamResponse:
-        spec = await params.read(request, NetworkSpec)
+        spec = await params.read_body(request, NetworkSpec)
         networks = leading_manager(self._daemon).api.networks
         network_id = (await networks.create(spec)).id
-        network = await networks.allocated(network_id)
+        network = await networks.wait_until_allocated(network_id)
         warning = "" if network is None else network.allocation_error
         return json_response({"Id": network_id, "Warning": warning}, status=201)
 
@@ -162,7 +177,7 @@ class NetworkRoutes:
             with contextlib.suppress(NotFound):
                 await self._daemon.networks.remove(self._of_node(ref)["Id"])
                 return web.Response(status=204)
-        if manager_or_none(self._daemon) is None and not self._daemon.swarm.paused:
+        if manager_or_none(self._daemon) is None and not self._daemon.swarm.paused_manager:
             text = f"network {ref} not found"
             if self._daemon.swarm.member is not None:
                 text += " on this node; networks of the cluster are removed at a manager"
@@ -177,14 +192,14 @@ class NetworkRoutes:
         return web.Response(status=204)
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, NetworkConnect)
+        asked = await params.read_body(request, NetworkConnect)
         point = asked.endpoint_config or EndpointConfig()
         network = request.match_info["id"]
         await self._daemon.engine.connect(_container(asked.container), network, point)
         return web.Response(status=200)
 
     async def disconnect(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, NetworkDisconnect)
+        asked = await params.read_body(request, NetworkDisconnect)
         network = request.match_info["id"]
         container, here = _container(asked.container), self._daemon.manager
         if FORWARDED_HEADER not in request.headers:
@@ -202,16 +217,16 @@ class NetworkRoutes:
             if here is None or network in own:
                 raise NotFound(f"endpoint {container[:80]} not found on this node")
             # Imported on first use, because only managers need it.
-            from manager.specs.node_release import check_managers
+            from manager.store.node_version_checks import check_manager_releases
 
             # A leader of an older release would disconnect its own container with this name.
-            check_managers(here.store.view(), "0.3.0", "forced disconnections")
+            check_manager_releases(here.store.view(), "0.3.0", "forced disconnections")
         return await self._release_endpoint(request)
 
     async def _release(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, NetworkDisconnect)
+        asked = await params.read_body(request, NetworkDisconnect)
         networks = leading_manager(self._daemon).api.networks
-        await networks.release(request.match_info["id"], asked.container)
+        await networks.force_disconnect(request.match_info["id"], asked.container)
         return web.Response(status=200)
 
     def _own(self) -> list[dict[str, Any]]:
@@ -228,7 +243,7 @@ class NetworkRoutes:
         The beginning of an id is enough, unless several ids begin with `ref`, or `ref` is also the
         full name of a cluster network.
         """
-        row = find(rows, ref)
+        row = find_network(rows, ref)
         begins = ref not in (row["Id"], row["Name"])
         if begins and any(ref == other["Name"] for other in self._overlays({})):
             raise NotFound(f"network {ref} not found")
@@ -248,7 +263,7 @@ class NetworkRoutes:
         elif False in dangling:
             found.extend(map(_in_use, self._daemon.networks.overlays()))
         own = self._ingress() if False in dangling else []
-        return [*own, *map(self._shown, found)]
+        return [*own, *map(self._network_json, found)]
 
     def _ingress(self) -> list[dict[str, Any]]:
         """Return the ingress network in a list, which is empty if there is none."""
@@ -258,14 +273,14 @@ class NetworkRoutes:
         if here is not None:
             found = here.api.networks.ingress()
         else:
-            id, pool = member.state.cluster_id, self._daemon.networks.pool
-            found = ingress(id, pool, member.ingress) if member.ingress else None
-        return [] if found is None else [overlay_json(found)]
+            id, pool = member.state.cluster_id, self._daemon.networks.address_pool
+            found = build_ingress_network(id, pool, member.ingress) if member.ingress else None
+        return [] if found is None else [overlay_network_json(found)]
 
-    def _shown(self, network: Network) -> dict[str, Any]:
+    def _network_json(self, network: Network) -> dict[str, Any]:
         # A network that is open to several stacks has containers of others.
         here = {} if restricted_caller() else self._daemon.networks.containers(network.id)
-        return overlay_json(network) | {"Containers": here}
+        return overlay_network_json(network) | {"Containers": here}
 
 
 def _container(ref: str) -> str:
@@ -286,7 +301,7 @@ def _in_use(item: OverlayNetwork) -> Network:
     return Network(id=item.id, spec=spec, vni=item.vni, ipam=IPAM(config=tuple(configs)))
 
 
-def overlay_json(network: Network) -> dict[str, Any]:
+def overlay_network_json(network: Network) -> dict[str, Any]:
     """Return an overlay network in the form of Docker's API."""
     spec = network.spec
     options = {VNI_OPTION: str(network.vni)}
@@ -310,7 +325,7 @@ def overlay_json(network: Network) -> dict[str, Any]:
     }
 
 
-def addresses(row: dict[str, Any], given: Iterable[str]) -> dict[str, Any]:
+def ipam_status(row: dict[str, Any], given: Iterable[str]) -> dict[str, Any]:
     """Return the `Status` of a network: the numbers of its used and free addresses."""
     found = {}
     taken = [ip_interface(text) for text in given]
@@ -326,7 +341,7 @@ def addresses(row: dict[str, Any], given: Iterable[str]) -> dict[str, Any]:
     return {"IPAM": {"Subnets": found}}
 
 
-def find(rows: list[dict[str, Any]], ref: str) -> dict[str, Any]:
+def find_network(rows: list[dict[str, Any]], ref: str) -> dict[str, Any]:
     """Return the network with the id or name `ref`. Raises NotFound.
 
     The beginning of an id is enough, unless several ids begin with `ref`.
@@ -340,7 +355,7 @@ def find(rows: list[dict[str, Any]], ref: str) -> dict[str, Any]:
     raise NotFound(f"network {ref} not found")
 
 
-def matches(row: dict[str, Any], wanted: params.Filters) -> bool:
+def matches_filters(row: dict[str, Any], wanted: params.Filters) -> bool:
     """Whether a network matches Docker's filters.
 
     The network must match all values of `label`, and at least one value of every other filter.
@@ -357,7 +372,7 @@ def matches(row: dict[str, Any], wanted: params.Filters) -> bool:
         "label": lambda value: has_label(labels, value),
         "dangling": lambda value: row["Scope"] != "local" or _is_dangling(row, value),
     }
-    check_names(wanted, checks)
+    check_filter_names(wanted, checks)
     for value in wanted.get("type", ()):
         if value not in ("custom", "builtin"):
             raise Invalid(f"invalid filter 'type={value[:80]}': write custom or builtin")

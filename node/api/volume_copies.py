@@ -6,16 +6,16 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.errors import Invalid
 from common.model.base import Model, to_builtins
-from common.model.caller import acting_as, restricted_caller
+from common.model.caller_context import acting_as, restricted_caller
 from common.model.volume import VolumeHome, VolumeRecord
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import json_objects
+from node.api.server.streaming import stream_json_objects
 
 _STEPS_A_RECORD = 20
 
@@ -26,25 +26,27 @@ class VolumeCopyRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/shoal/volumes", self.index, on_leader=True, stale=True),
+            Route("GET", "/shoal/volumes", self.list_copies, on_leader=True, stale=True),
             Route("DELETE", "/shoal/volumes/{name}", self.remove, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_copies(self, request: web.Request) -> web.StreamResponse:
         """List the copies of named volumes. With `size`, ask the nodes to measure them."""
         # Imported on first use, because only managers need them.
-        from manager.local_volumes import copies, sizes
+        from manager.volume_operations import copy_listing, sizes
 
         manager, caller = leading_manager(self._daemon), restricted_caller()
         filters, is_live = params.filters(request), params.strict_flag(request, "size")
-        with acting_as(None):  # one record has the copies of all stacks; `select` hides the others
+        with acting_as(
+            None
+        ):  # one record has the copies of all stacks; `list_copies` hides the others
             view = manager.store.view()
         steps = (view.count(VolumeRecord) + view.count(VolumeHome)) * _STEPS_A_RECORD
-        found = await calculate(steps, lambda: copies.select(view, filters, caller))
+        found = await run_cpu_bound(steps, lambda: copy_listing.list_copies(view, filters, caller))
         warnings: list[str] = []
         if is_live and manager.is_leader:
             found, warnings = await sizes.with_sizes(manager.dispatcher.local_volumes, found)
-        if caller is not None and not caller.has_stack(""):
+        if caller is not None and not caller.can_access_stack(""):
             found = [replace(copy, containers=()) for copy in found]
         return json_response({"Volumes": found, "Warnings": warnings or None})
 
@@ -54,7 +56,7 @@ class VolumeCopyRoutes:
         With `force`, a missing volume is no error. Sends a JSON object for each copy, and one with
         `IsDone` if all are gone.
         """
-        from manager.local_volumes.removal import NoSuchVolume, VolumeRemoval
+        from manager.volume_operations.removal import NoSuchVolume, VolumeRemoval
 
         node, stack = request.query.get("node", ""), request.query.get("stack", "")
         if bool(node) == params.strict_flag(request, "all"):
@@ -69,7 +71,7 @@ class VolumeCopyRoutes:
                 if not force:
                     raise
                 found = []
-            return await json_objects(request, _steps(removal.carry_out(found)))
+            return await stream_json_objects(request, _steps(removal.execute(found)))
 
 
 async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, object]]:

@@ -5,20 +5,25 @@ from typing import Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.audit_trail import current_trail
+from common.audit_context import current_audit_context
 from common.errors import Hidden, NoLeader, NotFound
 from common.model.access import Caller
 from common.model.base import Model, to_builtins
-from common.model.caller import acting_as, restricted_caller
+from common.model.caller_context import acting_as, restricted_caller
 from common.model.extension_labels import STACK
 from common.model.volume import ClusterVolume, ClusterVolumeSpec
-from node.api.cluster.on_leader import catch_up, mark_stale, on_leader, require_manager
+from node.api.cluster.leader_routing import (
+    mark_stale,
+    require_manager,
+    route_to_leader,
+    sync_with_leader,
+)
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
-from worker.volumes.api_view import Shown
+from worker.volumes.api_json import VolumeJson
 
 
 class VolumeCreate(Model, frozen=True, kw_only=True):
@@ -42,35 +47,35 @@ class VolumeUpdate(Model, frozen=True, kw_only=True):
 class VolumeRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._create_in_cluster = on_leader(daemon, self._create)
-        self._remove_from_cluster = on_leader(daemon, self._remove)
+        self._create_in_cluster = route_to_leader(daemon, self._create)
+        self._remove_from_cluster = route_to_leader(daemon, self._remove)
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/volumes", self.index),
+            Route("GET", "/volumes", self.list_volumes),
             Route("POST", "/volumes/create", self.create),
             Route("GET", "/volumes/{name}", self.inspect),
             Route("PUT", "/volumes/{name}", self.update, on_leader=True),
             Route("DELETE", "/volumes/{name}", self.remove),
-            Route("GET", "/shoal/volume-homes", self.homes, on_leader=True, stale=True),
-            Route("DELETE", "/shoal/volumes/{name:.+}/home", self.forget_home, on_leader=True),
+            Route("GET", "/shoal/volume-homes", self.list_home_nodes, on_leader=True, stale=True),
+            Route("DELETE", "/shoal/volumes/{name:.+}/home", self.forget_home_node, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_volumes(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
         # Scripts remove what the filter `dangling` lists.
-        needed = self._daemon.task_needs().volumes if "dangling" in wanted else frozenset()
-        volumes, troubles = await self._daemon.engine.volumes.list_all(wanted, needed)
+        needed = self._daemon.task_references().volumes if "dangling" in wanted else frozenset()
+        volumes, troubles = await self._daemon.engine.volumes.list_with_drivers(wanted, needed)
         volumes = [volume for volume in volumes if _is_visible(volume)]
-        if here is None or not api_versions.has_cluster_volumes(request):
+        if here is None or not api_versions.supports_cluster_volumes(request):
             return json_response({"Volumes": volumes, "Warnings": troubles or None})
-        fresh = await catch_up(here)
-        volumes += [_shown(volume) for volume in here.api.volumes.list(wanted)]
+        fresh = await sync_with_leader(here)
+        volumes += [_cluster_volume_json(volume) for volume in here.api.volumes.list(wanted)]
         answer = json_response({"Volumes": volumes, "Warnings": troubles or None})
         return answer if fresh else mark_stale(answer, here)
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        spec = await params.read(request, VolumeCreate)
+        spec = await params.read_body(request, VolumeCreate)
         if spec.cluster_volume_spec is not None:
             return await self._create_in_cluster(request)
         volume = await self._daemon.engine.volumes.create(
@@ -83,7 +88,7 @@ class VolumeRoutes:
         return json_response(volume, status=201)
 
     async def _create(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, VolumeCreate)
+        asked = await params.read_body(request, VolumeCreate)
         volume = ClusterVolume(
             id="",
             name=asked.name,
@@ -93,7 +98,7 @@ class VolumeRoutes:
             spec=asked.cluster_volume_spec or ClusterVolumeSpec(),
         )
         made = await leading_manager(self._daemon).api.volumes.create(volume)
-        return json_response(_shown(made), status=201)
+        return json_response(_cluster_volume_json(made), status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         """Return the volume with this name.
@@ -101,7 +106,7 @@ class VolumeRoutes:
         A volume of this node takes precedence over one of the cluster.
         """
         name, here = request.match_info["name"], self._daemon.manager
-        if here is None or not api_versions.has_cluster_volumes(request):
+        if here is None or not api_versions.supports_cluster_volumes(request):
             return json_response(await self._of_node(name))
         try:
             return json_response(await self._of_node(name))
@@ -109,22 +114,22 @@ class VolumeRoutes:
             missing = error
         # Answer 404 even if this manager has no data of the cluster yet. Otherwise, docker compose
         # could not create the volumes of this node during an outage of the cluster.
-        fresh = await catch_up(here)
+        fresh = await sync_with_leader(here)
         try:
-            answer = json_response(_shown(here.api.volumes.get(name)))
+            answer = json_response(_cluster_volume_json(here.api.volumes.get(name)))
         except NotFound:
             raise missing from None  # scripts look for Docker's error text
         return answer if fresh else mark_stale(answer, here)
 
-    async def _of_node(self, name: str) -> Shown:
+    async def _of_node(self, name: str) -> VolumeJson:
         volume = await self._daemon.engine.volumes.inspect(name)
         if not _is_visible(volume):
             raise Hidden(f"get {name}: no such volume")
         return volume
 
     async def update(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, VolumeUpdate)
-        name, version = request.match_info["name"], params.version(request)
+        asked = await params.read_body(request, VolumeUpdate)
+        name, version = request.match_info["name"], params.object_version(request)
         await leading_manager(self._daemon).api.volumes.update(name, version, asked.spec)
         return web.Response(status=200)
 
@@ -134,7 +139,7 @@ class VolumeRoutes:
             return web.Response(status=204)
         if FORWARDED_HEADER not in request.headers:
             name, force = request.match_info["name"], params.flag(request, "force")
-            in_cluster = self._daemon.manager is not None and api_versions.has_cluster_volumes(
+            in_cluster = self._daemon.manager is not None and api_versions.supports_cluster_volumes(
                 request
             )
             volumes = self._daemon.engine.volumes
@@ -150,28 +155,28 @@ class VolumeRoutes:
     async def _remove_own(self, request: web.Request, caller: Caller) -> None:
         """Remove a volume of this node that only the stacks of `caller` have."""
         # Imported on first use, because only managers need it.
-        from manager.local_volumes.removal import chosen
+        from manager.volume_operations.removal import select_copies_to_remove
 
         name, manager = request.match_info["name"], require_manager(self._daemon)
-        if not await catch_up(manager):
+        if not await sync_with_leader(manager):
             raise NoLeader
         try:
             await self._of_node(name)
         except NotFound as error:
             if not params.flag(request, "force"):
                 raise
-            current_trail().refusal = error if isinstance(error, Hidden) else None
+            current_audit_context().refusal = error if isinstance(error, Hidden) else None
             return
         with acting_as(None):  # services of other stacks count, too
             view, node = manager.store.view(), self._daemon.swarm.node_id
-            chosen(view, name, node=node, stack="", caller=caller)
+            select_copies_to_remove(view, name, node=node, stack="", caller=caller)
             await self._daemon.engine.volumes.remove(name, force=False)
 
-    async def homes(self, request: web.Request) -> web.StreamResponse:
+    async def list_home_nodes(self, request: web.Request) -> web.StreamResponse:
         """List the nodes that have the local volumes of services."""
         return json_response(leading_manager(self._daemon).api.homes.list())
 
-    async def forget_home(self, request: web.Request) -> web.StreamResponse:
+    async def forget_home_node(self, request: web.Request) -> web.StreamResponse:
         """Let services start with a new, empty volume. `from` chooses among several homes."""
         name, source = request.match_info["name"], request.query.get("from", "")
         await leading_manager(self._daemon).api.homes.forget(name, source)
@@ -187,12 +192,12 @@ class VolumeRoutes:
         return web.Response(status=204)
 
 
-def _is_visible(volume: Shown) -> bool:
+def _is_visible(volume: VolumeJson) -> bool:
     caller = restricted_caller()
-    return caller is None or caller.has_stack((volume.get("Labels") or {}).get(STACK, ""))
+    return caller is None or caller.can_access_stack((volume.get("Labels") or {}).get(STACK, ""))
 
 
-def _shown(volume: ClusterVolume) -> dict[str, Any]:
+def _cluster_volume_json(volume: ClusterVolume) -> dict[str, Any]:
     """Return a cluster volume in the form of Docker's API, with its last error as `Error`."""
     statuses = [replace(each, plugin_node_id="") for each in volume.publish_status]
     cluster = {

@@ -22,17 +22,17 @@ from multidict import CIMultiDict
 from common.clock import Clock
 from common.errors import Invalid, NotSupported, ShoalError
 from common.version import VERSION
-from common.wire.build_session import MESSAGE_MAX, Method
+from common.wire.build_session import MESSAGE_MAX, GrpcMethod
 from common.wire.protobuf import BadMessage, Codec
-from node.buildkit import definitions, exporter, frontend_attrs, h2c
+from node.buildkit import exporter, frontend_attrs, h2c, llb_definitions
 from node.buildkit import messages as m
-from node.buildkit.progress import Progress
-from node.buildkit.session import Sessions
+from node.buildkit.progress import BuildProgress
+from node.buildkit.session import BuildKitSessions
 from node.buildkit.solver import Solver
-from worker.builder.build_service import Builds, Cached
+from worker.builder.build_service import BuildCacheEntry, BuildService
 from worker.images.store import manifest
 
-_KEPT = 64  # number of finished builds whose progress clients can still request
+_FINISHED_BUILDS_MAX = 64  # number of finished builds whose progress clients can still request
 _CALLS = 10_000  # highest number of simultaneous calls of one client
 _COMES_S = 15.0  # how many seconds a build waits for the client's call of Control.Solve
 # The frontends that clients can ask for. With gateway.v0, the attribute `source` is the name of the
@@ -64,28 +64,28 @@ class _Build:
         loop = asyncio.get_running_loop()
         self.asked: asyncio.Future[Message] = loop.create_future()
         self.returned: asyncio.Future[str | GRPCError] = loop.create_future()
-        self.progress = Progress(ref, clock)
+        self.progress = BuildProgress(ref, clock)
         self.is_over = False
 
 
-class Service:
+class BuildKitService:
     """BuildKit's services for the clients of one daemon."""
 
-    def __init__(self, builds: Builds, clock: Clock) -> None:
-        self.sessions = Sessions()
+    def __init__(self, builds: BuildService, clock: Clock) -> None:
+        self.sessions = BuildKitSessions()
         self.solver = Solver(builds, self.sessions, clock)
         self._builds = builds
         self._clock = clock
         self._known: dict[str, _Build] = {}
         self._server = Server([], codec=Codec(MESSAGE_MAX))  # type: ignore[arg-type]
-        self._server._mapping = _Calls(self._calls())
+        self._server._mapping = _GrpcHandlers(self._calls())
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """Serve BuildKit's calls at `/grpc`, until the client disconnects. Raises Invalid."""
-        h2c.check(request)
+        h2c.check_upgrade(request)
         # grpclib has no public way to use an existing connection
         http2 = self._server._protocol_factory()
-        return await h2c.speak(request, http2, lambda: _allow_calls(http2))
+        return await h2c.serve_http2(request, http2, lambda: _allow_calls(http2))
 
     def _calls(self) -> dict[str, Handler]:
         tunnel = Handler(
@@ -110,14 +110,16 @@ class Service:
     def _build(self, ref: str) -> _Build:
         if ref not in self._known:
             self._known[ref] = _Build(ref, self._clock)
-            for old in [ref for ref, build in self._known.items() if build.is_over][:-_KEPT]:
+            for old in [ref for ref, build in self._known.items() if build.is_over][
+                :-_FINISHED_BUILDS_MAX
+            ]:
                 del self._known[old]
         return self._known[ref]
 
     # --- calls of BuildKit's service `Control`
 
     async def _workers(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
-        own = manifest.platform()
+        own = manifest.parse_platform()
         platform = {"os": own.os, "architecture": own.architecture, "variant": own.variant}
         labels = {"org.mobyproject.buildkit.worker.moby.host-gateway-ip": frontend_attrs.GATEWAY}
         worker = {"id": "shoal", "labels": labels, "platforms": [platform], "version": _VERSION}
@@ -129,7 +131,7 @@ class Service:
     async def _session(self, stream: Stream[Message, Message]) -> None:
         try:
             headers = ((name, str(value)) for name, value in (stream.metadata or {}).items())
-            await self.sessions.tunnel(stream, CIMultiDict(headers))
+            await self.sessions.serve_over_grpc(stream, CIMultiDict(headers))
         except ShoalError as error:
             raise _refusal(error) from error
 
@@ -139,7 +141,7 @@ class Service:
             raise Invalid(f"build {request['ref'][:80]} has begun already")
         build.asked.set_result(request)
         try:
-            outputs = exporter.asked(request["exporters"] or _only(request))
+            outputs = exporter.parse_outputs(request["exporters"] or _only(request))
             if request["frontend"]:
                 image = await self._make(build, request["frontend"], request["attrs"])
             elif isinstance(returned := await build.returned, GRPCError):
@@ -163,7 +165,7 @@ class Service:
     async def _usage(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
         _check_filters(request)
         oldest = self._clock.now().timestamp() - request["age_limit"] / 10**9
-        found = [_usage(one) for one in await self._builds.cached() if one.used <= oldest]
+        found = [_usage(one) for one in await self._builds.cache_entries() if one.used <= oldest]
         yield {"record": found}
 
     async def _prune(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
@@ -172,8 +174,8 @@ class Service:
         if request["min_free_space"]:
             raise NotSupported("--min-free-space is not supported: use --max-used-space")
         before = self._clock.now().timestamp() - request["keep_duration"] / 10**9
-        known = {one.key: one for one in await self._builds.cached()}
-        gone, _freed = await self._builds.prune(
+        known = {one.key: one for one in await self._builds.cache_entries()}
+        gone, _freed = await self._builds.prune_cache(
             lambda one: one.used <= before and bool(request["all"] or one.is_dangling),
             max(request["reserved_space"], request["max_used_space"]),
         )
@@ -194,9 +196,11 @@ class Service:
         if request["definition"] is not None:
             raise NotSupported("builds of anything but a Dockerfile are not supported")
         build = self._build(about.get(_BUILD_ID, ""))
-        attrs = definitions.with_inputs(request["attrs"], request["inputs"])
+        attrs = llb_definitions.resolve_input_contexts(request["attrs"], request["inputs"])
         image = await self._make(build, request["frontend"], attrs)
-        yield {"result": {"ref": {"id": image, "definition": definitions.of_image(image)}}}
+        yield {
+            "result": {"ref": {"id": image, "definition": llb_definitions.image_definition(image)}}
+        }
 
     async def _evaluate(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
         yield {}  # nothing to do: clients only know the ids of finished results
@@ -220,12 +224,16 @@ class Service:
             raise Invalid(
                 "the client did not call Control.Solve, which receives the result"
             ) from None
-        outputs = exporter.asked(asked["exporters"] or _only(asked))
-        wanted = replace(frontend_attrs.asked(attrs), allowed=frozenset(asked["entitlements"]))
+        outputs = exporter.parse_outputs(asked["exporters"] or _only(asked))
+        wanted = replace(
+            frontend_attrs.parse_build_request(attrs), allowed=frozenset(asked["entitlements"])
+        )
         if outputs.image:
-            wanted = replace(wanted, names=frontend_attrs.names_of(outputs.image.get("name", "")))
-        place = frontend_attrs.place(attrs, asked["session"])
-        return await self.solver.make(wanted, place, outputs, build.progress)
+            wanted = replace(
+                wanted, names=frontend_attrs.parse_image_names(outputs.image.get("name", ""))
+            )
+        place = frontend_attrs.context_location(attrs, asked["session"])
+        return await self.solver.build(wanted, place, outputs, build.progress)
 
 
 def _only(request: Message) -> list[Message]:
@@ -240,7 +248,7 @@ def _only(request: Message) -> list[Message]:
 _VERSION = {"package": "github.com/moby/buildkit", "version": f"v0.0.0+shoal{VERSION}"}
 
 
-def _about(image: str, outputs: exporter.Outputs) -> dict[str, str]:
+def _about(image: str, outputs: exporter.BuildOutputs) -> dict[str, str]:
     """Return what clients store about the new image, or {} if the image is not kept."""
     if outputs.image is None:
         return {}
@@ -257,7 +265,7 @@ def _check_filters(request: Message) -> None:
         raise NotSupported(f"--filter {wanted[:80]} is not supported here, only until=…")
 
 
-def _usage(one: Cached) -> Message:
+def _usage(one: BuildCacheEntry) -> Message:
     return {
         "id": one.key,
         "in_use": one.in_use,
@@ -281,7 +289,7 @@ def _allow_calls(http2: H2Protocol) -> None:
     http2.connection.flush()
 
 
-class _Calls(dict[str, Handler]):
+class _GrpcHandlers(dict[str, Handler]):
     """The functions that grpclib calls, by path.
 
     For unknown paths, grpclib would send an error without a content type, which Go's clients do not
@@ -313,7 +321,7 @@ def _is_cancelled() -> bool:
 Serve = Callable[[Message, Mapping[str, Any]], AsyncIterator[Message]]
 
 
-def _handler(method: Method, serve: Serve) -> Handler:
+def _handler(method: GrpcMethod, serve: Serve) -> Handler:
     """Return a handler for grpclib that calls `serve` and sends its answers."""
 
     async def handle(stream: Stream[Message, Message]) -> None:

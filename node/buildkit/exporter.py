@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 from common.errors import Invalid, NotSupported
 from node.buildkit.filesync import ASK, DATA, END, ERROR
 from node.buildkit.messages import SEND_FILES, SEND_TAR
-from node.buildkit.session import Session
-from worker.builder.file_tree import Entry, open_file, opened, walk
+from node.buildkit.session import BuildKitSession
+from worker.builder.file_tree import FileEntry, open_entry, open_file, walk
 from worker.engine.filesystem.tar_pipe import run_in_thread, stream_from_thread
-from worker.engine.filesystem.tar_writer import go_mode, header, pack_root
+from worker.engine.filesystem.tar_writer import build_tar_header, pack_root, to_go_file_mode
 
 _IMAGES = ("moby", "image")
 _CHUNK = 1 << 20
@@ -19,7 +19,7 @@ _CHUNK = 1 << 20
 _NUMBER = "buildkit-attachable-exporter-id"
 
 
-class Outputs(NamedTuple):
+class BuildOutputs(NamedTuple):
     """The outputs that a client asks for.
 
     `image` has the attributes of the image to keep. It is None if no image is kept. `others` has
@@ -29,7 +29,7 @@ class Outputs(NamedTuple):
     image: Mapping[str, str] | None
     others: Mapping[int, str]
 
-    async def send(self, session: Session, root: int) -> None:
+    async def send(self, session: BuildKitSession, root: int) -> None:
         """Send the files below the open directory `root` to all outputs in `others`.
 
         Raises Invalid, Unavailable.
@@ -39,7 +39,7 @@ class Outputs(NamedTuple):
             await send(session, number, root)
 
 
-def asked(given: Sequence[Mapping[str, Any]]) -> Outputs:
+def parse_outputs(given: Sequence[Mapping[str, Any]]) -> BuildOutputs:
     """Return the outputs in a client's request. Raises NotSupported."""
     names: list[str] = []
     image, others = None, {}
@@ -55,11 +55,11 @@ def asked(given: Sequence[Mapping[str, Any]]) -> Outputs:
             raise NotSupported(
                 f"--output type={one['type']} is not supported, only image, local and tar"
             )
-    return Outputs(image, others)
+    return BuildOutputs(image, others)
 
 
-async def _send_tar(session: Session, number: int, root: int) -> None:
-    async with session.talk(SEND_TAR, [(_NUMBER, str(number))]) as stream:
+async def _send_tar(session: BuildKitSession, number: int, root: int) -> None:
+    async with session.open_stream(SEND_TAR, [(_NUMBER, str(number))]) as stream:
         async for chunk in stream_from_thread(partial(pack_root, root)):
             await stream.send_message({"data": chunk})
         await stream.end()
@@ -67,13 +67,13 @@ async def _send_tar(session: Session, number: int, root: int) -> None:
             pass
 
 
-async def _send_directory(session: Session, number: int, root: int) -> None:
+async def _send_directory(session: BuildKitSession, number: int, root: int) -> None:
     """Send the client a list of all files, and then the contents of the files that it requests.
 
-    The receiving side of this protocol is `filesync.packed`.
+    The receiving side of this protocol is `filesync.stream_directory_tar`.
     """
     files = await run_in_thread(partial(_file_list, root))
-    async with session.talk(SEND_FILES, [(_NUMBER, str(number))]) as stream:
+    async with session.open_stream(SEND_FILES, [(_NUMBER, str(number))]) as stream:
         for file in files:
             await stream.send_message({"stat": file})
         await stream.send_message({})
@@ -92,15 +92,15 @@ def _file_list(root: int) -> list[dict[str, Any]]:
     Call it in a thread: it blocks.
     """
     found = []
-    for entry in walk(Entry("", root, os.fstat(root))):
-        member = header(entry.fd, entry.info, entry.path) if entry.path else None
+    for entry in walk(FileEntry("", root, os.fstat(root))):
+        member = build_tar_header(entry.fd, entry.info, entry.path) if entry.path else None
         if member is None:
             continue
         info = entry.info
         found.append(
             {
                 "path": entry.path,
-                "mode": go_mode(info.st_mode),
+                "mode": to_go_file_mode(info.st_mode),
                 "size": member.size,
                 "changed": info.st_mtime_ns,
                 "link": member.linkname,
@@ -113,7 +113,7 @@ def _file_list(root: int) -> list[dict[str, Any]]:
 
 async def _send_file(stream: Any, number: int, root: int, path: str) -> None:
     def begin() -> Any:
-        with opened(root, path) as entry:
+        with open_entry(root, path) as entry:
             return open_file(entry.fd)
 
     file = await run_in_thread(begin)

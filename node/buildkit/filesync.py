@@ -16,7 +16,7 @@ import msgspec
 
 from common.errors import Invalid
 from node.buildkit.messages import FILES, UPLOAD
-from node.buildkit.session import Session
+from node.buildkit.session import BuildKitSession
 from worker.engine.filesystem.tar_writer import CAPABILITY
 
 STAT, ASK, DATA, END, ERROR = range(5)  # types of packets
@@ -38,8 +38,11 @@ class _File(msgspec.Struct, frozen=True):
     number: int
 
 
-async def packed(
-    session: Session, directory: str, ignored: Sequence[str] = (), only: Collection[str] = ()
+async def stream_directory_tar(
+    session: BuildKitSession,
+    directory: str,
+    ignored: Sequence[str] = (),
+    only: Collection[str] = (),
 ) -> AsyncIterator[bytes]:
     """Yield a tar of the client's `directory`. Raises Invalid, Unavailable.
 
@@ -49,7 +52,7 @@ async def packed(
     """
     wanted = [("dir-name", directory)]
     wanted += _listed("exclude-patterns", ignored) + _listed("followpaths", only)
-    async with session.talk(FILES, wanted) as stream:
+    async with session.open_stream(FILES, wanted) as stream:
         files = [file async for file in _read_list(stream)]
         for group in _groups(files):
             async for piece in _contents(stream, group):
@@ -61,20 +64,22 @@ async def packed(
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-async def uploaded(session: Session, path: str) -> AsyncIterator[bytes]:
+async def stream_uploaded_tar(session: BuildKitSession, path: str) -> AsyncIterator[bytes]:
     """Yield the tar that the client offers, as in `docker build - <TAR`."""
-    async with session.talk(UPLOAD, [("urlpath", path)], only_listen=True) as stream:
+    async with session.open_stream(UPLOAD, [("urlpath", path)], only_listen=True) as stream:
         while (piece := await stream.recv_message()) is not None:
             yield piece["data"]
 
 
-async def texts(session: Session, directory: str, names: Collection[str]) -> dict[str, bytes]:
+async def read_files(
+    session: BuildKitSession, directory: str, names: Collection[str]
+) -> dict[str, bytes]:
     """Return the contents of the files `names` in the client's `directory`.
 
     Missing files are left out.
     """
     archive = io.BytesIO()
-    async for piece in packed(session, directory, only=names):
+    async for piece in stream_directory_tar(session, directory, only=names):
         archive.write(piece)
     archive.seek(0)
     found = {}

@@ -11,11 +11,11 @@ from common.docker.image_reference import Reference, parse
 from common.errors import Invalid, NotSupported
 from common.model.container import HostConfig
 from common.model.task import Ulimit
-from node.buildkit.sources import UPLOADED, Place
-from worker.builder.context import DEFAULT
-from worker.builder.http_source import is_remote
-from worker.builder.request import Request, context_name
-from worker.dockerfile.parser import check_syntax
+from node.buildkit.build_context import UPLOADED, ContextLocation
+from worker.builder.build_context import DEFAULT
+from worker.builder.build_request import BuildRequest, named_context_key
+from worker.builder.http_source import is_remote_context
+from worker.dockerfile.parser import check_syntax_directive
 from worker.engine.config.container_settings import HOST_GATEWAY
 
 _ARGUMENT, _LABEL, _CONTEXT, _ATTESTATION = "build-arg:", "label:", "context:", "attest:"
@@ -25,12 +25,12 @@ _IMAGE, _DIRECTORY = "docker-image://", "local:"
 # address differs between networks. So clients get this address, which is never in use (RFC 7600),
 # and the builder replaces it.
 GATEWAY = "192.0.0.8"
-# Attributes that `_check` accepts with any value. `asked` uses `filename` and `cache-imports`. The
-# others are ignored, because they do not change the image.
-_TOLD = {"filename", "cache-imports", "cmdline", "frontend.caps", "multi-platform"}
+# Attributes that `_check` accepts with any value. `parse_build_request` uses `filename` and
+# `cache-imports`. The others are ignored, because they do not change the image.
+_ACCEPTED = {"filename", "cache-imports", "cmdline", "frontend.caps", "multi-platform"}
 # Prefix of an attribute with the id of the session that offers a directory.
 _SHARED = "local-sessionid:"
-_TOLD_OF = ("sharedkey:", _SHARED, "vcs:")
+_ACCEPTED_PREFIXES = ("sharedkey:", _SHARED, "vcs:")
 _KNOWN = {
     "add-hosts", "cgroup-parent", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems", "cpushares",
     "force-network-mode", "image-resolve-mode", "memory", "memswap", "no-cache", "platform",
@@ -39,16 +39,16 @@ _KNOWN = {
 _NUMBER = {"memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "shm-size"}
 
 
-class _Import(msgspec.Struct, rename={"kind": "Type", "attrs": "Attrs"}):
+class _CacheImport(msgspec.Struct, rename={"kind": "Type", "attrs": "Attrs"}):
     """A source from which a client wants to import build results."""
 
     kind: str
     attrs: Mapping[str, str] = {}
 
 
-def place(attrs: Mapping[str, str], session: str) -> Place:
+def context_location(attrs: Mapping[str, str], session: str) -> ContextLocation:
     """Return where the client offers the files of a build. `session` is the build's session id."""
-    return Place(
+    return ContextLocation(
         own=session,
         shared=_named(attrs, _SHARED),
         uploaded="" if _is_remote(attrs) else attrs.get("context", ""),
@@ -62,27 +62,27 @@ def _contexts(attrs: Mapping[str, str], kind: str) -> dict[str, str]:
     return {name: v.removeprefix(kind) for name, v in found.items() if v.startswith(kind)}
 
 
-def asked(attrs: Mapping[str, str]) -> Request:
+def parse_build_request(attrs: Mapping[str, str]) -> BuildRequest:
     """Return the build that the attributes ask for. Raises Invalid, NotSupported."""
     _check(attrs)
     get = attrs.get
-    return Request(
+    return BuildRequest(
         dockerfile=get("filename") or DEFAULT,
         arguments=_named(attrs, _ARGUMENT),
         labels=_named(attrs, _LABEL),
         target=get("target", ""),
         fresh="no-cache" in attrs,
         pull=get("image-resolve-mode") == "pull",
-        images={context_name(name): image for name, image in _contexts(attrs, _IMAGE).items()},
+        images={named_context_key(name): image for name, image in _contexts(attrs, _IMAGE).items()},
         cache_from=_sources(get("cache-imports", "")),
         platform=get("platform", ""),
         notes=_notes(attrs),
         host=_host(attrs),
         remote=attrs["context"] if _is_remote(attrs) else "",
         directories={
-            context_name(name): address
+            named_context_key(name): address
             for name, address in _named(attrs, _CONTEXT).items()
-            if is_remote(address)
+            if is_remote_context(address)
         },
     )
 
@@ -90,12 +90,14 @@ def asked(attrs: Mapping[str, str]) -> Request:
 def _is_remote(attrs: Mapping[str, str]) -> bool:
     """Whether the build's files are on another server, and not with the client."""
     context = attrs.get("context", "")
-    return is_remote(context) and not context.startswith(UPLOADED)
+    return is_remote_context(context) and not context.startswith(UPLOADED)
 
 
 def _check(attrs: Mapping[str, str]) -> None:
     for name, value in attrs.items():
-        if name in _TOLD or name.startswith((*_TOLD_OF, _ARGUMENT, _LABEL, _ATTESTATION)):
+        if name in _ACCEPTED or name.startswith(
+            (*_ACCEPTED_PREFIXES, _ARGUMENT, _LABEL, _ATTESTATION)
+        ):
             continue
         if name == "source":  # set by --build-arg BUILDKIT_SYNTAX
             _check_frontend(value)
@@ -108,11 +110,11 @@ def _check(attrs: Mapping[str, str]) -> None:
                 "part of it: give its path there with -f"
             )
         if name == "context":
-            if is_remote(value):
+            if is_remote_context(value):
                 continue
             raise NotSupported(f"context {value[:200]!r} is not supported: send a directory")
         if name.startswith(_CONTEXT):
-            if value.startswith((_IMAGE, _DIRECTORY)) or is_remote(value):
+            if value.startswith((_IMAGE, _DIRECTORY)) or is_remote_context(value):
                 continue
             raise NotSupported(
                 f"--build-context {name.removeprefix(_CONTEXT)}={value[:200]} is not supported: "
@@ -132,7 +134,7 @@ def _notes(attrs: Mapping[str, str]) -> tuple[str, ...]:
 
 def _check_frontend(image: str) -> None:
     try:
-        check_syntax(image)
+        check_syntax_directive(image)
     except ValueError as error:
         raise NotSupported(str(error)) from None
 
@@ -144,7 +146,7 @@ def _named(attrs: Mapping[str, str], prefix: str) -> dict[str, str]:
 def _sources(text: str) -> tuple[str, ...]:
     """Return the images in --cache-from. Raises Invalid, or NotSupported for other sources."""
     try:
-        found = msgspec.json.decode(text, type=list[_Import]) if text else []
+        found = msgspec.json.decode(text, type=list[_CacheImport]) if text else []
     except (msgspec.DecodeError, RecursionError) as error:
         raise Invalid(f"cache-imports = {text[:80]!r} is not valid: {error}") from error
     for one in found:
@@ -186,10 +188,12 @@ def _ulimit(text: str) -> Ulimit:
         raise Invalid(f"ulimit {text!r} is not valid: name=soft:hard") from None
 
 
-def names_of(text: str) -> tuple[Reference, ...]:
+def parse_image_names(text: str) -> tuple[Reference, ...]:
     """Return the names that the client wants for the built image. Raises Invalid."""
     found = tuple(parse(name) for name in dict.fromkeys(text.split(",")) if name)
     for name in found:
         if name.digest:
-            raise Invalid(f"invalid reference format: {name.familiar}: a digest cannot be given")
+            raise Invalid(
+                f"invalid reference format: {name.familiar_name}: a digest cannot be given"
+            )
     return found

@@ -13,7 +13,7 @@ from grpclib.protocol import H2Protocol
 
 from common.errors import Invalid
 from common.wire import transports
-from node.listeners.http_connection import Hijacked
+from node.listeners.http_connection import HijackedResponse
 
 _PROTOCOL = "h2c"
 _HEAD = f"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: {_PROTOCOL}\r\n\r\n".encode()
@@ -42,13 +42,13 @@ class _Upgraded(asyncio.Protocol):
         self._http1.connection_lost(exc)
 
 
-def check(request: web.Request) -> None:
+def check_upgrade(request: web.Request) -> None:
     """Raise Invalid if the request does not ask for HTTP/2."""
     if request.headers.get("Upgrade", "").lower() != _PROTOCOL:
         raise Invalid(f"{request.path} is for BuildKit's clients: Upgrade has to be {_PROTOCOL}")
 
 
-async def speak(
+async def serve_http2(
     request: web.Request, http2: H2Protocol, begun: Callable[[], None] = lambda: None
 ) -> web.StreamResponse:
     """Use HTTP/2 until the client disconnects. Calls `begun` when the connection is ready."""
@@ -65,4 +65,4 @@ async def speak(
         await upgraded.lost.wait()
     finally:
         transport.close()
-    return Hijacked()
+    return HijackedResponse()

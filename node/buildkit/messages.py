@@ -4,7 +4,7 @@ The paths of calls and the numbers of fields are those of BuildKit's .proto file
 values are not texts is defined as a list of entries.
 """
 
-from common.wire.build_session import BYTES, Method
+from common.wire.build_session import BYTES, GrpcMethod
 from common.wire.protobuf import DATA, NUMBER, PATH, TEXT, TEXTS_BY_NAME, Field, Table
 
 NOTHING: Table = {}
@@ -69,12 +69,12 @@ STATUS: Table = {
 }
 
 _CONTROL = "/moby.buildkit.v1.Control/"
-LIST_WORKERS = Method(
+LIST_WORKERS = GrpcMethod(
     f"{_CONTROL}ListWorkers", NOTHING, {"record": Field(1, _WORKER, repeated=True)}
 )
-INFO = Method(f"{_CONTROL}Info", NOTHING, {"version": Field(1, _BUILDKIT)})
-SESSION = Method(f"{_CONTROL}Session", BYTES, BYTES, many=True)
-SOLVE = Method(f"{_CONTROL}Solve", _SOLVE, {"answer": Field(1, TEXTS_BY_NAME)})
+INFO = GrpcMethod(f"{_CONTROL}Info", NOTHING, {"version": Field(1, _BUILDKIT)})
+SESSION = GrpcMethod(f"{_CONTROL}Session", BYTES, BYTES, many=True)
+SOLVE = GrpcMethod(f"{_CONTROL}Solve", _SOLVE, {"answer": Field(1, TEXTS_BY_NAME)})
 _USAGE: Table = {
     "id": Field(1, TEXT),
     "in_use": Field(3, NUMBER),
@@ -86,12 +86,12 @@ _USAGE: Table = {
     "kind": Field(10, TEXT),
     "shared": Field(11, NUMBER),
 }
-USAGE = Method(
+USAGE = GrpcMethod(
     f"{_CONTROL}DiskUsage",
     {"filter": Field(1, TEXT, repeated=True), "age_limit": Field(2, NUMBER)},
     {"record": Field(1, _USAGE, repeated=True)},
 )
-PRUNE = Method(
+PRUNE = GrpcMethod(
     f"{_CONTROL}Prune",
     {
         "filter": Field(1, TEXT, repeated=True),
@@ -104,7 +104,7 @@ PRUNE = Method(
     _USAGE,
     many=True,
 )
-FOLLOW = Method(f"{_CONTROL}Status", {"ref": Field(1, TEXT)}, STATUS, many=True)
+FOLLOW = GrpcMethod(f"{_CONTROL}Status", {"ref": Field(1, TEXT)}, STATUS, many=True)
 
 # --- moby.buildkit.v1.frontend.LLBBridge, with which clients control a build themselves
 
@@ -123,12 +123,12 @@ _ABLE: Table = {"id": Field(1, TEXT), "enabled": Field(2, NUMBER)}
 _ERROR: Table = {"code": Field(1, NUMBER), "message": Field(2, TEXT)}
 
 _BRIDGE = "/moby.buildkit.v1.frontend.LLBBridge/"
-PING = Method(
+PING = GrpcMethod(
     f"{_BRIDGE}Ping",
     NOTHING,
     {"frontend": Field(1, _ABLE, repeated=True), "operations": Field(2, _ABLE, repeated=True)},
 )
-FRONTEND = Method(
+FRONTEND = GrpcMethod(
     f"{_BRIDGE}Solve",
     {
         "definition": Field(1, NOTHING),
@@ -138,8 +138,8 @@ FRONTEND = Method(
     },
     {"result": Field(3, _RESULT)},
 )
-EVALUATE = Method(f"{_BRIDGE}Evaluate", NOTHING, NOTHING)
-RETURN = Method(
+EVALUATE = GrpcMethod(f"{_BRIDGE}Evaluate", NOTHING, NOTHING)
+RETURN = GrpcMethod(
     f"{_BRIDGE}Return", {"result": Field(1, _RESULT), "error": Field(2, _ERROR)}, NOTHING
 )
 
@@ -161,14 +161,14 @@ _PACKET: Table = {
     "id": Field(3, NUMBER),
     "data": Field(4, DATA),
 }
-FILES = Method("/moby.filesync.v1.FileSync/DiffCopy", _PACKET, _PACKET, many=True)
+FILES = GrpcMethod("/moby.filesync.v1.FileSync/DiffCopy", _PACKET, _PACKET, many=True)
 # `SEND_FILES` and `SEND_TAR` have the same path. The client knows whether it has asked for a
 # directory or a tar.
 _SEND = "/moby.filesync.v1.FileSend/DiffCopy"
-SEND_FILES = Method(_SEND, _PACKET, _PACKET, many=True)
-SEND_TAR = Method(_SEND, BYTES, BYTES, many=True)
-UPLOAD = Method("/moby.upload.v1.Upload/Pull", BYTES, BYTES, many=True)
-CREDENTIALS = Method(
+SEND_FILES = GrpcMethod(_SEND, _PACKET, _PACKET, many=True)
+SEND_TAR = GrpcMethod(_SEND, BYTES, BYTES, many=True)
+UPLOAD = GrpcMethod("/moby.upload.v1.Upload/Pull", BYTES, BYTES, many=True)
+CREDENTIALS = GrpcMethod(
     "/moby.filesync.v1.Auth/Credentials",
     {"host": Field(1, TEXT)},
     {"username": Field(1, TEXT), "secret": Field(2, TEXT)},

@@ -32,7 +32,7 @@ _WHOLE = {"Pull complete", "Already exists", "Download complete"}
 Status = dict[str, Any]  # a message of `messages.STATUS`
 
 
-class Progress:
+class BuildProgress:
     """The progress of one build."""
 
     def __init__(self, name: str, clock: Clock) -> None:
@@ -60,53 +60,53 @@ class Progress:
         # If a client asks for the progress again after the end of the build, it gets no messages.
         self._queue.put_nowait(None)
 
-    async def _tell(self, status: Status | None) -> None:
+    async def _publish(self, status: Status | None) -> None:
         if self._queue.full() and not self._is_heard:
             self._queue.get_nowait()
         await self._queue.put(status)
 
     async def end(self) -> None:
-        await self._tell(None)
+        await self._publish(None)
 
     @contextlib.asynccontextmanager
     async def step(self, name: str) -> AsyncIterator[None]:
         """Report the work within this context as a build step. An error also ends the step."""
-        await self.begin(name)
+        await self.begin_step(name)
         try:
             yield
         except Exception as error:
-            await self.finish(str(error))
+            await self.finish_step(str(error))
             raise
-        await self.finish()
+        await self.finish_step()
 
-    async def begin(self, name: str) -> None:
+    async def begin_step(self, name: str) -> None:
         """Report that a build step begins, and that the previous one has ended."""
-        await self.finish()
+        await self.finish_step()
         self._number += 1
         digest = hashlib.sha256(f"{self._name} {self._number}".encode()).hexdigest()
         self._vertex = {"digest": f"sha256:{digest}", "name": name, "started": self._now()}
-        await self._tell({"vertexes": [self._vertex]})
+        await self._publish({"vertexes": [self._vertex]})
 
-    async def finish(self, error: str = "") -> None:
+    async def finish_step(self, error: str = "") -> None:
         vertex, self._vertex = self._vertex, {}
         if vertex:
-            await self._tell({"vertexes": [vertex | {"completed": self._now(), "error": error}]})
+            await self._publish({"vertexes": [vertex | {"completed": self._now(), "error": error}]})
 
     def _now(self) -> dict[str, int]:
         seconds, rest = divmod(self._clock.now().timestamp(), 1)
         return {"seconds": int(seconds), "nanos": int(rest * 10**9)}
 
-    async def report(self, item: dict[str, Any]) -> None:
+    async def on_builder_message(self, item: dict[str, Any]) -> None:
         """Translate one message of the classic builder into a message of BuildKit."""
         text = item.get("stream", "")
         if step := _STEP.fullmatch(text):
             number, count, line = step.groups()
-            await self.begin(f"[{number}/{count}] {line}")
+            await self.begin_step(f"[{number}/{count}] {line}")
         elif text == _CACHED:
             self._vertex["cached"] = True
         elif built := _BUILT.fullmatch(text):
             if self._vertex.get("name") != _EXPORT:
-                await self.begin(_EXPORT)
+                await self.begin_step(_EXPORT)
             await self.log(f"writing image {built[1]}\n")
         elif self._vertex.get("name") == _EXPORT and (tagged := _TAGGED.fullmatch(text)):
             await self.log(f"naming to {tagged[1]}\n")
@@ -123,7 +123,7 @@ class Progress:
         is_error = text.startswith(_RED)
         text = text.removeprefix(_RED).removesuffix(_PLAIN) if is_error else text
         line = {"vertex": self._vertex["digest"], "timestamp": self._now(), "data": text.encode()}
-        await self._tell({"logs": [line | {"stream": 2 if is_error else 1}]})
+        await self._publish({"logs": [line | {"stream": 2 if is_error else 1}]})
 
     async def _part(self, item: dict[str, Any]) -> None:
         """Report the progress of a layer that is being pulled."""
@@ -141,4 +141,4 @@ class Progress:
         }
         if item["status"] in _WHOLE:
             part["completed"] = now
-        await self._tell({"statuses": [part]})
+        await self._publish({"statuses": [part]})

@@ -23,13 +23,13 @@ from common.wire.build_session import (
     MESSAGE_MAX,
     METHOD_HEADER,
     SECRET,
-    Method,
+    GrpcMethod,
 )
 from common.wire.protobuf import BadMessage, Codec
 from node.buildkit import h2c
 from node.buildkit.messages import CREDENTIALS
 
-_ANSWER_S = 30.0  # how many seconds the client may take to answer `Session.ask`
+_ANSWER_S = 30.0  # how many seconds the client may take to answer `BuildKitSession.call`
 _PIECE = 32 * 1024  # largest piece of an SSH agent's data, in bytes
 # How many seconds to wait for a session. The client opens it at the same time as the build.
 _COMES_S = 15.0
@@ -39,7 +39,7 @@ Metadata = Sequence[tuple[str, str]]
 Headers = MultiMapping[str]
 
 
-class Duplex(Protocol):
+class MessageStream(Protocol):
     """A stream of messages in both directions, such as a gRPC call."""
 
     async def recv_message(self) -> dict[str, Any] | None: ...
@@ -53,7 +53,7 @@ class _Channel(Channel):
         raise ConnectionResetError
 
 
-class Session:
+class BuildKitSession:
     """The session of one client. `methods` are the paths of the calls that the client answers."""
 
     def __init__(self, methods: Iterable[str]) -> None:
@@ -61,7 +61,7 @@ class Session:
         self._channel = _Channel(codec=Codec(MESSAGE_MAX))  # type: ignore[arg-type]
         self.http2 = self._channel._protocol_factory()
 
-    def begin(self) -> None:
+    def mark_connected(self) -> None:
         """Allow calls to the client. Called when `http2` has a connection."""
         # grpclib has no public way to use an existing connection.
         self._channel._protocol = self.http2
@@ -69,10 +69,10 @@ class Session:
     def close(self) -> None:
         self._channel.close()
 
-    def serves(self, method: Method) -> bool:
+    def supports_method(self, method: GrpcMethod) -> bool:
         return method.path.lower() in self._methods
 
-    async def ask(self, method: Method, **request: Any) -> dict[str, Any]:
+    async def call(self, method: GrpcMethod, **request: Any) -> dict[str, Any]:
         """Call the client and return its answer.
 
         Raises Unavailable, Invalid, and GRPCError if the client refuses.
@@ -84,8 +84,8 @@ class Session:
         return answer
 
     @contextlib.asynccontextmanager
-    async def talk(
-        self, method: Method, metadata: Metadata, *, only_listen: bool = False
+    async def open_stream(
+        self, method: GrpcMethod, metadata: Metadata, *, only_listen: bool = False
     ) -> AsyncIterator[Stream[dict[str, Any], dict[str, Any]]]:
         """Open a stream of messages in both directions.
 
@@ -105,11 +105,11 @@ class Session:
 
         Raises Unavailable, Invalid.
         """
-        if not self.serves(CREDENTIALS):
+        if not self.supports_method(CREDENTIALS):
             return None
         host = _HUB if reference.host == DEFAULT_HOST else reference.host
         try:
-            found = await self.ask(CREDENTIALS, host=host)
+            found = await self.call(CREDENTIALS, host=host)
         except GRPCError as error:
             if error.status is Status.NOT_FOUND:
                 return None
@@ -123,10 +123,10 @@ class Session:
 
         Raises Unavailable, Invalid.
         """
-        if not self.serves(SECRET):
+        if not self.supports_method(SECRET):
             return None
         try:
-            found = await self.ask(SECRET, id=id)
+            found = await self.call(SECRET, id=id)
         except GRPCError as error:
             if error.status is Status.NOT_FOUND:
                 return None
@@ -134,24 +134,24 @@ class Session:
         data: bytes = found["data"]
         return data
 
-    async def has_agent(self, id: str) -> bool:
+    async def has_ssh_agent(self, id: str) -> bool:
         """Whether the client forwards an SSH agent with this id. Raises Unavailable, Invalid."""
-        if not self.serves(CHECK_AGENT):
+        if not self.supports_method(CHECK_AGENT):
             return False
         try:
-            await self.ask(CHECK_AGENT, id=id)
+            await self.call(CHECK_AGENT, id=id)
         except GRPCError:
             return False
         return True
 
-    async def talk_to_agent(
+    async def forward_ssh_agent(
         self, id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Connect `reader` and `writer` to the client's SSH agent, until the client ends the call.
 
         Raises Unavailable, Invalid.
         """
-        async with self.talk(AGENT, [(AGENT_ID, id)]) as stream:
+        async with self.open_stream(AGENT, [(AGENT_ID, id)]) as stream:
 
             async def send() -> None:
                 while data := await reader.read(_PIECE):
@@ -198,24 +198,24 @@ class _Tunnel(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closed
 
-    async def send(self, stream: Duplex) -> None:
+    async def send(self, stream: MessageStream) -> None:
         while True:
             await stream.send_message({"data": await self._queue.get()})
 
 
-class Sessions:
+class BuildKitSessions:
     """The open sessions, by the ids that the clients chose."""
 
     def __init__(self) -> None:
-        self._known: dict[str, asyncio.Future[Session]] = {}
+        self._known: dict[str, asyncio.Future[BuildKitSession]] = {}
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """Answer `/session`, until the client has disconnected. Raises Invalid, Conflict."""
-        h2c.check(request)
+        h2c.check_upgrade(request)
         with self._opening(request.headers) as (session, begun):
-            return await h2c.speak(request, session.http2, begun)
+            return await h2c.serve_http2(request, session.http2, begun)
 
-    async def tunnel(self, stream: Duplex, headers: Headers) -> None:
+    async def serve_over_grpc(self, stream: MessageStream, headers: Headers) -> None:
         """Run a session within a call of BuildKit's gRPC method `Control.Session`.
 
         Clients use such a call to share one session between the builds of several images.
@@ -234,7 +234,7 @@ class Sessions:
                 await asyncio.gather(sending, return_exceptions=True)
 
     @contextlib.contextmanager
-    def _opening(self, headers: Headers) -> Iterator[tuple[Session, Callable[[], None]]]:
+    def _opening(self, headers: Headers) -> Iterator[tuple[BuildKitSession, Callable[[], None]]]:
         """Yield a new session, and a function to call when the client is connected.
 
         The session is closed at the end of this context. Raises Invalid, Conflict.
@@ -245,13 +245,13 @@ class Sessions:
         if id in self._known and self._known[id].done():
             raise Conflict(f"session {id[:80]} already exists")
         methods = ",".join(headers.getall(METHOD_HEADER, [])).split(",")
-        session = Session(map(str.strip, methods))
+        session = BuildKitSession(map(str.strip, methods))
 
         def begun() -> None:
             opened = self._opened(id)
             if opened.done():
                 raise Conflict(f"session {id[:80]} already exists")
-            session.begin()
+            session.mark_connected()
             opened.set_result(session)
 
         try:
@@ -262,10 +262,10 @@ class Sessions:
                 del self._known[id]
             session.close()
 
-    def _opened(self, id: str) -> asyncio.Future[Session]:
+    def _opened(self, id: str) -> asyncio.Future[BuildKitSession]:
         return self._known.setdefault(id, asyncio.get_running_loop().create_future())
 
-    async def get(self, id: str) -> Session:
+    async def get(self, id: str) -> BuildKitSession:
         """Wait until the client opens the session with this id, and return the session.
 
         Raises Unavailable if the client does not open the session in time.

@@ -1,6 +1,7 @@
 """Chooses the address of this machine that the other nodes use.
 
-`advertised` and `listening` choose among the interfaces that `machine_interfaces` finds.
+`resolve_advertise_addr` and `resolve_listen_addr` choose among the interfaces that
+`machine_interfaces` finds.
 """
 
 import errno
@@ -14,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.host import port_holder
-from common.numbers import is_number
+from common.host import port_owners
+from common.numbers import is_whole_number
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ class Interface(msgspec.Struct, frozen=True):
     prefix_lengths: tuple[int, ...] = ()  # of the subnets of `addresses`
 
     @property
-    def leads_out(self) -> bool:
+    def is_external(self) -> bool:
         """Whether other machines may be reachable through this interface.
 
         A bridge without a default route usually connects only containers. A bridge that has such a
@@ -42,7 +43,7 @@ class Interface(msgspec.Struct, frozen=True):
         return self.name != "lo" and (self.has_default_route or not self.is_bridge)
 
 
-def split_port(text: str, default_port: int, field: str) -> tuple[str, int]:
+def split_host_port(text: str, default_port: int, field: str) -> tuple[str, int]:
     """Split HOST[:PORT] into host and port. Raises Invalid.
 
     `field` says in the error which setting is wrong.
@@ -50,16 +51,16 @@ def split_port(text: str, default_port: int, field: str) -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     if not colon:
         return text, default_port
-    if not is_number(port) or not 0 < int(port) < 65536:
+    if not is_whole_number(port) or not 0 < int(port) < 65536:
         raise Invalid(f"{field} = {text!r}: the port must be between 1 and 65535")
     return host, int(port)
 
 
-def join_address(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     return f"{host}:{port}"
 
 
-def advertised(
+def resolve_advertise_addr(
     given: str, port: int, interfaces: Sequence[Interface], field: str = "advertise address"
 ) -> tuple[str, int]:
     """Return the address and port at which other nodes can reach this one.
@@ -72,7 +73,7 @@ def advertised(
     """
     if not given:
         return _only_address(interfaces), port
-    host, port = split_port(given, port, field)
+    host, port = split_host_port(given, port, field)
     named = next((interface for interface in interfaces if interface.name == host), None)
     if named is not None:
         return _address_of(named, field), port
@@ -88,14 +89,16 @@ def advertised(
     return str(address), port
 
 
-def data_address(given: str, host: str, interfaces: Sequence[Interface]) -> str:
+def resolve_data_path_addr(given: str, host: str, interfaces: Sequence[Interface]) -> str:
     """Return this machine's address for overlay traffic: `given`, or else the advertised `host`.
 
     It must belong to this machine, because the tunnels end here. The exception is 1:1 NAT, for
     which the user gives the advertised address again: a typing error must not pass for that.
     Raises Invalid.
     """
-    address = advertised(given, 1, interfaces, "data path address")[0] if given else host
+    address = (
+        resolve_advertise_addr(given, 1, interfaces, "data path address")[0] if given else host
+    )
     # All of 127.0.0.0/8 belongs to this machine, even if no interface lists the address.
     loopback = ipaddress.ip_address(address).is_loopback
     if loopback or given == host or any(address in one.addresses for one in interfaces):
@@ -107,27 +110,29 @@ def data_address(given: str, host: str, interfaces: Sequence[Interface]) -> str:
     )
 
 
-def listening(given: str, default_port: int, interfaces: Sequence[Interface]) -> tuple[str, int]:
+def resolve_listen_addr(
+    given: str, default_port: int, interfaces: Sequence[Interface]
+) -> tuple[str, int]:
     """Return the address and port to listen on (0.0.0.0: all addresses). Raises Invalid."""
-    host, port = split_port(given or "0.0.0.0", default_port, "listen address")
+    host, port = split_host_port(given or "0.0.0.0", default_port, "listen address")
     if host in ("", "0.0.0.0"):
         return "0.0.0.0", port
-    return advertised(host, port, interfaces, "listen address")
+    return resolve_advertise_addr(host, port, interfaces, "listen address")
 
 
-def preferring(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
+def prefer_address(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
     """Return `interfaces` without the addresses beside `used`, such as a floating IP."""
     return [replace(one, addresses=(used,)) if used in one.addresses else one for one in interfaces]
 
 
-def local_address(listen: str) -> str:
+def self_connect_address(listen: str) -> str:
     """Return the address at which this machine itself can connect to the listener at `listen`."""
     host, _, port = listen.rpartition(":")
     return f"127.0.0.1:{port}" if host == "0.0.0.0" else listen
 
 
 def _only_address(interfaces: Sequence[Interface]) -> str:
-    usable = [interface for interface in interfaces if interface.leads_out]
+    usable = [interface for interface in interfaces if interface.is_external]
     default = [interface for interface in usable if interface.has_default_route]
     found = [address for interface in default or usable for address in interface.addresses]
     if len(found) == 1:
@@ -152,7 +157,7 @@ def _choices(interfaces: Sequence[Interface]) -> str:
     return ", ".join(
         f"{interface.name} {address}"
         for interface in interfaces
-        if interface.leads_out or interface.name == "lo"
+        if interface.is_external or interface.name == "lo"
         for address in interface.addresses
     )
 
@@ -165,7 +170,7 @@ def machine_interfaces() -> list[Interface]:
     """
     from worker.network.netlink import connection, rtnl
 
-    netlink = connection.Channel.open(connection.ROUTE)
+    netlink = connection.NetlinkSocket.open(connection.ROUTE)
     try:
         links = [rtnl.parse_link(message) for message in netlink.dump(rtnl.get_links())]
         addresses = [rtnl.parse_address(found) for found in netlink.dump(rtnl.get_addresses())]
@@ -190,7 +195,7 @@ def machine_interfaces() -> list[Interface]:
     ]
 
 
-def bind(
+def bind_tcp(
     host: str,
     port: int,
     remedy: str = "stop what uses it or choose another port",
@@ -218,14 +223,15 @@ def bind(
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise Invalid(_bind_trouble(error, host, port, remedy)) from error
+        raise Invalid(_bind_error_message(error, host, port, remedy)) from error
     return listener
 
 
-def _bind_trouble(error: OSError, host: str, port: int, remedy: str) -> str:
+def _bind_error_message(error: OSError, host: str, port: int, remedy: str) -> str:
     match error.errno:
         case errno.EADDRINUSE:
-            return f"port {port} is in use on {host}{port_holder.by_program('tcp', port)}; {remedy}"
+            owner = port_owners.describe_owner("tcp", port)
+            return f"port {port} is in use on {host}{owner}; {remedy}"
         case errno.EADDRNOTAVAIL:
             return f"{host} is not an address of this machine; give one that is"
         case _:
@@ -238,7 +244,7 @@ def source_address(remote: str) -> str:
     `remote` is HOST:PORT. Sends no packet to `remote`, but may ask a name server. Call it in a
     thread: it blocks. Raises Invalid.
     """
-    host, port = split_port(remote, 1, "remote address")
+    host, port = split_host_port(remote, 1, "remote address")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as probe:
         try:
             probe.connect((host, port))

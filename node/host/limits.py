@@ -9,8 +9,8 @@ HEAD_LIMIT = 256 * 1024
 API_BODY_LIMIT = 4 * 1024 * 1024
 
 
-def restore_open_files(soft: int) -> None:
-    """Set the soft limit on open files to `soft`, the limit that `raise_open_files` returned.
+def restore_nofile_limit(soft: int) -> None:
+    """Set the soft limit on open files to `soft`, the limit that `raise_nofile_limit` returned.
 
     Called before this process executes another program, which inherits the limit.
     """
@@ -18,7 +18,7 @@ def restore_open_files(soft: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def raise_open_files() -> int:
+def raise_nofile_limit() -> int:
     """Raise this process's soft limit on open files to the hard limit. Return the old soft limit.
 
     The daemon keeps about five descriptors open for each container, so the usual limit of 1024

@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 
 from common.asyncio_tasks import read_in_thread
-from common.waiting import wait_set
+from common.waiting import wait_for_event
 from node.host.address import Interface, machine_interfaces
-from worker.network.netlink.notifications import drain, interface_changes
+from worker.network.netlink.notifications import drain, watch_interfaces
 
 POLL_S = 3.0
 SETTLE_S = 0.2  # programs remove an address and add the next one in separate steps
@@ -27,7 +27,7 @@ _READ_SHARE = 50.0  # reading the interfaces takes at most 1/50 of the time
 log = logging.getLogger(__name__)
 
 
-class Fact(enum.Enum):
+class MachineFactKind(enum.Enum):
     """What a subscriber can follow."""
 
     ADDRESSES = enum.auto()  # the IPv4 addresses, their interfaces, and the default routes
@@ -43,16 +43,16 @@ class MachineFacts(msgspec.Struct, frozen=True, kw_only=True):
     clock_offset_s: float = 0.0  # time of day minus the monotonic clock
 
 
-def changes(old: MachineFacts, new: MachineFacts) -> set[Fact]:
+def changed_facts(old: MachineFacts, new: MachineFacts) -> set[MachineFactKind]:
     """Return the facts that differ between `old` and `new`."""
 
     def addresses(facts: MachineFacts) -> set[object]:
         return {(one.name, one.addresses, one.has_default_route) for one in facts.interfaces}
 
     differs = {
-        Fact.ADDRESSES: addresses(old) != addresses(new),
-        Fact.NAME_SERVERS: old.resolv_conf != new.resolv_conf,
-        Fact.CLOCK: abs(old.clock_offset_s - new.clock_offset_s) >= STEP_S,
+        MachineFactKind.ADDRESSES: addresses(old) != addresses(new),
+        MachineFactKind.NAME_SERVERS: old.resolv_conf != new.resolv_conf,
+        MachineFactKind.CLOCK: abs(old.clock_offset_s - new.clock_offset_s) >= STEP_S,
     }
     return {fact for fact, changed in differs.items() if changed}
 
@@ -63,10 +63,10 @@ class MachineWatch:
     def __init__(self, resolv_conf: Path = Path("/etc/resolv.conf")) -> None:
         self.facts = MachineFacts()
         self._resolv_conf = resolv_conf
-        self._subscribers: list[tuple[Callable[[], object], tuple[Fact, ...]]] = []
+        self._subscribers: list[tuple[Callable[[], object], tuple[MachineFactKind, ...]]] = []
 
     @contextlib.contextmanager
-    def subscribe(self, changed: Callable[[], object], *facts: Fact) -> Iterator[None]:
+    def subscribe(self, changed: Callable[[], object], *facts: MachineFactKind) -> Iterator[None]:
         """Within this context, call `changed` on the event loop after one of `facts` has changed.
 
         `changed` must not block; typically it is the method `set` of an `asyncio.Event`. It is also
@@ -84,7 +84,7 @@ class MachineWatch:
         with contextlib.ExitStack() as stack:
             sock = None
             try:
-                sock = stack.enter_context(interface_changes())
+                sock = stack.enter_context(watch_interfaces())
             except OSError as error:
                 log.warning("the kernel reports no new addresses, so they are polled: %s", error)
             else:
@@ -98,7 +98,7 @@ class MachineWatch:
                 began = loop.time()
                 stale = not await self._look(interfaces=stale) or sock is None
                 rest_until = loop.time() + min(POLL_S, (loop.time() - began) * _READ_SHARE)
-                await wait_set(notified, POLL_S)
+                await wait_for_event(notified, POLL_S)
                 if notified.is_set():
                     await asyncio.sleep(max(SETTLE_S, rest_until - loop.time()))
                     notified.clear()
@@ -111,7 +111,7 @@ class MachineWatch:
         except OSError as error:
             log.warning("cannot read this machine's addresses and name servers: %s", error)
             return False
-        changed, self.facts = changes(self.facts, new), new
+        changed, self.facts = changed_facts(self.facts, new), new
         for tell, facts in list(self._subscribers):
             if changed.intersection(facts):
                 try:

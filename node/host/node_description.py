@@ -29,7 +29,7 @@ _PLUGINS = (
 )
 
 
-def describe(
+def describe_node(
     config: DaemonConfig, version: str, tls_info: TLSInfo, volume_drivers: Iterable[str]
 ) -> NodeDescription:
     """Return the description of this machine: its platform, total capacity, plugins and labels.

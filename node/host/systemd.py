@@ -10,26 +10,26 @@ import socket
 import subprocess
 from pathlib import Path
 
-from common import programs
+from common import subprocesses
 
 _RUNS = Path(
     "/run/systemd/system"
 )  # this directory exists if systemd runs this machine: sd_booted(3)
-_ASK_S = 5.0
+_QUERY_TIMEOUT_S = 5.0
 _SHUTDOWN_S = 1800.0  # at shutdown, systemd waits no longer than this for services
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Tell systemd that this daemon now serves clients: sd_notify(3)."""
-    _tell("READY=1")
+    _notify("READY=1")
 
 
-def ask_for_time(seconds: float) -> None:
+def extend_timeout(seconds: float) -> None:
     """Ask systemd to wait up to `seconds` more before it kills this daemon.
 
     The unit's `TimeoutStopSec` is too short if the daemon also has to stop its containers.
     """
-    _tell(f"EXTEND_TIMEOUT_USEC={min(seconds, _SHUTDOWN_S) * 1_000_000:.0f}")
+    _notify(f"EXTEND_TIMEOUT_USEC={min(seconds, _SHUTDOWN_S) * 1_000_000:.0f}")
 
 
 def runs_under_systemd() -> bool:
@@ -37,17 +37,17 @@ def runs_under_systemd() -> bool:
     return bool(os.environ.get("NOTIFY_SOCKET"))
 
 
-def store_socket(name: str, listening: socket.socket) -> None:
+def add_to_fd_store(name: str, listening: socket.socket) -> None:
     """Have systemd keep a copy of `listening` open, and pass it to the next start of this service.
 
     The unit needs `FileDescriptorStoreMax`. systemd ignores a socket that it already has.
     """
-    _tell(f"FDSTORE=1\nFDNAME={name}", listening.fileno())
+    _notify(f"FDSTORE=1\nFDNAME={name}", listening.fileno())
 
 
-def drop_socket(name: str) -> None:
-    """Have systemd close the socket that `store_socket` stored under `name`."""
-    _tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
+def remove_from_fd_store(name: str) -> None:
+    """Have systemd close the socket that `add_to_fd_store` stored under `name`."""
+    _notify(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
 
 async def feed_watchdog() -> None:
@@ -61,11 +61,11 @@ async def feed_watchdog() -> None:
     ):
         return
     while True:
-        _tell("WATCHDOG=1")
+        _notify("WATCHDOG=1")
         await asyncio.sleep(int(period) / 1_000_000 / 2)
 
 
-def _tell(message: str, *descriptors: int) -> None:
+def _notify(message: str, *descriptors: int) -> None:
     place = os.environ.get("NOTIFY_SOCKET", "")
     if place:
         address = f"\0{place[1:]}" if place.startswith("@") else place
@@ -75,7 +75,7 @@ def _tell(message: str, *descriptors: int) -> None:
             socket.send_fds(teller, [message.encode()], descriptors)
 
 
-def machine_stops(runs: Path = _RUNS) -> bool:
+def is_host_shutting_down(runs: Path = _RUNS) -> bool:
     """Whether systemd is shutting down the whole machine, and not just this daemon.
 
     Call it in a thread: it blocks.
@@ -86,7 +86,7 @@ def machine_stops(runs: Path = _RUNS) -> bool:
         return False
     command = ("systemctl", "show", "--property=ActiveState,Job", "shutdown.target")
     try:
-        done = programs.run_text(command, _ASK_S)
+        done = subprocesses.run_text(command, _QUERY_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired):
         return False
     found = dict(line.split("=", 1) for line in done.stdout.splitlines() if "=" in line)

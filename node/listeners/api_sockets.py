@@ -1,7 +1,7 @@
 """Opens the sockets of the HTTP API: Unix sockets and TCP.
 
 Without TLS, only TCP addresses on loopback are allowed. The daemon uses the Unix sockets of the
-previous daemon again, if that daemon could pass them on: see `lasting_sockets.py`.
+previous daemon again, if that daemon could pass them on: see `persistent_sockets.py`.
 """
 
 import grp
@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from common.errors import Conflict, Invalid
-from node.host.address import bind, split_port
-from node.listeners.lasting_sockets import LastingSocket, own_socket_files
+from node.host.address import bind_tcp, split_host_port
+from node.listeners.persistent_sockets import PersistentSocket, daemon_socket_files
 
 UNIX = "unix://"
 TCP = "tcp://"
@@ -29,7 +29,7 @@ def open_sockets(
     group: str,
     *,
     secure: bool = False,
-    given: Iterable[LastingSocket] = (),
+    given: Iterable[PersistentSocket] = (),
 ) -> list[socket.socket]:
     """Return a listening socket for each of `hosts`. If one cannot be opened, close all.
 
@@ -43,8 +43,8 @@ def open_sockets(
     """
     given = list(given)
     found = {host: _find(host, given) for host in hosts}
-    unused = [each for each in given if each.is_ours and each not in found.values()]
-    for file in own_socket_files(unused):
+    unused = [each for each in given if each.is_daemon_owned and each not in found.values()]
+    for file in daemon_socket_files(unused):
         file.remove()
     for each in unused:
         each.socket.close()
@@ -53,7 +53,7 @@ def open_sockets(
         for host, earlier in found.items():
             if earlier is None:
                 opened.append(_open(host, group, secure))
-            elif earlier.is_ours:
+            elif earlier.is_daemon_owned:
                 _set_permissions(Path(host.removeprefix(UNIX)), group)
     except BaseException:
         for listening in opened:
@@ -62,12 +62,12 @@ def open_sockets(
     return opened
 
 
-def _find(host: str, given: Iterable[LastingSocket]) -> LastingSocket | None:
+def _find(host: str, given: Iterable[PersistentSocket]) -> PersistentSocket | None:
     """Return the socket in `given` that clients reach at the address `host`, or None."""
     if not host.startswith(UNIX):
         return None
     path = Path(host.removeprefix(UNIX))
-    return next((each for each in given if each.is_at(path)), None)
+    return next((each for each in given if each.is_bound_to(path)), None)
 
 
 def _open(host: str, group: str, secure: bool) -> socket.socket:
@@ -78,7 +78,7 @@ def _open(host: str, group: str, secure: bool) -> socket.socket:
         except OSError as error:
             raise Invalid(f"cannot listen on {path}: {error.strerror}") from error
     if host.startswith(TCP):
-        return bind(*tcp_address(host, secure=secure), may_be_late=True)
+        return bind_tcp(*tcp_address(host, secure=secure), may_be_late=True)
     raise Invalid(f"host {host!r} is neither unix://PATH nor tcp://ADDRESS:PORT")
 
 
@@ -88,7 +88,7 @@ def tcp_address(host: str, *, secure: bool) -> tuple[str, int]:
     Raises Invalid if `host` is malformed, or not on loopback without `secure` (TLS).
     """
     usual = _TLS_PORT if secure else _PLAIN_PORT
-    address, port = split_port(host.removeprefix(TCP).rstrip("/"), usual, "host")
+    address, port = split_host_port(host.removeprefix(TCP).rstrip("/"), usual, "host")
     try:
         parsed = ipaddress.IPv4Address("127.0.0.1" if address == "localhost" else address)
     except ValueError as error:

@@ -23,7 +23,7 @@ _SMALL = 16 << 10  # such a request is served even if the client's other ones ha
 _ARCHIVE = re.compile(r"(/v[\d.]+)?/build(\?|\Z)")
 
 
-class Allowance(NamedTuple):
+class ClientQuota(NamedTuple):
     """What all connections of one client may take together."""
 
     connections: float
@@ -31,44 +31,44 @@ class Allowance(NamedTuple):
     refusal: str = ""  # the answer at a limit, if the client has no rights at all
 
 
-ADMIN = Allowance(math.inf, math.inf)
-RESTRICTED = Allowance(128, 32 << 20)
+ADMIN = ClientQuota(math.inf, math.inf)
+RESTRICTED = ClientQuota(128, 32 << 20)
 
 
-def without_rights(why: str) -> Allowance:
+def revoked_client_quota(why: str) -> ClientQuota:
     """Return just enough for a revoked certificate to learn that, and to be in the audit log."""
-    return Allowance(8, 256 << 10, why)
+    return ClientQuota(8, 256 << 10, why)
 
 
-class Client(NamedTuple):
+class MeteredClient(NamedTuple):
     """Connections with one `key` share an allowance, which can change at any time."""
 
     key: Hashable
-    allowance: Callable[[], Allowance]
+    allowance: Callable[[], ClientQuota]
 
 
-def of_task(caller: Caller) -> Client:
+def client_for_task(caller: Caller) -> MeteredClient:
     """Return the client for a socket of the label shoal.api. Managers count its connections."""
     allowance = ADMIN if caller.is_admin else RESTRICTED._replace(connections=math.inf)
-    return Client((caller.role, caller.stacks), lambda: allowance)
+    return MeteredClient((caller.role, caller.stacks), lambda: allowance)
 
 
-class _TooLate(ShoalError):
+class _RequestTimeout(ShoalError):
     http_status = 408  # the only answer that Go's clients expect on an unused connection
 
 
 class _Group:
     def __init__(self) -> None:
-        self.meters: set[Meter] = set()
+        self.meters: set[ConnectionMeter] = set()
 
 
 _groups: "weakref.WeakValueDictionary[Hashable, _Group]" = weakref.WeakValueDictionary()
 
 
-class Meter:
+class ConnectionMeter:
     """Counts what one connection takes, and calls `refuse` at a limit."""
 
-    def __init__(self, client: Client, refuse: Callable[[ShoalError], None]) -> None:
+    def __init__(self, client: MeteredClient, refuse: Callable[[ShoalError], None]) -> None:
         self._client, self._refuse = client, refuse
         self._group = _groups.setdefault(client.key, _Group())
         self._deadline: asyncio.TimerHandle | None = None
@@ -89,7 +89,7 @@ class Meter:
         self._expect(None)
         self._group.meters.discard(self)
 
-    def got_part_of_head(self, size: int) -> None:
+    def on_partial_headers(self, size: int) -> None:
         """Count bytes that were neither the end of a head nor content, such as also trailers."""
         self._head += size
         if self._head > HEAD_BYTES_MAX:
@@ -98,7 +98,7 @@ class Meter:
             self._expect(HEAD_S)
         self._hold(size)
 
-    def got_head(self, size: int, path: str) -> None:
+    def on_headers(self, size: int, path: str) -> None:
         self._head, self._is_archive = 0, False
         self._hold(size)
         allowance = self._client.allowance()
@@ -107,16 +107,16 @@ class Meter:
         )
         self._expect(None if self._is_archive else BODY_S)
 
-    def got_content(self, size: int) -> None:
+    def on_body(self, size: int) -> None:
         self._head = 0
         if not self._is_archive:
             self._hold(size)
 
-    def got_all(self) -> None:
+    def on_request_complete(self) -> None:
         self._is_archive = False
         self._expect(None)
 
-    def answered(self) -> None:
+    def on_response_sent(self) -> None:
         """Call this when no request of the connection waits for its answer."""
         self._held = self._head
 
@@ -127,7 +127,7 @@ class Meter:
             if sum(one._held for one in self._group.meters) > allowance.bytes:
                 self._at_limit(allowance, f"{allowance.bytes} bytes of open requests; send fewer")
 
-    def _at_limit(self, allowance: Allowance, what: str) -> None:
+    def _at_limit(self, allowance: ClientQuota, what: str) -> None:
         busy = Unavailable(f"this client has its limit of {what}")
         self._refuse(Forbidden(allowance.refusal) if allowance.refusal else busy)
 
@@ -136,5 +136,5 @@ class Meter:
             self._deadline.cancel()
         self._deadline = None
         if seconds is not None:
-            late = _TooLate(f"the request did not arrive within {seconds:g} s")
+            late = _RequestTimeout(f"the request did not arrive within {seconds:g} s")
             self._deadline = asyncio.get_running_loop().call_later(seconds, self._refuse, late)

@@ -1,8 +1,8 @@
 """Serves HTTP at the cluster's port, where anybody can connect, on managers and on workers.
 
 A node with a valid certificate gets an ordinary connection. Any other caller is a stranger: its
-connection counts against the limits of `strangers.py`, carries only a few KB, and ends after
-`DEADLINE_S` seconds. That is enough to join, or to renew an expired certificate.
+connection counts against the limits of `unauthenticated_limits.py`, carries only a few KB, and ends
+after `DEADLINE_S` seconds. That is enough to join, or to renew an expired certificate.
 """
 
 import asyncio
@@ -16,20 +16,25 @@ from aiohttp import web
 
 from common.asyncio_tasks import cancel_and_wait
 from common.crypto.tls import MANAGER
-from common.errors import describe
-from common.fd_ready import ready
-from common.log import limited_logger
+from common.errors import describe_error
+from common.fd_ready import wait_fd_ready
+from common.log import rate_limited_logger
 from common.wire import rpc
 from common.wire.transports import abort
 from node.host.limits import HEAD_LIMIT
 from node.listeners import tls_accept
-from node.listeners.strangers import Strangers, Visit, connections_max
 from node.listeners.tls_transport import TlsServerProtocol
+from node.listeners.unauthenticated_limits import (
+    UnauthenticatedConnection,
+    UnauthenticatedLimiter,
+    connections_max,
+)
 
-log = limited_logger(__name__)
+log = rate_limited_logger(__name__)
 
 DEADLINE_S = rpc.CALL_S  # daemons do not wait longer for their answer
-STRANGER_BYTES_MAX = 16 * 1024  # for the handshake and all requests; joining takes about 3 KB
+# For the handshake and all requests; joining takes about 3 KB.
+UNAUTHENTICATED_BYTES_MAX = 16 * 1024
 _QUIET: dict[str, Any] = {"access_log": None}
 # Managers forward the requests of API clients, which can have long headers.
 _OF_MANAGERS: dict[str, Any] = {"max_line_size": HEAD_LIMIT, "max_field_size": HEAD_LIMIT}
@@ -44,7 +49,7 @@ class ClusterServer:
     def __init__(self, app: web.Application, role_of: RoleOf, close_s: float) -> None:
         self._runner = web.AppRunner(app, shutdown_timeout=close_s, handle_signals=False)
         self._role_of = role_of
-        self._strangers = Strangers(connections_max())
+        self._strangers = UnauthenticatedLimiter(connections_max())
         self._listening: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
         self._context: ssl.SSLContext | None = None
@@ -52,13 +57,13 @@ class ClusterServer:
         self.is_closed = False
 
     async def start(self, listening: socket.socket | None, context: ssl.SSLContext) -> None:
-        """Start the server. Without `listening`, it gets no connections until `accept`."""
+        """Start the server. Without `listening`, it gets no connections until `start_accepting`."""
         self._listening, self._context = listening, context
         await self._runner.setup()
         if listening is not None:
-            self.accept(listening)
+            self.start_accepting(listening)
 
-    def accept(self, listening: socket.socket) -> None:
+    def start_accepting(self, listening: socket.socket) -> None:
         """Accept connections on `listening`. `stop_accepting` must have closed an earlier one."""
         if self.is_closed:
             listening.close()
@@ -68,7 +73,8 @@ class ClusterServer:
         listening.setblocking(False)
         listening.listen(tls_accept.WAITING_MAX)
         self._accepting = asyncio.get_running_loop().create_task(
-            tls_accept.accept(listening, partial(self._serve, self._context)), name="listener"
+            tls_accept.accept_connections(listening, partial(self._serve, self._context)),
+            name="listener",
         )
 
     async def stop_accepting(self) -> None:
@@ -90,9 +96,9 @@ class ClusterServer:
         """Serve a new connection until it ends, or until its caller turns out to be a node."""
         task = asyncio.current_task()
         assert task is not None
-        visit = Visit(host, task.cancel)
+        visit = UnauthenticatedConnection(host, task.cancel)
         secure = None
-        self._strangers.enter(visit)
+        self._strangers.add_connection(visit)
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await self._wait_for_turn(connection, visit)
@@ -102,45 +108,49 @@ class ClusterServer:
                 )
                 await secure.settled.wait()
         except Exception as error:  # noqa: BLE001 - a bad caller must not end the server
-            log.debug("a connection without a certificate has ended: %s", describe(error))
+            log.debug("a connection without a certificate has ended: %s", describe_error(error))
         finally:
-            self._strangers.leave(visit)
+            self._strangers.remove_connection(visit)
             if secure is not None and not secure.settled.is_set():
                 abort(secure.transport)
             # A cancelled task keeps this frame, and the frame refers to the task. The TLS state
             # must not wait in that cycle for the garbage collector.
             secure = None
 
-    async def _wait_for_turn(self, connection: socket.socket, visit: Visit) -> None:
+    async def _wait_for_turn(
+        self, connection: socket.socket, visit: UnauthenticatedConnection
+    ) -> None:
         try:
-            await ready(connection.fileno())
-            self._strangers.ask_for_turn(visit)
+            await wait_fd_ready(connection.fileno())
+            self._strangers.queue_handshake(visit)
             await visit.has_turn.wait()
-            if not tls_accept.is_open(connection):
+            if not tls_accept.is_client_connected(connection):
                 raise ConnectionResetError("the caller has disconnected")
         except BaseException:
             connection.close()
             raise
 
-    def _protocol(self, visit: Visit, peer: ssl.SSLObject) -> asyncio.Protocol:
+    def _protocol(self, visit: UnauthenticatedConnection, peer: ssl.SSLObject) -> asyncio.Protocol:
         """Return the protocol that serves a connection after its handshake."""
         server, loop = self._runner.server, asyncio.get_running_loop()
         assert server is not None, "handshakes end before the runner does"
         role = self._role_of(peer)
         if not role:
-            return _StrangerConnection(server, partial(self._strangers.leave, visit))
-        self._strangers.leave(visit)
+            return _UnauthenticatedHandler(
+                server, partial(self._strangers.remove_connection, visit)
+            )
+        self._strangers.remove_connection(visit)
         limits = _OF_MANAGERS if role == MANAGER else {}
         return web.RequestHandler(server, loop=loop, **_QUIET, **limits)
 
 
-def keep_connection(request: web.Request) -> None:
+def mark_authenticated(request: web.Request) -> None:
     """Let a stranger that has shown a valid join token wait for its answer, however many come."""
-    if isinstance(request.protocol, _StrangerConnection):
+    if isinstance(request.protocol, _UnauthenticatedHandler):
         request.protocol.leave()
 
 
-class _StrangerConnection(web.RequestHandler):
+class _UnauthenticatedHandler(web.RequestHandler):
     """The HTTP connection of a stranger. After `leave`, it no longer counts against the limits."""
 
     __slots__ = ("leave",)
@@ -152,7 +162,7 @@ class _StrangerConnection(web.RequestHandler):
 
 
 class _Tls(TlsServerProtocol):
-    """Decodes at most `STRANGER_BYTES_MAX` bytes, unless the caller turns out to be a node.
+    """Decodes at most `UNAUTHENTICATED_BYTES_MAX` bytes, unless the caller turns out to be a node.
 
     The event loop's own TLS cannot do that: it keeps up to 256 KB for each connection, twice.
     """
@@ -163,12 +173,12 @@ class _Tls(TlsServerProtocol):
         self, context: ssl.SSLContext, make: Callable[[ssl.SSLObject], asyncio.Protocol]
     ) -> None:
         super().__init__(context, lambda: self._settle(make(self._stream.ssl_object)))
-        self._bytes_left = STRANGER_BYTES_MAX
+        self._bytes_left = UNAUTHENTICATED_BYTES_MAX
         self.transport: asyncio.Transport | None = None
         self.settled = asyncio.Event()  # set when the caller is a node, or has disconnected
 
     def _settle(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
-        if not isinstance(protocol, _StrangerConnection):
+        if not isinstance(protocol, _UnauthenticatedHandler):
             self.settled.set()
         return protocol
 
@@ -185,7 +195,9 @@ class _Tls(TlsServerProtocol):
         if data and self.settled.is_set():
             super().data_received(data)
         elif data:
-            log.info("a caller without a certificate sent more than %d bytes", STRANGER_BYTES_MAX)
+            log.info(
+                "a caller without a certificate sent more than %d bytes", UNAUTHENTICATED_BYTES_MAX
+            )
             abort(self.transport)
 
     def connection_lost(self, exc: Exception | None) -> None:

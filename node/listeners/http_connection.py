@@ -21,8 +21,8 @@ from aiohttp.abc import AbstractStreamWriter
 from common.errors import ShoalError
 from common.model.access import Caller
 from node.listeners.api_sockets import BACKLOG
-from node.listeners.capped import Capped, new_cap
-from node.listeners.client_limits import ADMIN, Client, Meter
+from node.listeners.client_limits import ADMIN, ConnectionMeter, MeteredClient
+from node.listeners.connection_cap import CappedConnection, new_connection_cap
 from node.listeners.tls_transport import TlsServerProtocol
 
 # Seconds that aiohttp gets to read a request after the client has stopped sending. If the request
@@ -32,7 +32,7 @@ _BODY_S = 0.1
 IS_ENDLESS = web.RequestKey("is_endless", bool)
 
 
-class Hijacked(web.StreamResponse):
+class HijackedResponse(web.StreamResponse):
     """Tells aiohttp that the response was already sent, without aiohttp's help."""
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
@@ -42,7 +42,7 @@ class Hijacked(web.StreamResponse):
         return None
 
 
-class Connection(web.RequestHandler):
+class HttpConnection(web.RequestHandler):
     """An HTTP connection of one client."""
 
     __slots__ = ("has_ended", "sender")
@@ -77,12 +77,14 @@ class Connection(web.RequestHandler):
         return is_unfinished or self._payload_parser is not None
 
 
-class LimitedConnection(Connection):
+class MeteredConnection(HttpConnection):
     """A connection from another machine or a container. `client_limits.py` has its limits."""
 
     __slots__ = ("_body", "_meter", "_outer", "_who")
 
-    def __init__(self, server: web.Server, who: Callable[[asyncio.BaseTransport], Client]) -> None:
+    def __init__(
+        self, server: web.Server, who: Callable[[asyncio.BaseTransport], MeteredClient]
+    ) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **server._kwargs)
         self._who = who
         self._body: StreamReader | None = None  # of the request that is still arriving
@@ -90,7 +92,7 @@ class LimitedConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._outer = cast(asyncio.Transport, transport)
-        self._meter = meter = Meter(self._who(transport), self._refuse)
+        self._meter = meter = ConnectionMeter(self._who(transport), self._refuse)
         # This task ends with the connection, but only after the request that it is serving.
         assert self._task_handler is not None
         self._task_handler.add_done_callback(lambda _: meter.close())
@@ -105,14 +107,14 @@ class LimitedConnection(Connection):
         super().data_received(data)
         if self._request_count > count and self._messages:
             message, self._body = self._messages[-1]
-            meter.got_head(len(data), getattr(message, "path", ""))
+            meter.on_headers(len(data), getattr(message, "path", ""))
         elif body is not None and (body.total_bytes > content or body.is_eof()):
-            meter.got_content(max(len(data), body.total_bytes - content))  # it may be compressed
+            meter.on_body(max(len(data), body.total_bytes - content))  # it may be compressed
         elif data:
-            meter.got_part_of_head(len(data))
+            meter.on_partial_headers(len(data))
         if self._body is not None and (self._body.is_eof() or self._upgraded):
             self._body = None
-            meter.got_all()
+            meter.on_request_complete()
 
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
@@ -121,7 +123,7 @@ class LimitedConnection(Connection):
             return await super().finish_response(request, resp, start_time)
         finally:
             if not self._messages:
-                self._meter.answered()
+                self._meter.on_response_sent()
 
     def _refuse(self, error: ShoalError) -> None:
         """Close the connection. Tell the client why, unless another answer has begun."""
@@ -137,15 +139,15 @@ class LimitedConnection(Connection):
             self._outer.abort()
 
 
-def _admin(transport: asyncio.BaseTransport) -> Client:
-    return Client(None, lambda: ADMIN)
+def _admin(transport: asyncio.BaseTransport) -> MeteredClient:
+    return MeteredClient(None, lambda: ADMIN)
 
 
-async def serve(
+async def serve_http(
     listening: socket.socket,
     tls: ssl.SSLContext | None,
     runner: web.AppRunner,
-    who: Callable[[asyncio.BaseTransport], Client] = _admin,
+    who: Callable[[asyncio.BaseTransport], MeteredClient] = _admin,
 ) -> asyncio.Server:
     """Serve the application of `runner` on `listening`, until the returned server is closed.
 
@@ -155,17 +157,17 @@ async def serve(
     assert server is not None, "the runner has been set up"
 
     def connect() -> asyncio.Protocol:
-        return Connection(server, loop=loop, **server._kwargs)
+        return HttpConnection(server, loop=loop, **server._kwargs)
 
     def secure(leave: Callable[[], None]) -> asyncio.Protocol:
         def trusted() -> asyncio.Protocol:
             leave()
-            return LimitedConnection(server, who)
+            return MeteredConnection(server, who)
 
         assert tls is not None
         return TlsServerProtocol(tls, trusted)
 
-    make = connect if tls is None else partial(Capped, new_cap(), secure)
+    make = connect if tls is None else partial(CappedConnection, new_connection_cap(), secure)
     return await loop.create_server(make, sock=listening, backlog=BACKLOG)
 
 
@@ -174,4 +176,4 @@ def is_disconnected(request: web.BaseRequest) -> bool:
     transport, connection = request.transport, request.protocol
     if transport is None or transport.is_closing():
         return True
-    return isinstance(connection, Connection) and connection.has_ended
+    return isinstance(connection, HttpConnection) and connection.has_ended

@@ -19,11 +19,11 @@ from aiohttp import web
 
 from common import legacy_messages
 from common.asyncio_tasks import race
-from common.audit_trail import current_trail
+from common.audit_context import current_audit_context
 from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
-from common.model.caller import current_caller
+from common.model.caller_context import current_caller
 from common.reasons import HEADER, Reason
 from common.waiting import at_most
 from common.wire import rpc
@@ -42,7 +42,7 @@ _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding",
 _HOP_BY_HOP |= {"host", "content-length", CALLER_HEADER.lower()}
 
 
-class Sender(Protocol):
+class ForwardingManager(Protocol):
     """A manager that forwards requests, and what it knows of the leader. See `Manager`."""
 
     @property
@@ -50,27 +50,27 @@ class Sender(Protocol):
     @property
     def leader_address(self) -> str: ...
     async def wait_leader(self, timeout_s: float) -> None: ...
-    async def wait_other_leader(self, than: str) -> None: ...
+    async def wait_for_new_leader(self, than: str) -> None: ...
 
 
-class _Lost(Exception):
+class _LeaderLost(Exception):
     """The leading manager was lost before it began to answer a forwarded request."""
 
 
-class _Silent(_Lost):
+class _LeaderTimeout(_LeaderLost):
     """The leader still leads, but has not answered within `ANSWER_S`.
 
     Another try would not help.
     """
 
 
-class _Refused(Exception):
+class _NotLeading(Exception):
     """The manager does not lead. It refused the request and changed nothing."""
 
 
-async def forward(
+async def forward_to_leader(
     client: rpc.Client,
-    manager: Sender,
+    manager: ForwardingManager,
     request: web.Request,
     wait_s: float = LEADER_WAIT_S,
 ) -> web.StreamResponse:
@@ -84,7 +84,7 @@ async def forward(
     too.
     """
     body = await request.read()  # bodies are small, because the application limits their size
-    current_trail().is_forwarded = True
+    current_audit_context().is_forwarded = True
     deadline = asyncio.get_running_loop().time() + wait_s
     while True:
         left_s = deadline - asyncio.get_running_loop().time()
@@ -92,11 +92,11 @@ async def forward(
         # This manager may have become the leader. Then the request goes to its own cluster
         # listener.
         leader = manager.leader_address or manager.address
-        attempt = rpc.Attempt()
+        attempt = rpc.RequestAttempt()
         try:
-            answer = await _ask(client, manager, leader, request, body, attempt)
-        except (_Lost, _Refused, ShoalError) as error:
-            done = attempt.sent and not isinstance(error, _Refused)
+            answer = await _send_request(client, manager, leader, request, body, attempt)
+        except (_LeaderLost, _NotLeading, ShoalError) as error:
+            done = attempt.sent and not isinstance(error, _NotLeading)
             if done and request.method not in ("GET", "HEAD"):
                 raise ProposalUncertain(
                     f"the leader {leader} has not answered, or was lost. The change may have been "
@@ -104,7 +104,7 @@ async def forward(
                 ) from error
             if left_s <= 0 and isinstance(error, ShoalError):
                 raise
-            if left_s <= 0 or isinstance(error, _Silent):
+            if left_s <= 0 or isinstance(error, _LeaderTimeout):
                 raise Unavailable(
                     f"the leader {leader} does not answer; try again", reason=Reason.NO_LEADER
                 ) from error
@@ -122,13 +122,13 @@ async def forward(
             return await _relay(request, answer, begun, partial(_is_replaced, manager, leader))
 
 
-async def _ask(
+async def _send_request(
     client: rpc.Client,
-    manager: Sender,
+    manager: ForwardingManager,
     leader: str,
     request: web.Request,
     body: bytes,
-    attempt: rpc.Attempt,
+    attempt: rpc.RequestAttempt,
 ) -> aiohttp.ClientResponse:
     """Send the request to the leader, and return its answer as soon as the headers have arrived.
 
@@ -150,13 +150,16 @@ async def _ask(
         attempt=attempt,
     )
     limit_s = None if request.get(IS_ENDLESS) else ANSWER_S
-    async with race(ask, manager.wait_other_leader(leader), timeout_s=limit_s) as (asking, losing):
+    async with race(ask, manager.wait_for_new_leader(leader), timeout_s=limit_s) as (
+        asking,
+        losing,
+    ):
         if not asking.done():
-            raise _Lost if losing.done() else _Silent
+            raise _LeaderLost if losing.done() else _LeaderTimeout
         answer = asking.result()
         if NOT_LEADER in answer.headers:
             answer.close()
-            raise _Refused
+            raise _NotLeading
         return answer
 
 
@@ -166,7 +169,7 @@ def caller_header() -> dict[str, str]:
     return {} if caller is None else {CALLER_HEADER: json.dumps(to_builtins(caller))}
 
 
-async def _is_replaced(manager: Sender, leader: str) -> bool:
+async def _is_replaced(manager: ForwardingManager, leader: str) -> bool:
     try:
         await manager.wait_leader(0)
     except Unavailable:

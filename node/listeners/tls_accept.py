@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from common.fd_ready import ready
+from common.fd_ready import wait_fd_ready
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ PAUSE_S = 1.0  # wait this long after an error, for example if no file descripto
 _ESTABLISHED = 1
 
 
-async def accept(
+async def accept_connections(
     listening: socket.socket, serve: Callable[[socket.socket, str], Coroutine[Any, Any, None]]
 ) -> None:
     """Accept connections on `listening`, and run `serve` with each and its client's address.
@@ -46,7 +46,7 @@ async def accept(
             await asyncio.sleep(0)
 
 
-def is_open(connection: socket.socket) -> bool:
+def is_client_connected(connection: socket.socket) -> bool:
     """Whether the client has not closed `connection`."""
     return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _ESTABLISHED
 
@@ -56,7 +56,7 @@ async def _next(listening: socket.socket) -> tuple[socket.socket, str]:
     while True:
         for _ in range(WAITING_MAX):
             connection, host = await _accept_one(listening)
-            if is_open(connection):
+            if is_client_connected(connection):
                 return connection, host
             connection.close()
         # While more connections wait, `_accept_one` never pauses, so let other asyncio tasks run
@@ -74,6 +74,6 @@ async def _accept_one(listening: socket.socket) -> tuple[socket.socket, str]:
         try:
             connection, address = listening.accept()
         except BlockingIOError:
-            await ready(listening.fileno())
+            await wait_fd_ready(listening.fileno())
         else:
             return connection, address[0]

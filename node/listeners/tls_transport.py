@@ -13,9 +13,9 @@ from typing import Any, cast
 from common.config import DaemonConfig
 from common.crypto.tls_stream import TlsStream
 from common.errors import Invalid
-from common.log import limited_logger
+from common.log import rate_limited_logger
 
-log = limited_logger(__name__)
+log = rate_limited_logger(__name__)
 
 HANDSHAKE_S = 10.0
 _NO_TLS = (
@@ -24,7 +24,7 @@ _NO_TLS = (
 )
 
 
-def server_context(config: DaemonConfig) -> ssl.SSLContext | None:
+def server_ssl_context(config: DaemonConfig) -> ssl.SSLContext | None:
     """Return the TLS settings of the API's TCP addresses, or None without `tlsverify`.
 
     Raises Invalid, which names the file, if a certificate or the key cannot be used.
@@ -66,7 +66,7 @@ class TlsServerProtocol(asyncio.Protocol):
     def __init__(self, context: ssl.SSLContext, make: Callable[[], asyncio.BaseProtocol]) -> None:
         self._make = make
         self._stream = TlsStream(context, server=True)
-        self._inner: SecureTransport | None = None
+        self._inner: TlsTransport | None = None
         self._has_ended = False
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -82,10 +82,10 @@ class TlsServerProtocol(asyncio.Protocol):
         except ssl.SSLError as error:
             log.info("a client's TLS connection was refused", extra={"reason": error.reason})
             is_http = error.reason == "HTTP_REQUEST"
-            self._outer.write(self.NO_TLS if is_http else self._stream.take())
+            self._outer.write(self.NO_TLS if is_http else self._stream.take_outgoing())
             self._outer.close()
             return
-        if answer := self._stream.take():
+        if answer := self._stream.take_outgoing():
             self._outer.write(answer)
         if not self._stream.ready:
             return
@@ -102,7 +102,7 @@ class TlsServerProtocol(asyncio.Protocol):
             self._deadline.cancel()
         protocol = self._make()
         assert isinstance(protocol, asyncio.Protocol)
-        self._inner = SecureTransport(self._outer, self._stream, protocol)
+        self._inner = TlsTransport(self._outer, self._stream, protocol)
         protocol.connection_made(self._inner)
 
     def _end(self) -> None:
@@ -137,7 +137,7 @@ class TlsServerProtocol(asyncio.Protocol):
             self._inner.protocol.resume_writing()
 
 
-class SecureTransport(asyncio.Transport):
+class TlsTransport(asyncio.Transport):
     """The HTTP server's transport: encrypts the data, and sends it with the TCP transport."""
 
     def __init__(
@@ -152,14 +152,14 @@ class SecureTransport(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self.is_closing() and data:
             self._stream.write(data)
-            self._outer.write(self._stream.take())
+            self._outer.write(self._stream.take_outgoing())
 
     def can_write_eof(self) -> bool:
         return True
 
     def write_eof(self) -> None:
-        self._stream.end()
-        self._outer.write(self._stream.take())
+        self._stream.close_write()
+        self._outer.write(self._stream.take_outgoing())
 
     def close(self) -> None:
         if not self.is_closing():

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from common.errors import ShoalError, Unavailable
 from common.model.audit import AuditRecord
-from node.host.audit_lines import log_record
+from node.host.audit_logging import log_audit_record
 
 log = logging.getLogger(__name__)
 
@@ -52,20 +52,20 @@ class _Queue:
 
     def add(self, record: AuditRecord) -> None:
         if self._has_ended:
-            log_record(record)
+            log_audit_record(record)
             return
         is_full = len(self._waiting) - self._sending >= self._waiting_max
-        if is_full and self._twin(record) is None:
-            log_record(record)
+        if is_full and self._find_duplicate(record) is None:
+            log_audit_record(record)
             record = _overflow(record)
-        if (place := self._twin(record)) is None:
+        if (place := self._find_duplicate(record)) is None:
             self._waiting.append(record)
         else:
             twin = self._waiting[place]
             self._waiting[place] = replace(twin, count=twin.count + 1)
         self._news.set()
 
-    def _twin(self, record: AuditRecord) -> int | None:
+    def _find_duplicate(self, record: AuditRecord) -> int | None:
         """Return the place of a waiting record that can count `record`, too.
 
         Requests that were served are counted only by the last record, to keep their order.
@@ -87,7 +87,7 @@ class _Queue:
         finally:
             self._has_ended = True
             while self._waiting:
-                log_record(self._waiting.pop(0))
+                log_audit_record(self._waiting.pop(0))
 
     async def _send_waiting(self) -> None:
         left = len(self._waiting)
@@ -104,7 +104,7 @@ class _Queue:
                 if not isinstance(error, ShoalError):
                     log.exception("cannot send audit records")
                 for record in batch:
-                    log_record(record)
+                    log_audit_record(record)
             finally:
                 self._sending = 0
             del self._waiting[: len(batch)]

@@ -8,22 +8,26 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.crypto.tls import MANAGER
 from common.errors import Unavailable
 from common.waiting import at_most
-from manager.manager import make_log
-from manager.raft.keyring import guard_of
+from manager.manager import create_raft_log
+from manager.raft.keyring import key_wrapper_for
 from manager.raft.message import Member as RaftMember
 from node.host.address import machine_interfaces
-from node.membership.addresses.asked_addresses import bind_asked, bind_in_thread, check_data_port
-from node.membership.addresses.requests import InitRequest
-from node.membership.credentials.identity import NodeIdentity
-from node.membership.credentials.root_ca import first_certificate
-from node.membership.init import (
-    check_init,
-    first_cluster,
-    first_identity,
-    first_node,
-    unlock_key,
+from node.membership.addresses.address_selection import (
+    bind_for_new_member,
+    bind_in_thread,
+    check_vxlan_port_free,
 )
-from node.membership.member import ClusterMembership
+from node.membership.addresses.init_join_requests import InitRequest
+from node.membership.cluster_bootstrap import (
+    check_init_request,
+    initial_cluster,
+    initial_identity,
+    initial_node,
+    initial_unlock_key,
+)
+from node.membership.cluster_membership import ClusterMembership
+from node.membership.credentials.identity import NodeIdentity
+from node.membership.credentials.root_ca import bootstrap_certificates
 from node.membership.swarm import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
@@ -31,13 +35,13 @@ log = logging.getLogger(__name__)
 
 async def create_cluster(swarm: Swarm, asked: InitRequest) -> str:
     """Create a cluster with this node as its first manager. Return the node's id."""
-    async with swarm.exclusively():
-        check_init(asked, swarm.deps.config)
+    async with swarm.command_lock():
+        check_init_request(asked, swarm.deps.config)
         interfaces = await read_in_thread(machine_interfaces)
         config, ids = swarm.deps.config, swarm.deps.ids
-        state = first_identity(asked, config, ids, interfaces, ids.new())
-        await read_in_thread(check_data_port, asked.data_path_port or config.data_path_port)
-        bound = await bind_in_thread(partial(bind_asked, state.listen, config))
+        state = initial_identity(asked, config, ids, interfaces, ids.new())
+        await read_in_thread(check_vxlan_port_free, asked.data_path_port or config.data_path_port)
+        bound = await bind_in_thread(partial(bind_for_new_member, state.listen, config))
         try:
             await _create(swarm, asked, state, bound)
         except BaseException:
@@ -51,26 +55,26 @@ async def _create(
     swarm: Swarm, asked: InitRequest, state: NodeIdentity, bound: socket.socket
 ) -> None:
     files = swarm.deps.files
-    credentials, root = await first_certificate(
+    credentials, root = await bootstrap_certificates(
         state,
         asked.spec.ca_config,
         swarm.deps.clock.now(),
         swarm.deps.rng,
         swarm.deps.config.proxies,
     )
-    await run_in_thread_shielded(files.begin)
-    key = unlock_key(asked, swarm.deps.rng)
-    await run_in_thread_shielded(files.keyring.set_guard, guard_of(key))
+    await run_in_thread_shielded(files.begin_membership)
+    key = initial_unlock_key(asked, swarm.deps.rng)
+    await run_in_thread_shielded(files.keyring.set_wrapper, key_wrapper_for(key))
     await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=True))
     raft_member = RaftMember(state.raft_id, state.node_id, state.address)
-    await make_log(files.raft_directory, raft_member, files.keyring)
+    await create_raft_log(files.raft_directory, raft_member, files.keyring)
     member = ClusterMembership(swarm.deps, state, credentials, new=True)
     await member.listen(MANAGER, bound)
     swarm.run(member)
-    cluster = first_cluster(asked, state, root, swarm.deps.config, key)
-    node = first_node(asked, state, swarm.deps.clock.now())
+    cluster = initial_cluster(asked, state, root, swarm.deps.config, key)
+    node = initial_node(asked, state, swarm.deps.clock.now())
     try:
-        await swarm.while_running(member.create_cluster(cluster, node))
+        await swarm.wait_while_member(member.create_cluster(cluster, node))
     except TimeoutError as error:
         raise Unavailable(
             "the new cluster's manager did not start in time, so there is no cluster: try "
@@ -80,5 +84,5 @@ async def _create(
     member.start_agent()
     # The cluster exists, even if the agent of this node has no session yet.
     async with at_most(WELCOME_S):
-        await swarm.while_running(member.welcomed.wait())
+        await swarm.wait_while_member(member.welcomed.wait())
     log.info("created a cluster", extra={"cluster": state.cluster_id, "node": state.node_id})

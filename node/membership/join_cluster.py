@@ -14,24 +14,28 @@ from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials
 from common.errors import Invalid, ShoalError, Unavailable
-from common.protocol.ca import IssueRequest
+from common.protocol.ca import IssueCertRequest
 from common.protocol.dispatcher import Manager as ManagerAddress
 from common.to_process import run_in_process
 from common.waiting import at_most
 from common.wire import rpc
 from manager.ca import join_tokens
 from node.host.address import (
-    join_address,
+    join_host_port,
     machine_interfaces,
     source_address,
-    split_port,
+    split_host_port,
 )
-from node.membership.addresses.asked_addresses import addresses, bind_asked, bind_in_thread
-from node.membership.addresses.requests import JoinRequest
+from node.membership.addresses.address_selection import (
+    bind_for_new_member,
+    bind_in_thread,
+    select_addresses,
+)
+from node.membership.addresses.init_join_requests import JoinRequest
+from node.membership.cluster_bootstrap import parse_availability
+from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
-from node.membership.init import availability
-from node.membership.join import request_certificate
-from node.membership.member import ClusterMembership
+from node.membership.join_certificate import request_certificate
 from node.membership.swarm import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
@@ -39,7 +43,7 @@ log = logging.getLogger(__name__)
 
 async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
     """Join the cluster of `asked.join_token`. The token decides the node's role."""
-    async with swarm.exclusively():
+    async with swarm.command_lock():
         token = join_tokens.parse(asked.join_token)
         config = swarm.deps.config
         remotes = _remotes(asked.remote_addrs, config.listen_port)
@@ -47,14 +51,14 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
         source = ""
         if not (asked.advertise_addr or config.advertise_addr):
             source = await read_in_thread(_source, remotes)
-        own = addresses(asked, config, interfaces, source)
+        own = select_addresses(asked, config, interfaces, source)
         key, request = await run_in_process(new_csr)
-        body = IssueRequest(
+        body = IssueCertRequest(
             token=asked.join_token.strip(),
             request=request.decode(),
-            availability=availability(asked.availability),
+            availability=parse_availability(asked.availability),
         )
-        with swarm.joining():
+        with swarm.mark_joining():
             remote, root, issued = await request_certificate(remotes, token, body)
             state = NodeIdentity(
                 node_id=issued.node_id,
@@ -74,11 +78,13 @@ async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credent
     files, member = swarm.deps.files, None
     try:
         member = ClusterMembership(swarm.deps, state, credentials)
-        await run_in_thread_shielded(files.begin)
+        await run_in_thread_shielded(files.begin_membership)
         sealed = member.trust.role == MANAGER
         await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=sealed))
         if member.trust.role == MANAGER:
-            bound = await bind_in_thread(partial(bind_asked, state.listen, swarm.deps.config))
+            bound = await bind_in_thread(
+                partial(bind_for_new_member, state.listen, swarm.deps.config)
+            )
             await member.listen(MANAGER, bound)
             await member.raft.join()
         else:
@@ -102,7 +108,7 @@ async def _wait_joined(swarm: Swarm, member: ClusterMembership) -> None:
     """
     try:
         async with asyncio.timeout(WELCOME_S):
-            await swarm.while_running(member.welcomed.wait())
+            await swarm.wait_while_member(member.welcomed.wait())
     except TimeoutError as error:
         raise Unavailable(
             "Timeout was reached before node joined. The attempt to join the swarm will "
@@ -113,13 +119,13 @@ async def _wait_joined(swarm: Swarm, member: ClusterMembership) -> None:
     # manager may stop the cluster.
     if member.trust.role == MANAGER:
         async with at_most(WELCOME_S / 2):
-            await swarm.while_running(member.wait_until_voter())
+            await swarm.wait_while_member(member.wait_until_voter())
 
 
 def _remotes(given: tuple[str, ...], default_port: int) -> list[str]:
     if not given:
         raise Invalid("the address of a manager is missing: shoal swarm join --token T HOST:PORT")
-    return [join_address(*split_port(one, default_port, "remote address")) for one in given]
+    return [join_host_port(*split_host_port(one, default_port, "remote address")) for one in given]
 
 
 def _source(remotes: list[str]) -> str:

@@ -5,11 +5,11 @@ import logging
 
 from common.asyncio_tasks import read_in_thread
 from common.errors import ShoalError, Unavailable
+from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import IdentityFiles
-from node.membership.local_state import AwaitsKey
-from node.membership.member import ClusterMembership
+from node.membership.local_state import AwaitingUnlock
+from node.membership.notify_managers import announce_leaving, notify_any_manager
 from node.membership.swarm import WELCOME_S, Swarm
-from node.membership.tell_managers import announce_leaving, tell_others
 
 log = logging.getLogger(__name__)
 
@@ -20,21 +20,21 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
     Without `force`, a manager does not leave: this raises Unavailable, and says what would be
     lost.
     """
-    async with swarm.exclusively(member=True):
+    async with swarm.command_lock(member=True):
         if not force:
             await _check_leave(swarm)
         member, others = swarm.member, _other_managers(swarm)
-        if member is not None and others and not member.is_copy:
+        if member is not None and others and not member.is_clone:
             await _leave_raft(member)
         elif member is not None and member.manager is None:
             # The cluster may still count this node as a manager: its manager may have failed,
             # or the node was just promoted. Any manager forwards the request to the leader.
-            await tell_others(member, "/raft/leave")
+            await notify_any_manager(member, "/raft/leave")
         await swarm.close()
         if member is not None:
             await announce_leaving(member, for_good=True)
             if member.follower.original:
-                await member.follower.take_leave()
+                await member.follower.notify_clone_gone()
         # The membership's files are deleted last. If the daemon is killed before, the node is
         # still in the cluster, and the user can repeat the command.
         try:
@@ -61,7 +61,7 @@ def _other_managers(swarm: Swarm) -> list[str]:
 async def _check_leave(swarm: Swarm) -> None:
     """Raise Unavailable if this node can leave only with --force. Say what would be lost."""
     files = swarm.deps.files
-    if isinstance(swarm.phase, AwaitsKey):
+    if isinstance(swarm.phase, AwaitingUnlock):
         raise Unavailable(
             "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore "
             "this message."
@@ -81,7 +81,7 @@ async def _check_leave(swarm: Swarm) -> None:
 def _may_have_state(files: IdentityFiles, *, has_started: bool) -> bool:
     """Whether leaving would delete a Raft log, or the keys of one that was moved. It blocks."""
     may_be_moved = not has_started or any(files.directory.glob("*/*.wal"))
-    return files.has_log() or (may_be_moved and files.keyring.path.exists())
+    return files.has_raft_log() or (may_be_moved and files.keyring.path.exists())
 
 
 async def _leave_raft(member: ClusterMembership) -> None:
@@ -95,7 +95,7 @@ async def _leave_raft(member: ClusterMembership) -> None:
     try:
         if manager.is_leader:
             with contextlib.suppress(ShoalError):  # for example if no other one has a vote yet
-                await manager.raft.transfer()
+                await manager.raft.transfer_leadership()
         await manager.wait_leader(WELCOME_S / 4)
         if leader := manager.leader_address:
             await member.trust.client.call(leader, "POST", "/raft/leave", timeout_s=WELCOME_S)

@@ -9,7 +9,7 @@ from common.errors import Locked
 
 if TYPE_CHECKING:
     from manager.raft.errors import LogCorrupted
-    from node.membership.member import ClusterMembership
+    from node.membership.cluster_membership import ClusterMembership
     from node.membership.paused_manager import PausedManager
 
 
@@ -17,7 +17,7 @@ class Inactive(msgspec.Struct, frozen=True):
     """The node is in no cluster."""
 
 
-class AwaitsKey(msgspec.Struct, frozen=True):
+class AwaitingUnlock(msgspec.Struct, frozen=True):
     """A manager with autolock has restarted, and needs `swarm unlock`."""
 
 
@@ -37,7 +37,7 @@ class Failed(msgspec.Struct, frozen=True):
     damage: "LogCorrupted | None" = None  # if a corrupt Raft log has ended `member`
 
 
-Phase = Inactive | AwaitsKey | Joining | Active | Failed
+Phase = Inactive | AwaitingUnlock | Joining | Active | Failed
 
 
 class LocalNodeState:
@@ -55,7 +55,7 @@ class LocalNodeState:
         """Why this node cannot take part in its cluster, permanently or for now; "" if it can."""
         if isinstance(self.phase, Failed):
             return self.phase.reason
-        return self.member.obstacle if self.member else ""
+        return self.member.blocker if self.member else ""
 
     @property
     def damage(self) -> "LogCorrupted | None":
@@ -71,7 +71,7 @@ class LocalNodeState:
         match self.phase:
             case Inactive():
                 return "inactive"
-            case AwaitsKey():
+            case AwaitingUnlock():
                 return "locked"
             case _ if self.error:
                 return "error"
@@ -81,7 +81,7 @@ class LocalNodeState:
 
     @property
     def member(self) -> "ClusterMembership | None":
-        return None if isinstance(self.phase, Inactive | AwaitsKey) else self.phase.member
+        return None if isinstance(self.phase, Inactive | AwaitingUnlock) else self.phase.member
 
     @property
     def node_id(self) -> str:
@@ -97,15 +97,15 @@ class LocalNodeState:
         return self.member is not None and self.member.manager is not None
 
     @property
-    def paused(self) -> "PausedManager | None":
+    def paused_manager(self) -> "PausedManager | None":
         """This node's manager while it waits for space on its disk."""
-        return self.member.paused if self.member else None
+        return self.member.paused_manager if self.member else None
 
     @property
     def is_manager_starting_or_stopping(self) -> bool:
         """Whether this node has a manager's certificate, but its manager is starting or ending."""
         member = self.member
-        if member is None or member.manager is not None or member.paused or self.error:
+        if member is None or member.manager is not None or member.paused_manager or self.error:
             return False
         return member.trust.role == MANAGER
 
@@ -117,5 +117,5 @@ class LocalNodeState:
 
     def check_unlocked(self) -> None:
         """Raise Locked if this manager needs the unlock key before it can do anything."""
-        if isinstance(self.phase, AwaitsKey):
+        if isinstance(self.phase, AwaitingUnlock):
             raise Locked

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread
-from common.disk.reserve import MANAGER_PAUSED, is_full
+from common.disk.reserve import MANAGER_PAUSED, is_disk_full_error
 from common.errors import NoLeader
 from manager.raft.storage import SEGMENT_BYTES
 
@@ -35,8 +35,8 @@ class PausedManager:
             "keep running, and it returns by itself when there is space"
         )
 
-    async def wait_for_room(self) -> None:
-        while not await read_in_thread(has_room, self._directory):  # noqa: ASYNC110 - no event
+    async def wait_for_disk_space(self) -> None:
+        while not await read_in_thread(has_disk_space, self._directory):  # noqa: ASYNC110 - no event
             await asyncio.sleep(LOOK_S)
 
     @property
@@ -47,17 +47,17 @@ class PausedManager:
         """Wait until the agent has found the leader. Raises NoLeader after `timeout_s` seconds."""
         try:
             async with asyncio.timeout(timeout_s):
-                await self.wait_other_leader("")
+                await self.wait_for_new_leader("")
         except TimeoutError as error:
             raise NoLeader from error
 
-    async def wait_other_leader(self, than: str) -> None:
+    async def wait_for_new_leader(self, than: str) -> None:
         """Wait until the agent has a session with another manager than that at `than`."""
         while self._leader() in ("", than):  # noqa: ASYNC110 - the agent has no event for it
             await asyncio.sleep(_LEADER_LOOK_S)
 
 
-def has_room(directory: Path) -> bool:
+def has_disk_space(directory: Path) -> bool:
     """Whether another segment and a snapshot fit into `directory`. It blocks."""
     probe = directory / "room.tmp"  # after a crash, the next start removes it
     try:
@@ -71,7 +71,7 @@ def has_room(directory: Path) -> bool:
         with probe.open("wb") as file:  # only a write shows a quota, or the lack of inodes
             os.posix_fallocate(file.fileno(), 0, needed)
     except OSError as error:
-        return not is_full(error)  # the manager reports other errors at its start
+        return not is_disk_full_error(error)  # the manager reports other errors at its start
     finally:
         with contextlib.suppress(OSError):
             probe.unlink()

@@ -10,11 +10,11 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.crypto.tls import MANAGER, WORKER
 from common.errors import Conflict, Forbidden, Invalid, ShoalError, Unavailable
 from common.protocol.ca import RaftJoin, RaftJoined
-from common.protocol.timing import RETRY_MAX_S, retries
+from common.protocol.timeouts import RETRY_MAX_S, retry_backoff
 from common.version import VERSION
-from common.waiting import wait_set
+from common.waiting import wait_for_event
 from manager.manager import Manager
-from manager.raft.keyring import guard_of
+from manager.raft.keyring import key_wrapper_for
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity, StoredIdentity
 from node.membership.credentials.security_config import SecurityConfig
 
@@ -51,7 +51,7 @@ class RaftMembership:
     async def _save_id(self, raft_id: str) -> None:
         await self._identity.save(replace(self._state, raft_id=raft_id))
 
-    async def enter(self) -> None:
+    async def ensure_joined(self) -> None:
         """Join the Raft group if this manager is not a member yet, for example after a promotion.
 
         Tries again until it succeeds, or until the node is demoted.
@@ -62,7 +62,7 @@ class RaftMembership:
             self._refusal = ""
 
     async def _enter(self) -> None:
-        backoff = retries()
+        backoff = retry_backoff()
         while not self._state.raft_id and self._trust.role == MANAGER:
             try:
                 if self.next_id:
@@ -76,7 +76,7 @@ class RaftMembership:
                     self._refusal = str(error)
                 # Perhaps only the last step failed, which saves the Raft id.
                 self._identity.save_soon(self._state)
-                await asyncio.sleep(backoff.next_s())
+                await asyncio.sleep(backoff.next_delay_s())
 
     async def join(self) -> None:
         """Ask the leader to add this manager to the Raft group. Does not try again after an error.
@@ -84,18 +84,18 @@ class RaftMembership:
         The listener must be running, because the leader connects to it first.
         """
         asked = RaftJoin(address=self._state.address, release=VERSION)
-        async with self._trust.keep_certificate():
-            joined = await self._trust.ask(RaftJoined, "/raft/join", asked)
+        async with self._trust.lock_certificate():
+            joined = await self._trust.call_any_manager(RaftJoined, "/raft/join", asked)
         files = self._files
         await run_in_thread_shielded(files.wipe_raft)
         # Store the version of the autolock setting even if autolock is off. The Raft log may
         # contain older versions of the setting, which the keyring then ignores.
         if joined.lock_version:
-            guard = guard_of(joined.unlock_key)
-            await run_in_thread_shielded(files.keyring.set_guard, guard, joined.lock_version)
+            guard = key_wrapper_for(joined.unlock_key)
+            await run_in_thread_shielded(files.keyring.set_wrapper, guard, joined.lock_version)
         await self._save_id(joined.raft_id)
 
-    async def forget_log(self) -> None:
+    async def delete_log(self) -> None:
         """Delete the Raft log and the Raft id, which are not valid any more.
 
         On a worker, this also deletes the keyring. If the disk is full or read-only, this waits
@@ -115,7 +115,7 @@ class RaftMembership:
             else:
                 return
 
-    async def watch_own_entry(self, manager: Manager) -> None:
+    async def sync_own_address(self, manager: Manager) -> None:
         """Keep this manager's address in the Raft log up to date.
 
         Also find out whether this manager was removed from the Raft group. A manager without a vote
@@ -127,10 +127,10 @@ class RaftMembership:
             self.news.clear()
             members = manager.raft.status.members
             own = next((one for one in members if one.id == self._state.raft_id), None)
-            stranded = (own is None or own.learner) and not manager.patience_s(NO_LEADER_S)
+            stranded = (own is None or own.learner) and not manager.leader_timeout_s(NO_LEADER_S)
             if stranded or (own is not None and own.address != self._state.address):
                 with contextlib.suppress(ShoalError):
-                    self.next_id = await self._tell_managers(manager)
+                    self.next_id = await self._notify_managers(manager)
                 if self.next_id:
                     log.info(
                         "this manager was removed from the Raft group; it joins again as a new "
@@ -138,7 +138,7 @@ class RaftMembership:
                     )
                     await manager.raft.stop()
                     return
-            await wait_set(self.news, NO_LEADER_S)
+            await wait_for_event(self.news, NO_LEADER_S)
 
     async def watch_members(self, manager: Manager) -> None:
         status = manager.raft.status
@@ -146,7 +146,7 @@ class RaftMembership:
             status = await manager.raft.wait_change(status)
             self.news.set()
 
-    async def _tell_managers(self, manager: Manager) -> str:
+    async def _notify_managers(self, manager: Manager) -> str:
         """Send this node's address to the managers, because the leader may still use the old one.
 
         Any manager forwards the request to the leader. Returns a new Raft id if this node's old one
@@ -163,7 +163,7 @@ class RaftMembership:
                 # Forbidden: another machine may have the address of this manager now
                 with contextlib.suppress(Unavailable, Forbidden):
                     path = "/raft/join"
-                    async with self._trust.keep_certificate():
-                        found = await self._trust.client.ask(RaftJoined, one.address, path, asked)
+                    async with self._trust.lock_certificate():
+                        found = await self._trust.client.post(RaftJoined, one.address, path, asked)
                     return "" if found.raft_id == asked.raft_id else found.raft_id
         return ""

@@ -2,7 +2,7 @@
 
   Inactive ──init, restore──► Active ──► Failed      leave: any phase ──► Inactive
     └──join──► Joining ───────┘  ▲
-  AwaitsKey ──unlock─────────────┘
+  AwaitingUnlock ──unlock────────┘
 
 A membership can fail at any time: the disk is full, the clock is wrong, the Raft log is corrupt.
 The containers and the API must go on, and a command that waits for the membership must not hang. So
@@ -27,7 +27,7 @@ from common.asyncio_tasks import (
     run_in_thread_shielded,
 )
 from common.backoff import Backoff
-from common.crypto.tls import Credentials, Expired
+from common.crypto.tls import CertificateExpired, Credentials
 from common.errors import (
     DISK_ERRORS,
     Conflict,
@@ -35,23 +35,34 @@ from common.errors import (
     Locked,
     ShoalError,
     Unavailable,
-    describe,
+    describe_error,
 )
 from common.reasons import Reason
-from common.waiting import wait_set
+from common.waiting import wait_for_event
 from manager.raft.errors import LogCorrupted
-from manager.raft.keyring import KeyGuard, LockedGuard
-from node.host.machine_watch import Fact
+from manager.raft.keyring import AutolockKeyWrapper, KeyWrapper
+from node.host.machine_watch import MachineFactKind
+from node.membership.cluster_membership import ClusterMembership, MembershipDeps
 from node.membership.credentials.expired_certificate import (
     create_credentials,
-    is_early,
+    is_not_yet_valid,
     replace_credentials,
 )
-from node.membership.credentials.identity import NoCredentials, NodeIdentity, NoState
-from node.membership.identity_from_log import rebuild_identity
-from node.membership.local_state import Active, AwaitsKey, Failed, Inactive, Joining, LocalNodeState
-from node.membership.member import ClusterMembership, MembershipDeps
-from node.membership.tell_managers import announce_leaving, tell_others
+from node.membership.credentials.identity import (
+    CredentialsUnusable,
+    NodeIdentity,
+    StateFileUnusable,
+)
+from node.membership.identity_recovery import rebuild_identity
+from node.membership.local_state import (
+    Active,
+    AwaitingUnlock,
+    Failed,
+    Inactive,
+    Joining,
+    LocalNodeState,
+)
+from node.membership.notify_managers import announce_leaving, notify_any_manager
 
 log = logging.getLogger(__name__)
 
@@ -114,11 +125,15 @@ class Swarm(LocalNodeState):
                     credentials = await create_credentials(files, state, self.deps.clock)
             await self._resume(state, credentials)
         except Locked as error:
-            self.phase = AwaitsKey()
+            self.phase = AwaitingUnlock()
             log.warning("this manager is locked", extra={"reason": str(error)})
         except ShoalError as error:
             self._fail(error)
-            return error if is_early(error) or isinstance(error, Expired | Unavailable) else None
+            return (
+                error
+                if is_not_yet_valid(error) or isinstance(error, CertificateExpired | Unavailable)
+                else None
+            )
         except OSError as error:  # the API must start anyway, because it manages the containers
             self._fail(unavailable := self._unavailable(error, "restart shoald"))
             return unavailable
@@ -127,11 +142,11 @@ class Swarm(LocalNodeState):
     async def _start_again(self, error: ShoalError | None) -> None:
         loop, clock_set = asyncio.get_running_loop(), asyncio.Event()
         backoff, trust_at = Backoff(AGAIN_MIN_S, AGAIN_MAX_S), loop.time() + CLOCK_WAIT_S
-        with self.deps.machine.subscribe(clock_set.set, Fact.CLOCK):
+        with self.deps.machine.subscribe(clock_set.set, MachineFactKind.CLOCK):
             while error is not None:
-                await wait_set(clock_set, backoff.next_s())
+                await wait_for_event(clock_set, backoff.next_delay_s())
                 clock_set.clear()
-                trust_clock = is_early(error) and loop.time() >= trust_at
+                trust_clock = is_not_yet_valid(error) and loop.time() >= trust_at
                 if trust_clock:
                     trust_at = loop.time() + CLOCK_WAIT_S
                 async with self._starting:
@@ -152,13 +167,15 @@ class Swarm(LocalNodeState):
     def _unavailable(self, error: OSError, then: str) -> Unavailable:
         """Return the error to show to users for `error`. Its text ends with the advice `then`."""
         if error.filename is None and error.errno not in DISK_ERRORS:
-            return Unavailable(f"a system call failed: {describe(error)}; {then}")
+            return Unavailable(f"a system call failed: {describe_error(error)}; {then}")
         return Unavailable(
             f"cannot write {error.filename or self.deps.files.directory}: "
             f"{error.strerror or error}. Free some space on the disk, or repair it, then {then}"
         )
 
-    async def _load(self, guard: KeyGuard | None = None) -> tuple[NodeIdentity, Credentials] | None:
+    async def _load(
+        self, guard: KeyWrapper | None = None
+    ) -> tuple[NodeIdentity, Credentials] | None:
         """Return this node's stored identity and credentials, or None if it is in no cluster.
 
         Damaged files of a manager are restored from its Raft log if possible. Raises ShoalError.
@@ -166,18 +183,18 @@ class Swarm(LocalNodeState):
         files = self.deps.files
         try:
             return await run_in_thread_shielded(files.load, guard)
-        except NoState as error:
+        except StateFileUnusable as error:
             state = await rebuild_identity(files, self.deps.clock, error)
-            await run_in_thread_shielded(files.put_state_aside, error)
+            await run_in_thread_shielded(files.quarantine_state, error)
             await run_in_thread_shielded(files.save_state, state)
             return await self._load(guard)
-        except NoCredentials as error:
+        except CredentialsUnusable as error:
             return error.state, await replace_credentials(
                 files, error.state, self.deps.clock, error
             )
 
     async def _resume(self, state: NodeIdentity, credentials: Credentials) -> None:
-        if state.raft_id and not await read_in_thread(self.deps.files.has_log):
+        if state.raft_id and not await read_in_thread(self.deps.files.has_raft_log):
             if all(one.node_id == state.node_id for one in state.managers):
                 raise Invalid(
                     f"the Raft log in {self.deps.files.raft_directory} is missing, and this node "
@@ -200,7 +217,7 @@ class Swarm(LocalNodeState):
             )
         self.run(member)
 
-    async def halt(self) -> None:
+    async def on_host_shutdown(self) -> None:
         """Tell the managers that the node's tasks stop, and end the membership's asyncio tasks.
 
         A manager stays until then. Otherwise, the other nodes would learn it only after an election
@@ -212,14 +229,14 @@ class Swarm(LocalNodeState):
             await announce_leaving(self.member)
         await self.close()
 
-    async def pause(self) -> None:
+    async def on_daemon_stop(self) -> None:
         """End the membership's asyncio tasks, and tell the managers that the daemon has stopped.
 
         The containers keep running, and the managers wait a while for the next daemon.
         """
         await self.close()
         if self.member is not None:
-            await tell_others(self.member, "/node/pause")
+            await notify_any_manager(self.member, "/node/pause")
 
     async def close(self) -> None:
         """Hand over leadership, and end the membership's asyncio tasks.
@@ -232,7 +249,7 @@ class Swarm(LocalNodeState):
         if member is not None and running is not None and not running.done():
             with contextlib.suppress(TimeoutError, ShoalError):
                 async with asyncio.timeout(STOP_S):
-                    await member.stop()
+                    await member.stop_manager()
         if running is not None:
             await cancel_and_wait(running)
         if member is not None:
@@ -256,7 +273,7 @@ class Swarm(LocalNodeState):
     # --- for the swarm commands
 
     @contextlib.contextmanager
-    def joining(self) -> Iterator[None]:
+    def mark_joining(self) -> Iterator[None]:
         """Report the node as pending until its agent has a session, even after this context."""
         self.phase = Joining(None)
         try:
@@ -271,7 +288,7 @@ class Swarm(LocalNodeState):
     async def wait_leader(self, member: ClusterMembership) -> None:
         """Wait until the cluster of `member` has a leader. Raises Unavailable."""
         try:
-            await self.while_running(member.wait_leader())
+            await self.wait_while_member(member.wait_leader())
         except TimeoutError as error:
             raise Unavailable(
                 "the cluster has no leader yet; it continues to start in the background: see "
@@ -279,7 +296,7 @@ class Swarm(LocalNodeState):
                 reason=Reason.NO_LEADER,
             ) from error
 
-    async def while_running(self, doing: Coroutine[Any, Any, object]) -> None:
+    async def wait_while_member(self, doing: Coroutine[Any, Any, object]) -> None:
         """Wait for `doing`. If the membership ends first, raise Unavailable with the reason."""
         assert self._running is not None
         async with race(doing, self._running) as (waiting, _):
@@ -292,17 +309,17 @@ class Swarm(LocalNodeState):
 
         Raises Conflict if the manager is not locked, and Invalid or Unauthorized for a wrong key.
         """
-        async with self.exclusively(member=True):
-            if not isinstance(self.phase, AwaitsKey):
+        async with self.command_lock(member=True):
+            if not isinstance(self.phase, AwaitingUnlock):
                 raise Conflict("swarm is not locked")
-            found = await self._load(LockedGuard(key))
+            found = await self._load(AutolockKeyWrapper(key))
             if found is None:
                 raise Unavailable("This node is not part of a swarm")
             await self._resume(*found)
             assert self.member is not None
             # After a timeout, the manager continues to start in the background.
             with contextlib.suppress(TimeoutError):
-                await self.while_running(self.member.wait_manager())
+                await self.wait_while_member(self.member.wait_manager())
             log.info("this manager was unlocked")
 
     async def end_membership(self) -> None:
@@ -312,7 +329,7 @@ class Swarm(LocalNodeState):
         await run_in_thread_shielded(self.deps.files.wipe)
 
     @contextlib.asynccontextmanager
-    async def exclusively(self, *, member: bool = False) -> AsyncIterator[None]:
+    async def command_lock(self, *, member: bool = False) -> AsyncIterator[None]:
         """Prevent other swarm commands within this context.
 
         Raises Conflict if another command is already running. Raises Unavailable if the node is in

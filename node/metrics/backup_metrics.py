@@ -4,7 +4,7 @@ import datetime as dt
 from collections.abc import Iterator
 
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus
-from manager.backups.coverage import may_return
+from manager.backups.coverage import will_be_backed_up
 from manager.store.view import View
 from node.metrics.prometheus_text import Metric
 
@@ -12,7 +12,9 @@ from node.metrics.prometheus_text import Metric
 def backup_metrics(view: View) -> Iterator[Metric]:
     found = view.find(BackupStatus) if view.count(BackupPlan) else []
     # The results of a volume that is gone or left out stay until expired versions are next removed.
-    found = [one for one in found if one.id in (CLUSTER, REPOSITORY) or may_return(view, one.id)]
+    found = [
+        one for one in found if one.id in (CLUSTER, REPOSITORY) or will_be_backed_up(view, one.id)
+    ]
     yield Metric(
         "shoal_backup_last_success_timestamp_seconds",
         "Time of the last good backup of a volume, or of /cluster; 0 if there is none.",

@@ -3,13 +3,13 @@
 import datetime as dt
 from collections.abc import Iterator
 
-from manager.certificates.hosts import all_shown
+from manager.acme.host_certificates import describe_certificates
 from manager.store.view import View
 from node.metrics.prometheus_text import Metric
 
 
 def certificate_metrics(view: View, now: dt.datetime) -> Iterator[Metric]:
-    found = all_shown(view, now)
+    found = describe_certificates(view, now)
     yield Metric(
         "shoal_route_certificate_starts_timestamp_seconds",
         "When the certificate of a host name became valid.",

@@ -14,8 +14,8 @@ from common.model.node import Node, NodeState
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
-from manager.api.manager_status import managers_of
-from manager.api.services import status_of
+from manager.api.manager_status import list_managers
+from manager.api.services import count_service_tasks
 from manager.manager import Manager
 from manager.store.view import View
 from node.metrics.prometheus_text import Labels, Metric, counter, gauge
@@ -39,7 +39,7 @@ async def cluster_metrics(manager: Manager) -> AsyncIterator[Metric]:
     ):
         yield gauge(f"swarm_manager_{name}_total", f"Number of {name}.", view.count(kind))
     if status.is_leader:  # only the leader knows which managers are reachable
-        reach = Counter(one.reachability for one in managers_of(status))
+        reach = Counter(one.reachability for one in list_managers(status))
         yield Metric(
             "shoal_managers",
             "Managers by reachability, as the leader sees them.",
@@ -141,7 +141,7 @@ async def _services(view: View) -> AsyncIterator[Metric]:
         if state in _UPDATE_STATES:
             updates.append(({**labels, "state": state}, 1))
         if not service.spec.mode.is_job:
-            status = status_of(service, view.find(Task, service_id=service.id), down)
+            status = count_service_tasks(service, view.find(Task, service_id=service.id), down)
             wanted.append((labels, status.desired_tasks))
             running.append((labels, status.running_tasks))
     yield Metric(

@@ -11,12 +11,12 @@ from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotLeader
-from node.host.address import bind, split_port
-from node.listeners.capped import Capped, new_cap
+from node.host.address import bind_tcp, split_host_port
+from node.listeners.connection_cap import CappedConnection, new_connection_cap
 from node.membership.local_state import LocalNodeState
 from node.metrics import engine_metrics
 from node.metrics.prometheus_text import CONTENT_TYPE, Metric, gauge, render
-from node.metrics.route_metrics import route_metrics
+from node.metrics.proxy_metrics import route_metrics
 from worker.engine.engine import Engine
 from worker.network.controller.controller import NetworkController
 
@@ -48,7 +48,7 @@ class MetricsSource(Protocol):
     async def route_counters(self) -> "list[RouteCounters]": ...
 
 
-class Collector:
+class MetricsCollector:
     """Creates the text for Prometheus. Simultaneous requests share one text."""
 
     def __init__(self, daemon: MetricsSource) -> None:
@@ -58,7 +58,7 @@ class Collector:
         # Time when the last text was created, by the event loop's clock.
         self._made_at = float("-inf")
 
-    async def text(self) -> bytes:
+    async def prometheus_text(self) -> bytes:
         """Return all metrics in Prometheus' text format."""
         async with self._lock:
             if asyncio.get_running_loop().time() - self._made_at > KEEP_S:
@@ -75,11 +75,11 @@ class Collector:
             lambda: list(engine_metrics.machine_metrics(daemon.config.state_dir))
         ):
             yield metric
-        usages = await daemon.engine.statistics.usages()
+        usages = await daemon.engine.statistics.container_usages()
         for metric in engine_metrics.container_metrics(usages, daemon.engine):
             yield metric
-        refused = await daemon.networks.refused_packets()
-        for metric in engine_metrics.network_metrics(daemon.networks, refused):
+        refused = await daemon.networks.dropped_packet_count()
+        for metric in engine_metrics.network_drift_metrics(daemon.networks, refused):
             yield metric
         for metric in route_metrics(await daemon.route_counters()):
             yield metric
@@ -126,16 +126,18 @@ class Collector:
             )
 
 
-async def metrics_response(collector: Collector) -> web.Response:
+async def metrics_response(collector: MetricsCollector) -> web.Response:
     """Return the answer to GET /metrics."""
-    return web.Response(body=await collector.text(), headers={"Content-Type": CONTENT_TYPE})
+    return web.Response(
+        body=await collector.prometheus_text(), headers={"Content-Type": CONTENT_TYPE}
+    )
 
 
 @contextlib.asynccontextmanager
-async def serving(daemon: MetricsSource, address: str) -> AsyncIterator[None]:
+async def serve_metrics(daemon: MetricsSource, address: str) -> AsyncIterator[None]:
     """Serve GET /metrics, and nothing else, at `address` (HOST:PORT). Raises Invalid."""
-    host, port = split_port(address, DEFAULT_PORT, "metrics_addr")
-    collector = Collector(daemon)
+    host, port = split_host_port(address, DEFAULT_PORT, "metrics_addr")
+    collector = MetricsCollector(daemon)
 
     async def metrics(_: web.Request) -> web.Response:
         return await metrics_response(collector)
@@ -145,11 +147,11 @@ async def serving(daemon: MetricsSource, address: str) -> AsyncIterator[None]:
     runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
     await runner.setup()
     try:
-        listening = await read_in_thread(bind, host, port, may_be_late=True)
-        server, cap = runner.server, new_cap()
+        listening = await read_in_thread(bind_tcp, host, port, may_be_late=True)
+        server, cap = runner.server, new_connection_cap()
         assert server is not None, "the runner has been set up"
         accepting = await asyncio.get_running_loop().create_server(
-            lambda: Capped(cap, lambda _: server()), sock=listening
+            lambda: CappedConnection(cap, lambda _: server()), sock=listening
         )
         with contextlib.closing(accepting):
             yield

@@ -14,7 +14,7 @@ from common.model.task import SECOND
 from node.metrics.prometheus_text import Labels, Metric, counter, gauge
 from worker.engine.container_usage import ContainerUsage
 from worker.engine.engine import Engine
-from worker.engine.stats import available_memory, machine_cpu_ns, machine_memory
+from worker.engine.stats_and_top import available_memory, machine_cpu_ns, machine_memory
 from worker.network.controller.controller import NetworkController
 
 # Parts of the network state. They are reported from the start, so that Prometheus sees the first
@@ -47,7 +47,7 @@ def engine_metrics(engine: Engine, version: str, node_id: str) -> Iterator[Metri
     )
     yield gauge("engine_daemon_engine_cpus_cpus", "CPUs of this machine.", os.cpu_count() or 1)
     yield gauge("engine_daemon_engine_memory_bytes", "Memory of this machine.", machine_memory())
-    checks = engine.health_checks
+    checks = engine.health_check_counts
     yield counter("engine_daemon_health_checks_total", "Health checks that ended.", checks.ended)
     yield counter(
         "engine_daemon_health_checks_failed_total", "Health checks that failed.", checks.failed
@@ -56,7 +56,7 @@ def engine_metrics(engine: Engine, version: str, node_id: str) -> Iterator[Metri
     yield gauge(
         "engine_daemon_events_subscribers_total",
         "Clients that follow the events.",
-        engine.events.subscribers,
+        engine.events.subscriber_count,
     )
 
 
@@ -154,10 +154,10 @@ def container_metrics(usages: Sequence[ContainerUsage], engine: Engine) -> Itera
         )
 
 
-def network_metrics(networks: NetworkController, refused: int) -> Iterator[Metric]:
+def network_drift_metrics(networks: NetworkController, refused: int) -> Iterator[Metric]:
     """Yield the numbers of checks, differences and repairs of this machine's network state.
 
-    `refused`: see `NetworkController.refused_packets`.
+    `refused`: see `NetworkController.dropped_packet_count`.
     """
     yield counter(
         "shoal_overlay_refused_packets_total",

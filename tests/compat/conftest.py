@@ -5,7 +5,7 @@ import os
 import pytest
 
 from tests.integration.conftest import cluster, lab_allowed
-from tests.support.docker_cli import CLIENTS, newest
+from tests.support.lab.docker_cli import CLIENTS, newest
 
 __all__ = ["cluster", "lab_allowed"]
 

@@ -9,7 +9,7 @@ import pytest
 
 from lab import images
 from lab.cluster import Cluster
-from tests.support.compare import RECORDED, projects
+from tests.support.finders.compare import RECORDED, projects
 
 pytestmark = pytest.mark.root
 

@@ -15,8 +15,8 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from tests.integration.machine_network import process_listening
-from tests.support import fake_csi
-from tests.support.docker_cli import Docker
+from tests.support.fakes import fake_csi
+from tests.support.lab.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 

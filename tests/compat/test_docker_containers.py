@@ -15,7 +15,7 @@ import pytest
 
 from lab import images
 from lab.cluster import Cluster
-from tests.support.docker_cli import Docker
+from tests.support.lab.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 

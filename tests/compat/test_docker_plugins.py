@@ -18,7 +18,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from tests.support.docker_cli import Docker
+from tests.support.lab.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 
@@ -31,7 +31,7 @@ class Plugin:
 
     def __init__(self) -> None:
         (DIRECTORY / "run").mkdir(parents=True, exist_ok=True)
-        program = [sys.executable, "-m", "tests.support.fake_plugin"]
+        program = [sys.executable, "-m", "tests.support.fakes.fake_plugin"]
         self.process = subprocess.Popen([*program, DIRECTORY / "run/disks.sock", DIRECTORY])
 
     def mounts(self, name: str) -> int:

@@ -23,7 +23,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.certificates import Authority
-from tests.support.docker_cli import Docker, newest
+from tests.support.lab.docker_cli import Docker, newest
 from tests.support.paths import ROOT
 
 PAGE = ROOT / "docs/compatibility.md"

@@ -7,8 +7,8 @@ import pytest
 
 from lab import images
 from lab.cluster import Cluster
-from tests.support.compare import KINDS, RECORDED
-from tests.support.docker_cli import newest
+from tests.support.finders.compare import KINDS, RECORDED
+from tests.support.lab.docker_cli import newest
 
 pytestmark = pytest.mark.root
 

@@ -6,7 +6,7 @@ import subprocess
 import click
 import pytest
 
-from cli.commands.services.service_change import create, update
+from cli.commands.services.service_create_update import create, update
 
 WINDOWS = {"--credential-spec", "--isolation"}
 

@@ -8,7 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from tests.support.docker_cli import CLIENTS, Docker
+from tests.support.lab.docker_cli import CLIENTS, Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(not CLIENTS, reason="needs the docker command")]
 

@@ -17,8 +17,8 @@ from common.errors import ShoalError
 from lab import leaks
 from lab.cluster import Cluster
 from lab.machine import Machine
-from tests.support.fake_node import RUNTIME
-from tests.support.hidden_files import hide_from_machines
+from tests.support.fakes.fake_node import RUNTIME
+from tests.support.lab.hidden_files import hide_from_machines
 
 _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 
@@ -27,59 +27,59 @@ COUNTERS = ("shoal_network_differences", "shoal_network_repairs", "shoal_dispatc
 
 # These files take a minute or more. They start first, so that shorter ones fill the remaining time.
 LONG = (
-    "test_faults.py",
-    "test_real_deployments.py",
-    "test_unchanged_projects.py",
-    "test_chaos.py",
-    "test_broken_sites.py",
-    "test_cluster_formation.py",
-    "test_docker_cli.py",
-    "test_shop.py",
-    "test_shop_recovery.py",
-    "test_restore_bad_days.py",
-    "test_recovery.py",
-    "test_changing_machines.py",
-    "test_console.py",
-    "test_cdn.py",
-    "test_node_add.py",
-    "test_first_day.py",
-    "test_guides.py",
-    "test_teamwork.py",
-    "test_stack_streams.py",
-    "test_access.py",
-    "test_deploy_role.py",
-    "test_stack_builds.py",
-    "test_certificates.py",
-    "test_migrate.py",
-    "test_api_socket.py",
-    "test_delivery_recipes.py",
-    "test_engine_backup_faults.py",
-    "test_volume_move.py",
-    "test_engine_backups.py",
+    "cluster/test_faults.py",
+    "stacks/test_real_deployments.py",
+    "stacks/test_unchanged_projects.py",
+    "cluster/test_chaos.py",
+    "monitoring/test_site_verdicts.py",
+    "cluster/test_cluster_formation.py",
+    "compat/test_docker_cli.py",
+    "stacks/test_shop.py",
+    "backups/test_shop_recovery.py",
+    "backups/test_restore_failures.py",
+    "cluster/test_recovery.py",
+    "cluster/test_changing_machines.py",
+    "monitoring/test_console.py",
+    "routes/test_cdn.py",
+    "cluster/test_node_add.py",
+    "integration/test_first_day.py",
+    "integration/test_guides.py",
+    "stacks/test_shared_variables.py",
+    "stacks/test_stack_streams.py",
+    "compat/test_access.py",
+    "access/test_deploy_role.py",
+    "stacks/test_stack_builds.py",
+    "routes/test_certificates.py",
+    "stacks/test_migrate.py",
+    "access/test_api_socket.py",
+    "stacks/test_delivery_recipes.py",
+    "engine/test_backup_faults.py",
+    "volumes/test_volume_move.py",
+    "engine/test_backups.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
-SHORT = ("test_engine_*", "test_oci_*")
+SHORT = ("integration/engine/*", "integration/oci/*")
 # The machines of these files and directories see `tmp_path`, because the tests run programs from it
 # there. All others share files with their machines only through `cluster.directory`.
 SHARE_TMP_PATH = {
     "migrate/*",
-    "test_alerts.py",
-    "test_api_socket.py",
-    "test_changing_machines.py",
-    "test_database_backups.py",
-    "test_delivery_recipes.py",
-    "test_docker_buildkit.py",
-    "test_docker_containers.py",
-    "test_dockerfiles.py",
-    "test_lasting_sockets.py",
-    "test_main_job.py",
-    "test_migrate.py",
-    "test_monitoring.py",
-    "test_other_clients.py",
-    "test_restore_bad_days.py",
-    "test_role_finder.py",
-    "test_systemd.py",
-    "test_uninstall.py",
+    "monitoring/test_alerts.py",
+    "access/test_api_socket.py",
+    "cluster/test_changing_machines.py",
+    "backups/test_database_backups.py",
+    "stacks/test_delivery_recipes.py",
+    "compat/test_docker_buildkit.py",
+    "compat/test_docker_containers.py",
+    "images/test_dockerfiles.py",
+    "daemon/test_persistent_sockets.py",
+    "integration/test_main_job.py",
+    "stacks/test_migrate.py",
+    "monitoring/test_prometheus.py",
+    "compat/test_other_clients.py",
+    "backups/test_restore_failures.py",
+    "access/test_role_finder.py",
+    "daemon/test_systemd.py",
+    "daemon/test_uninstall.py",
 }
 REFUSED = "(mounts of images need|cgroup_root needs) the built-in|runtime .* needs --userns=host"
 

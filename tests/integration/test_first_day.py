@@ -16,9 +16,9 @@ import pytest
 from lab import images, routes
 from lab.api import wait_until
 from lab.pebble import Pebble
-from tests.support import stock_images
+from tests.support.lab import stock_images
+from tests.support.lab.ssh_lab import Laptop, rent, small_package
 from tests.support.paths import ROOT
-from tests.support.ssh_lab import Laptop, rent, small_package
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 

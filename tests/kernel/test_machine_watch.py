@@ -13,10 +13,10 @@ import pytest
 import uvloop
 
 from node.host import machine_watch
-from node.host.machine_watch import Fact, MachineWatch
+from node.host.machine_watch import MachineFactKind, MachineWatch
 from worker.network.netlink import rtnl
 from worker.network.netlink.codec import decode
-from worker.network.netlink.notifications import interface_changes
+from worker.network.netlink.notifications import watch_interfaces
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NEW_NET, NEW_UTS = 0x40000000, 0x04000000
@@ -40,19 +40,21 @@ def test_each_change_is_told_to_its_subscribers_only(
     monkeypatch.setattr(machine_watch, "SETTLE_S", 0.0)
     resolv_conf, real = tmp_path / "resolv.conf", time.time
     steps = [
-        (Fact.ADDRESSES, partial(ip, "address add 192.0.2.2/24 dev eth0")),
-        (Fact.ADDRESSES, partial(ip, "route add default via 192.0.2.9")),
-        (Fact.NAME_SERVERS, partial(resolv_conf.write_text, "nameserver 192.0.2.9\n")),
-        (Fact.CLOCK, partial(monkeypatch.setattr, time, "time", lambda: real() - 3600)),
+        (MachineFactKind.ADDRESSES, partial(ip, "address add 192.0.2.2/24 dev eth0")),
+        (MachineFactKind.ADDRESSES, partial(ip, "route add default via 192.0.2.9")),
+        (MachineFactKind.NAME_SERVERS, partial(resolv_conf.write_text, "nameserver 192.0.2.9\n")),
+        (MachineFactKind.CLOCK, partial(monkeypatch.setattr, time, "time", lambda: real() - 3600)),
     ]
 
     async def watch() -> None:
-        machine, told = MachineWatch(resolv_conf), asyncio.Queue[Fact | None]()
+        machine, told = MachineWatch(resolv_conf), asyncio.Queue[MachineFactKind | None]()
         running = asyncio.get_running_loop().create_task(machine.run())
-        with machine.subscribe(partial(told.put_nowait, Fact.CLOCK), Fact.CLOCK):
+        with machine.subscribe(
+            partial(told.put_nowait, MachineFactKind.CLOCK), MachineFactKind.CLOCK
+        ):
             await told.get()
         for fact, change in steps:
-            others = set(Fact) - {fact}
+            others = set(MachineFactKind) - {fact}
             with (
                 machine.subscribe(partial(told.put_nowait, fact), fact),
                 machine.subscribe(partial(told.put_nowait, None), *others),
@@ -68,7 +70,7 @@ def test_each_change_is_told_to_its_subscribers_only(
 
 def test_only_default_routes_wake_the_daemon() -> None:
     def first_route() -> int:
-        with interface_changes() as sock:
+        with watch_interfaces() as sock:
             ip("route add 198.51.100.0/24 via 192.0.2.9")
             ip("route add default via 192.0.2.9")
             while (message := sock.recv(4096))[4] != rtnl.NEWROUTE:
@@ -83,7 +85,7 @@ def test_only_default_routes_wake_the_daemon() -> None:
 def test_only_links_of_other_programs_wake_the_daemon(name: str, wakes: bool) -> None:
     def changed() -> set[str]:
         ip(f"link add name {name} type bridge")
-        with interface_changes() as sock:
+        with watch_interfaces() as sock:
             ip(f"link set dev {name} up")
             ip("route add default via 192.0.2.9")
             names = set()
@@ -103,7 +105,7 @@ def test_changes_are_still_told_after_the_kernel_has_dropped_notifications(tmp_p
     async def watch() -> None:
         machine, told = MachineWatch(tmp_path / "resolv.conf"), asyncio.Queue[None]()
         running = asyncio.get_running_loop().create_task(machine.run())
-        with machine.subscribe(partial(told.put_nowait, None), Fact.ADDRESSES):
+        with machine.subscribe(partial(told.put_nowait, None), MachineFactKind.ADDRESSES):
             await told.get()
             for command in (f"-batch {burst}", "address add 192.0.2.3/24 dev eth0"):
                 ip(command)

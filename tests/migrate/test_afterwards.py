@@ -9,7 +9,7 @@ from lab import images
 from lab.api import ApiError, wait_until
 from lab.cluster import Cluster
 from tests.migrate.swarm_stack import STACK
-from tests.support.beside_docker import Both
+from tests.support.lab.beside_docker import Both
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]

@@ -9,7 +9,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from tests.support.beside_docker import Both
+from tests.support.lab.beside_docker import Both
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -8,7 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
-from tests.support.beside_docker import Both, Requests, has_routing_mesh
+from tests.support.lab.beside_docker import Both, Requests, has_routing_mesh
 
 pytestmark = [
     pytest.mark.root,

@@ -12,8 +12,8 @@ import yaml
 
 from lab import stand_ins
 from lab.cluster import Cluster
-from tests.support.beside_docker import Both, has_routing_mesh
-from tests.support.shop import BUILT, COMPOSE_FILE, REPLICAS, Customers, for_docker, item
+from tests.support.lab.beside_docker import Both, has_routing_mesh
+from tests.support.lab.shop import BUILT, COMPOSE_FILE, REPLICAS, Customers, for_docker, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3000)]
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from tests.support.verdicts import record_false_successes
-from tests.support.virtual_time import loop_factories
+from tests.support.simulation.verdicts import record_false_successes
+from tests.support.simulation.virtual_time import loop_factories
 
 
 def pytest_asyncio_loop_factories(

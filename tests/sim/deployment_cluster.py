@@ -6,7 +6,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON
 from common.model.secret import Secret, SecretSpec
@@ -20,15 +20,15 @@ from common.model.task import (
     Task,
     TaskState,
 )
-from common.verdict import State, Verdict
+from common.verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
-from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.orchestrator.garbage_collector import GarbageCollector
 from tests.support import build
-from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running, until
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.api.conftest import World
 
 
@@ -40,7 +40,7 @@ class Agents(FakeAgents):
 
 class NoRoutes:
     def verdict(self, key, service_ids):
-        return Verdict(State.READY)
+        return Verdict(VerdictState.READY)
 
     def forget(self, id):
         pass
@@ -74,7 +74,7 @@ class Cluster(World):
         self.agents, self.deployments = Agents(self.store), self.api.deployments
         self.leader = Leader(
             self.store,
-            Ids(random.Random(2)),
+            IdGenerator(random.Random(2)),
             lambda: [Allocator(), Deployer(self.deployments, NoRoutes()), GarbageCollector()],
         )
         self.migrated = set()  # versions whose migration has completed

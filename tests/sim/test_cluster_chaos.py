@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from manager.orchestrator import orchestrator
-from tests.support.cluster_chaos import run
+from tests.support.simulation.cluster_chaos import run
 
 SEEDS = int(os.environ.get("CLUSTER_SEEDS", "4"))
 STEPS = 60

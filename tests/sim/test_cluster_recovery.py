@@ -15,8 +15,8 @@ from common.model.backups import (
     CLUSTER,
     BackupPlan,
     BackupStatus,
-    Kit,
     Recovery,
+    RecoveryKit,
     Repository,
     Snapshot,
 )
@@ -26,16 +26,16 @@ from common.model.service import Service, UpdateConfig, UpdateStatus
 from common.model.task import ContainerSpec, TaskState
 from common.protocol.backups import LIST, BackupResult
 from common.protocol.local_volumes import BACKUPS, VolumeReply
-from manager.backups.recovery import ClusterRecovery
-from manager.backups.recovery_report import of_cluster
-from manager.backups.recovery_volumes import Versions, choose_state
-from manager.specs.task_dirty import constraints
+from manager.backups.recovery.cluster_recovery import ClusterRecovery
+from manager.backups.recovery.lost_volumes import RequestedVersions, choose_cluster_snapshot
+from manager.backups.recovery.report import cluster_progress
+from manager.specs.outdated_tasks import constraints
 from tests.support import build
-from tests.support.memory_proposer import START, memory_store
-from tests.support.volume_finder.cluster import Cluster
-from tests.support.volume_finder.machines import Copy, Machine
+from tests.support.fakes.memory_proposer import START, memory_store
+from tests.support.finders.volume_finder.cluster import Cluster
+from tests.support.finders.volume_finder.machines import Copy, Machine
 
-KIT = Kit(repository=Repository(address="/backups", password="secret"), state_key="key")
+KIT = RecoveryKit(repository=Repository(address="/backups", password="secret"), state_key="key")
 DATA = {"a": {1}, "b": {2}, "c": {3}}
 
 
@@ -82,9 +82,9 @@ class Lost(Cluster):
             await self._admit(machine)
             self.reconnect(machine)
 
-    async def ask(self, node_id, request, *more, **named) -> VolumeReply:
+    async def request(self, node_id, request, *more, **named) -> VolumeReply:
         if request.action != BACKUPS:
-            return await super().ask(node_id, request)
+            return await super().request(node_id, request)
         machine = self._connected(node_id)
         for one in () if request.backup.action == LIST else request.backup.volumes:
             await asyncio.sleep(0.1)
@@ -111,7 +111,7 @@ class Lost(Cluster):
             answers=answers,
             clock=self.clock,
             say=say,
-        ).run(KIT, [machine.node_id for machine in self.new], Versions.parse(versions))
+        ).run(KIT, [machine.node_id for machine in self.new], RequestedVersions.parse(versions))
         return "\n".join(self.said)
 
     def places(self) -> dict[str, str]:
@@ -249,13 +249,18 @@ async def test_an_older_version_is_not_taken_for_a_lost_newest_one() -> None:
 
 
 def test_the_newest_state_is_chosen_unless_a_copy_of_the_cluster_has_made_it() -> None:
-    own, latest = [snapshot(CLUSTER, days) for days in (5, 3, 1)], Versions.parse([])
-    assert choose_state([*own, snapshot("a")], latest) == own[-1]
-    assert choose_state(own, Versions.parse([f"/cluster={own[1].made_at.date()}"])) == own[1]
+    own, latest = [snapshot(CLUSTER, days) for days in (5, 3, 1)], RequestedVersions.parse([])
+    assert choose_cluster_snapshot([*own, snapshot("a")], latest) == own[-1]
+    assert (
+        choose_cluster_snapshot(own, RequestedVersions.parse([f"/cluster={own[1].made_at.date()}"]))
+        == own[1]
+    )
     with pytest.raises(NotFound, match="no backup of a cluster"):
-        choose_state([snapshot("a")], latest)
+        choose_cluster_snapshot([snapshot("a")], latest)
     with pytest.raises(Conflict, match="as in a drill"):
-        choose_state([*own, snapshot(CLUSTER, 2, "drill"), snapshot(CLUSTER, 0, "drill")], latest)
+        choose_cluster_snapshot(
+            [*own, snapshot(CLUSTER, 2, "drill"), snapshot(CLUSTER, 0, "drill")], latest
+        )
 
 
 async def test_each_volume_of_a_service_gets_the_version_that_is_named_for_it() -> None:
@@ -297,6 +302,6 @@ async def test_a_service_with_a_paused_update_is_awaited_until_it_runs(state: Ta
     web = replace(build.service(), update_status=UpdateStatus(state="paused"))
     objects = build.node("n1"), web, build.task(web, node="n1", state=state)
     await store.update(lambda tx: [tx.put(one) for one in objects])
-    left = of_cluster(store.view(), START + dt.timedelta(minutes=1), START)
+    left = cluster_progress(store.view(), START + dt.timedelta(minutes=1), START)
     assert left["web"].state == ("unverified" if state is TaskState.RUNNING else "waiting")
     await store.close()

@@ -17,10 +17,10 @@ from manager.orchestrator import jobs, orchestrator, update
 from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
 from manager.orchestrator.slot_tracker import SlotTracker
-from manager.scheduler import task_demand
+from manager.scheduler import task_resources
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
-from tests.support.cluster_chaos import run
+from tests.support.simulation.cluster_chaos import run
 
 Patch = pytest.MonkeyPatch
 SEEDS = 12  # random runs for each defect; most are found by the first or second
@@ -31,7 +31,7 @@ def updates_take_all_at_once(patch: Patch) -> None:
 
 
 def jobs_run_all_at_once(patch: Patch) -> None:
-    right = jobs.plan
+    right = jobs.plan_replicated_job
 
     def wrong(context: ServiceContext, task_plan: TaskPlan) -> None:
         job = context.service.spec.mode.replicated_job or ReplicatedJob()
@@ -39,14 +39,14 @@ def jobs_run_all_at_once(patch: Patch) -> None:
         spec = replace(context.service.spec, mode=ServiceMode(replicated_job=all_at_once))
         right(dataclasses.replace(context, service=replace(context.service, spec=spec)), task_plan)
 
-    patch.setattr(jobs, "plan", wrong)
+    patch.setattr(jobs, "plan_replicated_job", wrong)
 
 
 def addresses_are_free_when_a_task_is_told_to_stop(patch: Patch) -> None:
     def wrong(task: Task) -> bool:
         return max(task.status.state, task.desired_state) <= TaskState.RUNNING
 
-    take = IdPool.take
+    take = IdPool.allocate
 
     def lowest(self: IdPool) -> int | None:
         self._next = self._first
@@ -54,11 +54,11 @@ def addresses_are_free_when_a_task_is_told_to_stop(patch: Patch) -> None:
 
     patch.setattr(allocator, "holds_addresses", wrong)
     patch.setattr(allocations, "holds_addresses", wrong)
-    patch.setattr(IdPool, "take", lowest)
+    patch.setattr(IdPool, "allocate", lowest)
 
 
 def host_ports_are_not_counted(patch: Patch) -> None:
-    patch.setattr(task_demand, "_host_ports", lambda ports: ())
+    patch.setattr(task_resources, "_host_ports", lambda ports: ())
 
 
 def old_tasks_are_never_deleted(patch: Patch) -> None:
@@ -67,7 +67,7 @@ def old_tasks_are_never_deleted(patch: Patch) -> None:
 
 def changes_in_large_services_are_missed(patch: Patch) -> None:
     patch.setattr(orchestrator, "LARGE", 0)
-    patch.setattr(SlotTracker, "note", lambda *_: None)
+    patch.setattr(SlotTracker, "record_task_change", lambda *_: None)
 
 
 def a_loop_writes_without_end(patch: Patch) -> None:

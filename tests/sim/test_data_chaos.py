@@ -12,7 +12,7 @@ import pytest
 from manager.dispatcher.assignments import volume_fence as leader_fence
 from manager.orchestrator import orchestrator
 from manager.volume_rules import sharing
-from tests.support.data_chaos import run
+from tests.support.simulation.data_chaos import run
 from worker.agent import volume_fence as agent_fence
 
 Patch = pytest.MonkeyPatch
@@ -30,8 +30,8 @@ async def test_volumes_keep_their_data(tmp_path: Path, seed: int, monkeypatch: P
 
 
 def nothing_waits_for_a_volume(patch: Patch) -> None:
-    patch.setattr(agent_fence.VolumeFence, "obstacle", lambda *_: "")
-    patch.setattr(leader_fence.VolumeFence, "put", lambda *_: None)
+    patch.setattr(agent_fence.VolumeFence, "start_blocker", lambda *_: "")
+    patch.setattr(leader_fence.VolumeFence, "put_task", lambda *_: None)
 
 
 def tasks_leave_their_home(patch: Patch) -> None:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden
 from common.model.access import AccessRole, Caller
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.cluster import Cluster
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
@@ -82,15 +82,15 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
     own = SecretSpec(data=b"c:d", labels={STACK: "s"})
     with acting_as(CI):
         with pytest.raises(Forbidden, match="secret s_key"):
-            await secrets.renew("s_key", own)
+            await secrets.rotate("s_key", own)
         with pytest.raises(Forbidden, match="secret s_login"):
             await secrets.create(replace(own, name="s_login"))
         await secrets.create(replace(own, name="s_other"))
         # Its own deployment ends that of the admin.
-        spec = cluster.deployments.prepared(stack(3))
-        await cluster.api.planner.plan(lambda tx: cluster.deployments.plan(tx, spec, prune=True))
+        spec = cluster.deployments.prepare_spec(stack(3))
+        await cluster.api.planner.plan(lambda tx: cluster.deployments.dry_run(tx, spec, prune=True))
         await cluster.start(stack(3))
-        await secrets.renew("s_key", own)
+        await secrets.rotate("s_key", own)
     cluster.leader.start()
 
 

@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.access import AccessRole, Caller
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
 from common.model.deployment import Deployment
 from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON, SOURCES
@@ -41,18 +41,18 @@ from common.model.task import (
     TaskState,
 )
 from common.version import VERSION
-from manager.access.judge import check_exec
+from manager.access.authorization import authorize_exec
 from manager.allocator.allocator import Allocator
-from manager.api.runs import put_run
+from manager.api.stack_run import store_one_off_job
 from manager.deployments import history
 from manager.deployments.deployer import Deployer
-from manager.orchestrator.secret_versions import references
+from manager.orchestrator.secret_versions import referenced_ids
 from manager.scheduler.scheduler import Scheduler
-from manager.verdicts.progress import absence_warnings
+from manager.verdicts.progress import absent_node_warnings
 from tests.sim.deployment_cluster import NoRoutes, cluster, service, site, stack
 from tests.support import build
-from tests.support.fake_agents import Leader, image_of, running
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_agents import Leader, image_of, running
+from tests.support.fakes.memory_proposer import LoopClock
 
 __all__ = ["cluster"]
 
@@ -243,7 +243,7 @@ async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cl
     """That is how earlier clients deploy, and how `service update` works."""
 
     def with_job(version):
-        return cluster.deployments.prepared(stack(version))
+        return cluster.deployments.prepare_spec(stack(version))
 
     for version in (1, 2, 3):
         await cluster.api.stacks.deploy(with_job(version))
@@ -254,7 +254,7 @@ async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cl
 
 
 async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(cluster):
-    await cluster.api.stacks.deploy(cluster.deployments.prepared(stack(1)))
+    await cluster.api.stacks.deploy(cluster.deployments.prepare_spec(stack(1)))
     await asyncio.sleep(60)
     cluster.agents.fails["web:2"] = TaskState.FAILED
     ended = await cluster.deploy(stack(2), rollback_on_failure=True)
@@ -277,7 +277,7 @@ async def test_a_rollback_to_the_stack_as_found_does_not_run_its_migration(clust
 async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster):
     secrets = *stack(1).secrets, SecretSpec(name="s_old", data=b"x")
     await cluster.api.stacks.deploy(
-        cluster.deployments.prepared(replace(stack(1), secrets=secrets))
+        cluster.deployments.prepare_spec(replace(stack(1), secrets=secrets))
     )
     await asyncio.sleep(60)
     cluster.agents.fails["web:2"] = TaskState.FAILED
@@ -319,11 +319,11 @@ async def test_the_default_log_driver_of_the_cluster_does_not_lock_out_a_role(cl
     with acting_as(ci):
         for version in (1, 2):
             assert (await cluster.deploy(stack(version))).state == "succeeded"
-    check_exec(cluster.store.view(), cluster.tasks()[0], ci)
+    authorize_exec(cluster.store.view(), cluster.tasks()[0], ci)
     template = cluster.api.services.get("s_web").spec.task_template
     await cluster.change_web(task_template=replace(template, log_driver=defaults.log_driver))
     with pytest.raises(Forbidden, match="log driver syslog"):
-        check_exec(cluster.store.view(), cluster.tasks()[0], ci)
+        authorize_exec(cluster.store.view(), cluster.tasks()[0], ci)
 
 
 async def test_the_history_shows_a_role_no_change_for_a_network_that_it_cannot_see(cluster):
@@ -346,12 +346,14 @@ async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     node = build.node("n1")
     engine = replace(node.description.engine, engine_version=VERSION)
     await cluster.put(replace(node, description=replace(node.description, engine=engine)))
-    await cluster.store.update(lambda tx: put_run(tx, "r" * 25, "s", RunConfig(service="web")))
+    await cluster.store.update(
+        lambda tx: store_one_off_job(tx, "r" * 25, "s", RunConfig(service="web"))
+    )
     [run], web = (
-        references(cluster.api.services.get("r" * 25).spec),
+        referenced_ids(cluster.api.services.get("r" * 25).spec),
         cluster.api.services.get("s_web"),
     )
-    assert references(web.spec) == {run}
+    assert referenced_ids(web.spec) == {run}
 
 
 @pytest.mark.parametrize("replicas", [2, 0])
@@ -363,7 +365,7 @@ async def test_after_a_failed_migration_tasks_get_a_new_secret_and_keep_their_co
     await cluster.deploy(stack(2))
     for data in (b"rotated", b"rotated again"):
         await cluster.scale(replicas)
-        await cluster.api.secrets.renew("s_key", SecretSpec(data=data))
+        await cluster.api.secrets.rotate("s_key", SecretSpec(data=data))
         await asyncio.sleep(60)
         await cluster.scale(2)
         assert cluster.secrets_in_use() == [data] * 2
@@ -386,7 +388,7 @@ async def test_a_new_secret_does_not_hide_an_update_that_was_rolled_back(cluster
     cluster.agents.fails["web:2"] = TaskState.FAILED
     await cluster.deploy(alone(2))
     await asyncio.sleep(60)
-    await cluster.api.secrets.renew("s_key", SecretSpec(data=b"rotated"))
+    await cluster.api.secrets.rotate("s_key", SecretSpec(data=b"rotated"))
     await asyncio.sleep(60)
     assert cluster.secrets_in_use() == [b"rotated"]
     assert cluster.problems() == ["deployment 2 has failed"]
@@ -468,7 +470,7 @@ async def use_scheduler(cluster):
     await cluster.leader.kill()
     cluster.agents.full = True
     loops = [Allocator(), Scheduler(), Deployer(cluster.deployments, NoRoutes())]
-    cluster.leader = Leader(cluster.store, Ids(random.Random(3)), lambda: loops)
+    cluster.leader = Leader(cluster.store, IdGenerator(random.Random(3)), lambda: loops)
     cluster.leader.start()
 
 
@@ -502,7 +504,7 @@ async def test_a_node_that_is_away_holds_up_no_deployment(
 
     assert (await cluster.ended(2)).error == ""
     assert images() == {"api:2", "agent:2", "front:2"}
-    [warning] = absence_warnings(cluster.store.view(), ["s_agent", "s_front"])
+    [warning] = absent_node_warnings(cluster.store.view(), ["s_agent", "s_front"])
     assert warning.startswith(f"node {away} is {how}, so s_agent will")
     assert (await cluster.roll_back()).error == ""
     assert images() == {"api:1", "agent:1", "front:1"}
@@ -539,7 +541,7 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
     home = await take_away(cluster, how)
     await asyncio.sleep(30)
     cause = f"s_api is down: its volume is on node {home}, which is {how}"
-    assert cause in absence_warnings(cluster.store.view(), ["s_api"])[-1]
+    assert cause in absent_node_warnings(cluster.store.view(), ["s_api"])[-1]
     if condition == "healthy":
         assert cause in (await cluster.deploy(release(2))).error
     else:
@@ -604,7 +606,7 @@ async def test_a_service_with_the_image_of_a_migration_waits_unless_that_needs_i
 
     await cluster.deploy(with_worker(1))
     assert (await cluster.deploy(with_worker(2))).state == "succeeded"
-    steps = history.of(cluster.store.view(), "s")[0].steps
+    steps = history.list_deployments(cluster.store.view(), "s")[0].steps
     assert [step.awaits for step in steps if step.name == "s_worker"] == [awaits]
 
 

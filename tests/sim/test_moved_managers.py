@@ -6,7 +6,7 @@ from pathlib import Path
 from common.errors import Unavailable
 from common.model.task import TaskState
 from common.wire.message_stream import Stream
-from tests.support.agents_world import MANAGER, AgentsWorld, Machine
+from tests.support.simulation.agents_world import MANAGER, AgentsWorld, Machine
 
 NEW = "elsewhere:2377"
 

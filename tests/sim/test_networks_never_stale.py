@@ -21,18 +21,18 @@ import pytest
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.dispatcher.requests import attachments
-from tests.support.network_world import NetMachine, NetworkWorld
+from manager.dispatcher.requests import network_attachments
+from tests.support.simulation.network_world import NetMachine, NetworkWorld
 from worker.network import endpoint_table as table
 from worker.network.controller import vips
-from worker.network.controller.attachable import Attachments
 from worker.network.controller.cluster_networks import ClusterNetworks
-from worker.network.controller.vips import Vips
+from worker.network.controller.standalone_attachments import StandaloneAttachments
+from worker.network.controller.vips import VipManager
 from worker.network.dns.resolver import Resolver
 from worker.network.ingress.nat_table import NatTable
-from worker.network.loadbalancer.socket_lb import SocketBalancer
+from worker.network.loadbalancer.ebpf_balancer import EbpfBalancer
 from worker.network.overlay import encryption, overlay
-from worker.network.overlay.published_ports_vxlan import Mesh
+from worker.network.overlay.routing_mesh import RoutingMesh
 
 S = TaskState
 SEEDS = int(os.environ.get("NETWORK_SEEDS", "4"))
@@ -97,9 +97,11 @@ class Chaos:
             case "unbox" if node.boxes:
                 await node.end_box(rng.choice(sorted(node.boxes)))
             case "forget":  # release its containers' addresses, as after a day's absence
-                await world.store.update(lambda tx: attachments.delete_all(tx, node.id))
+                await world.store.update(
+                    lambda tx: network_attachments.delete_node_attachments(tx, node.id)
+                )
             case "audit" if node.networks._operations.opened:
-                await node.networks.audit()
+                await node.networks.repair_drift()
                 for box in node.networks._resolvers.served:
                     node.names(box)  # containers send DNS queries all the time
 
@@ -113,7 +115,11 @@ class Chaos:
             self.tasks[id] = node
 
     async def _end(self, node: NetMachine) -> None:
-        live = [id for id in node.engine.tasks() if (s := node.engine.observe(id)) and s.live]
+        live = [
+            id
+            for id in node.engine.task_ids()
+            if (s := node.engine.container_state(id)) and s.is_live
+        ]
         if live and node.networks._operations.opened:
             await node.engine.end(self.rng.choice(live), 1)  # type: ignore[attr-defined]
 
@@ -133,10 +139,10 @@ class Chaos:
         world, found = self.world, []
         for id, node in self.tasks.items():
             task = world.store.view().get(Task, id)
-            seen = node.engine.observe(id)
+            seen = node.engine.container_state(id)
             if task is not None and task.desired_state is S.RUNNING:
                 if task.status.state < S.RUNNING or (
-                    task.status.state is S.RUNNING and not (seen and seen.live)
+                    task.status.state is S.RUNNING and not (seen and seen.is_live)
                 ):
                     found.append(f"{id} does not run: {task.status} {seen}")
             elif task is not None and task.status.state <= S.RUNNING:
@@ -192,7 +198,9 @@ async def run(directory: Path, seed: int, patch: pytest.MonkeyPatch) -> list[str
             return [f"seed {seed}: {line}" for line in wrong]
         found = []
         for node in world.machines:
-            found += [f"seed {seed}: {node.id}: {item}" for item in await node.networks.audit()]
+            found += [
+                f"seed {seed}: {node.id}: {item}" for item in await node.networks.repair_drift()
+            ]
             counts = node.networks.counts.differences
             if counts or node.counted:  # type: ignore[attr-defined]
                 found.append(f"seed {seed}: {node.id} had differences: {counts}")
@@ -208,21 +216,23 @@ async def test_each_kernel_matches_the_store_after_random_failures(
 
 
 def old_routes_stay(patch: pytest.MonkeyPatch) -> None:
-    plan = overlay.plan
-    patch.setattr(overlay, "plan", lambda old, new: ([], plan(old, new)[1]))
+    plan = overlay.plan_fdb_changes
+    patch.setattr(overlay, "plan_fdb_changes", lambda old, new: ([], plan(old, new)[1]))
 
 
 def old_backends_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Vips, "_rebalance", lambda self, touched, table: None)
+    patch.setattr(VipManager, "_rebalance", lambda self, touched, table: None)
 
 
 def old_ipv6_backends_stay(patch: pytest.MonkeyPatch) -> None:
-    steps = vips.steps
-    patch.setattr(vips, "steps", lambda edits: [s for s in steps(edits) if not s.shape.ipv6])
+    steps = vips.balancer_updates
+    patch.setattr(
+        vips, "balancer_updates", lambda edits: [s for s in steps(edits) if not s.shape.is_ipv6]
+    )
 
 
 def old_backends_stay_in_the_socket_balancer(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SocketBalancer, "balance", lambda self, vni, edits: None)
+    patch.setattr(EbpfBalancer, "update_backends", lambda self, vni, edits: None)
 
 
 def old_entries_stay_in_the_table(patch: pytest.MonkeyPatch) -> None:
@@ -230,22 +240,24 @@ def old_entries_stay_in_the_table(patch: pytest.MonkeyPatch) -> None:
 
 
 def old_published_ports_stay(patch: pytest.MonkeyPatch) -> None:
-    publish = NatTable.publish
-    patch.setattr(NatTable, "publish", lambda self, gone, ports: publish(self, (), ports))
+    publish = NatTable.publish_ports
+    patch.setattr(NatTable, "publish_ports", lambda self, gone, ports: publish(self, (), ports))
 
 
 def routes_to_nodes_are_missing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Mesh, "program", lambda self, peers: None)
+    patch.setattr(RoutingMesh, "set_peers", lambda self, peers: None)
 
 
 def old_public_keys_stay(patch: pytest.MonkeyPatch) -> None:
     """Add a fault: other nodes keep the old public key of a node that has rebooted."""
-    program = encryption.Device.program
+    program = encryption.WireGuardDevice.set_peers
 
-    def remembered(self: encryption.Device, ends: Mapping[int, encryption.End]) -> None:
+    def remembered(
+        self: encryption.WireGuardDevice, ends: Mapping[int, encryption.TunnelPeer]
+    ) -> None:
         program(self, {index: self._known.get(index, end) for index, end in ends.items()})
 
-    patch.setattr(encryption.Device, "program", remembered)
+    patch.setattr(encryption.WireGuardDevice, "set_peers", remembered)
 
 
 async def _nothing(self: ClusterNetworks) -> None:
@@ -268,7 +280,7 @@ def dns_answers_are_cached_forever(patch: pytest.MonkeyPatch) -> None:
 
 def container_addresses_are_not_released(patch: pytest.MonkeyPatch) -> None:
     """Add a fault: the address of a plain container is not released when it ends."""
-    patch.setattr(Attachments, "_give_back", lambda self, ids: None)
+    patch.setattr(StandaloneAttachments, "_give_back", lambda self, ids: None)
 
 
 @pytest.mark.parametrize(

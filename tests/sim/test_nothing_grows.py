@@ -10,8 +10,8 @@ from manager.control.loop import Loop
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.garbage_collector import GarbageCollector
-from tests.support.census import census
-from tests.support.cluster_chaos import QUIET_S, ClusterWorld, Workload
+from tests.support.simulation.census import census
+from tests.support.simulation.cluster_chaos import QUIET_S, ClusterWorld, Workload
 
 STEPS = 25
 BATCHES = 3

@@ -19,8 +19,8 @@ from common.model.service import (
 from common.model.task import ContainerSpec, Task, TaskState
 from manager.dispatcher.assignments import volume_fence as leader_fence
 from tests.support import build
-from tests.support.agents_world import Machine
-from tests.support.cluster_chaos import ClusterWorld, Workload, live
+from tests.support.simulation.agents_world import Machine
+from tests.support.simulation.cluster_chaos import ClusterWorld, Workload, live
 from worker.agent import volume_fence as agent_fence
 
 S = TaskState
@@ -95,11 +95,11 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 
 def old_agents(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent_fence.VolumeFence, "obstacle", lambda *_: "")
+    monkeypatch.setattr(agent_fence.VolumeFence, "start_blocker", lambda *_: "")
 
 
 def old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_fence.VolumeFence, "put", lambda *_: None)
+    monkeypatch.setattr(leader_fence.VolumeFence, "put_task", lambda *_: None)
 
 
 @pytest.mark.parametrize(

@@ -17,14 +17,14 @@ from common.crypto.tls import MANAGER, Identity
 from common.errors import Conflict, Forbidden
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeSpec, Role
-from common.protocol.dispatcher import Revoked
+from common.protocol.dispatcher import RevokedNodes
 from manager.api.nodes import Nodes
-from manager.ca.authority import Authority
+from manager.ca.authority import CertificateAuthority
 from manager.ca.certificates import BACK_DATE
-from manager.role_manager import SetRole, write_steps
+from manager.role_manager import SetRole, store_role_changes
 from node.membership.credentials import revoked_certificates
-from tests.support.agents_world import AgentsWorld, Machine
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.simulation.agents_world import AgentsWorld, Machine
 
 Certificate = tuple[Identity, float]  # with the start of its validity
 
@@ -34,7 +34,7 @@ class History:
 
     def __init__(self, world: AgentsWorld) -> None:
         self.world, self.clock = world, LoopClock()
-        self.authority = Authority(world.store, self.clock, None)  # type: ignore[arg-type]
+        self.authority = CertificateAuthority(world.store, self.clock, None)  # type: ignore[arg-type]
         self.certificates: list[Certificate] = []
 
     def node(self, node_id: str) -> Node | None:
@@ -58,7 +58,7 @@ class History:
         if kind == "role":
             await self.set_role(identity.node_id, role)
         elif kind == "abandon":
-            await self.authority.abandon(identity)
+            await self.authority.abort_join(identity)
         else:
             with contextlib.suppress(Conflict):  # a manager
                 await Nodes(store, self.clock, list).remove(identity.node_id, force=True)
@@ -68,7 +68,7 @@ class History:
             node = tx.get(Node, node_id)
             if node.role is not role:
                 tx.put(replace(node, spec=NodeSpec(role=role)))
-                write_steps(tx, [SetRole(node_id, role)], self.clock.now())
+                store_role_changes(tx, [SetRole(node_id, role)], self.clock.now())
 
         await self.world.store.update(write)
         self.issue(node_id, role)
@@ -84,23 +84,23 @@ class History:
                 assert accepted_by_leader(self.authority, identity) == is_manager
 
 
-def heard_by(machine: Machine) -> Revoked:
-    revoked = Revoked()
+def heard_by(machine: Machine) -> RevokedNodes:
+    revoked = RevokedNodes()
     for update in machine.roles:
-        revoked = revoked_certificates.updated(revoked, update, machine.id)  # type: ignore[arg-type]
+        revoked = revoked_certificates.apply_revocations(revoked, update, machine.id)  # type: ignore[arg-type]
     return revoked
 
 
-def accepts(revoked: Revoked, identity: Identity, start: float, *, as_manager: bool) -> bool:
+def accepts(revoked: RevokedNodes, identity: Identity, start: float, *, as_manager: bool) -> bool:
     with contextlib.suppress(Forbidden):
-        revoked_certificates.check(revoked, identity, start, as_manager=as_manager)
+        revoked_certificates.check_not_revoked(revoked, identity, start, as_manager=as_manager)
         return True
     return False
 
 
-def accepted_by_leader(authority: Authority, identity: Identity) -> bool:
+def accepted_by_leader(authority: CertificateAuthority, identity: Identity) -> bool:
     with contextlib.suppress(Forbidden):
-        authority.check(identity)
+        authority.check_not_removed(identity)
         authority.check_not_demoted(identity)
         return True
     return False

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.attachment import ContainerAttachment
 from common.model.cluster import Cluster
@@ -30,7 +30,7 @@ from common.model.service import (
 )
 from common.model.task import ResourceRequirements, Resources, RestartPolicy, Task, TaskState
 from manager.allocator.allocator import Allocator
-from manager.api.rebalance import Rebalancing
+from manager.api.rebalance import RebalanceApi
 from manager.control.loop import Loop
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies, update
@@ -41,8 +41,8 @@ from manager.scheduler.scheduler import Scheduler
 from manager.specs import defaults
 from manager.store.store import View
 from tests.support import build
-from tests.support.fake_agents import Leader, running
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.fake_agents import Leader, running
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.orchestrator.conftest import World
 
 SEEDS = int(os.environ.get("SERVICE_SEEDS", "5"))
@@ -73,7 +73,7 @@ async def cluster(rng: random.Random) -> AsyncIterator[World]:
     world = World(store)
     world.agents.full = True
     world.agents.fails[BAD] = TaskState.FAILED
-    world.leader = Leader(store, Ids(rng), others)
+    world.leader = Leader(store, IdGenerator(rng), others)
     found = build.cluster()
     found = replace(found, spec=replace(found.spec, labels={extension_labels.REBALANCE: "4"}))
     await world.put(build.network(subnets=["10.9.0.0/26"], attachable=True))
@@ -107,7 +107,7 @@ class Chaos:
         self.double: list[str] = []
         self.addresses: dict[str, str] = {}  # id of a task or container -> its address
         self.planner = Planner(world.store, LoopClock())
-        self.rebalancing = Rebalancing(world.store)
+        self.rebalancing = RebalanceApi(world.store)
 
     async def watch(self) -> None:
         with self.world.store.watch() as watcher:
@@ -202,7 +202,7 @@ class Chaos:
         is_global = rng.random() < 0.2
         if is_global:
             wants = {name: text for name, text in wants.items() if name in FOR_ALL}
-        gpus = Resources(generic_resources=(generic_resources.counted("gpu", 1),))
+        gpus = Resources(generic_resources=(generic_resources.discrete_resource("gpu", 1),))
         await self.world.create(
             name,
             replicas=rng.randint(1, 6),
@@ -256,15 +256,15 @@ class Chaos:
 
     async def rebalance(self) -> None:
         if self.rng.random() < 0.5:
-            await self.rebalancing.node(self.rng.choice(NODES))
+            await self.rebalancing.rebalance_onto_node(self.rng.choice(NODES))
         else:
-            await self.rebalancing.service(self._some().id, force=True)
+            await self.rebalancing.rebalance_service(self._some().id, force=True)
 
     async def plan(self) -> None:
         service = self._some()
         mode = ServiceMode(replicated=ReplicatedService(replicas=self.rng.randint(0, 8)))
         spec = replace(service.spec, mode=mode)
-        change = await self.world.services.change(service.id, service.version.index, spec)
+        change = await self.world.services.prepare_update(service.id, service.version.index, spec)
         await self.planner.plan(change)
 
     async def lead(self) -> None:
@@ -309,10 +309,10 @@ def problems(world: World) -> list[str]:
         if service.pending_delete:
             found.append(f"{service.spec.name} is still there")
             continue
-        if dependencies.waits(view, service) != dependencies.NOTHING:
+        if dependencies.wait_reasons(view, service) != dependencies.NOTHING:
             waiting.add(service.id)  # it may wait forever for a service that was removed
             continue
-        if update.is_under_way(service):
+        if update.is_in_progress(service):
             found.append(f"{service.spec.name} is being updated: {service.update_status}")
         found += _slots(view.find(Task, service_id=service.id), service)
     for task in view.find(Task):
@@ -357,7 +357,7 @@ async def test_each_slot_ends_with_one_running_task(seed: int) -> None:
         await asyncio.sleep(SETTLE_S)
         assert problems(world) == []
         for id in NODES:
-            await chaos.rebalancing.node(id)
+            await chaos.rebalancing.rebalance_onto_node(id)
             await asyncio.sleep(SETTLE_S)
             assert problems(world) == []
         assert chaos.double == []

@@ -15,11 +15,11 @@ from common.model.mounts import Mount
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig
 from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskState
+from common.protocol.data_path_checks import PathCheck, PathReport
 from common.protocol.dispatcher import Manager, Redirect
-from common.protocol.path_checks import PathCheck, PathReport
 from tests.support import build
-from tests.support.agents_world import MANAGER, Machine
-from tests.support.cluster_chaos import ClusterWorld, live
+from tests.support.simulation.agents_world import MANAGER, Machine
+from tests.support.simulation.cluster_chaos import ClusterWorld, live
 
 S = TaskState
 JOB = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=3, total_completions=3))
@@ -242,7 +242,7 @@ async def test_an_agent_follows_a_redirect_to_the_leader_that_closed_its_session
 ) -> None:
     machine = world.machines[0]
     machine.cut()
-    await world.until(lambda: not machine.agent.leader)
+    await world.until(lambda: not machine.agent.leader_address)
     redirect = Redirect(leader=Manager(node_id="leader", address=MANAGER))
     assert machine.agent._leader(redirect) == MANAGER
 
@@ -251,7 +251,7 @@ async def test_a_node_that_shuts_down_is_not_awaited(world: World) -> None:
     task = await world.deploy("web")
     may_start = world.hold_starts()
     await world.home(task).stop()
-    await world.dispatcher.left(task.node_id)
+    await world.dispatcher.on_node_left(task.node_id)
     await asyncio.sleep(1)
     assert world.successor(task)
     assert world.seen(task) == {False}

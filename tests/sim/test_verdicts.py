@@ -7,24 +7,24 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.node import Availability, Node, NodeState
 from common.model.service import GlobalJob, ServiceMode, UpdateConfig
 from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
 from common.reasons import Reason
-from common.verdict import State, Verdict
+from common.verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.dispatcher import status_updates
-from manager.dispatcher.assignments.endpoint_entries import serving
-from manager.local_volumes.prepared import Progress
-from manager.local_volumes.startup import Startup
-from manager.orchestrator import time_limit
+from manager.dispatcher.assignments.endpoint_entries import is_serving
+from manager.orchestrator import job_time_limit
 from manager.scheduler.scheduler import Scheduler
 from manager.verdicts import progress
-from manager.verdicts.service_changes import reports
+from manager.verdicts.rollout_reports import stream_reports
+from manager.volume_operations.prepared_change import Progress
+from manager.volume_operations.service_startup import StartupMonitor
 from tests.support import build
-from tests.support.fake_agents import FakeAgents, Leader, image_of, running
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.api.conftest import World
 
 PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host")
@@ -55,14 +55,15 @@ class Cluster(World):
         services = [self.services.get(name) for name in names]
         async with asyncio.timeout(120):
             return [
-                one async for one in reports(self.store, LoopClock(), routes, services, **flags)
+                one
+                async for one in stream_reports(self.store, LoopClock(), routes, services, **flags)
             ][-1]
 
     async def report(self, state, **more):
         for task in running(self.store.view().find(Task)):
             status = TaskStatus(state=state, timestamp=LoopClock().now(), **more)
             news = {task.id: status}, {task.id: task.node_id}
-            await self.store.update(lambda tx, news=news: status_updates.write(tx, *news))
+            await self.store.update(lambda tx, news=news: status_updates.store_statuses(tx, *news))
 
     async def crash_tasks(self):
         while True:
@@ -71,7 +72,7 @@ class Cluster(World):
                 await self.report(TaskState.FAILED, err="exit 1")
 
     def state(self):
-        return progress.of_service(
+        return progress.evaluate_service(
             self.store.view(), self.services.get("web"), LoopClock().now()
         ).state
 
@@ -80,7 +81,7 @@ class Cluster(World):
 async def cluster():
     found = Cluster()
     await found.put(build.cluster(), build.node("n1"), build.node("n2"))
-    leader = Leader(found.store, Ids(random.Random(2)), lambda: [Allocator(), Scheduler()])
+    leader = Leader(found.store, IdGenerator(random.Random(2)), lambda: [Allocator(), Scheduler()])
     leader.start()
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(found.agents.run()), group.create_task(found.crash_tasks())]
@@ -124,7 +125,9 @@ async def test_a_failed_update_names_its_task(cluster, action):
         assert (await cluster.verdict(rollback=True)).verdict == "ready"
 
 
-@pytest.mark.parametrize("state", [State.READY, State.FAILED, State.UNVERIFIED])
+@pytest.mark.parametrize(
+    "state", [VerdictState.READY, VerdictState.FAILED, VerdictState.UNVERIFIED]
+)
 async def test_routes_have_the_last_word(cluster, state):
     await cluster.create()
     forgotten = []
@@ -210,7 +213,7 @@ async def test_a_task_that_its_node_restarts_counts_only_when_it_is_healthy_agai
     await cluster.report(TaskState.STARTING)
     await asyncio.sleep(60)
     [task] = cluster.store.view().all(Task)
-    assert (cluster.state(), serving(task)) == ("waiting", False)
+    assert (cluster.state(), is_serving(task)) == ("waiting", False)
     await cluster.report(TaskState.RUNNING, reason_code=Reason.HEALTHY.value)
     assert cluster.state() == "ready"
 
@@ -222,8 +225,8 @@ async def test_a_move_fails_if_tasks_crash_just_after_their_start(cluster, lifet
 
     cluster.lifetime_s = lifetime_s
     await cluster.create()
-    startup = Startup(cluster.store, LoopClock(), None)
-    [last] = [one async for one in startup.until_running(moved(), "move", ["web"])]
+    startup = StartupMonitor(cluster.store, LoopClock(), None)
+    [last] = [one async for one in startup.follow_until_running(moved(), "move", ["web"])]
     assert "is done, but web: a task failed" in last.error if lifetime_s else last.is_done
 
 
@@ -234,7 +237,7 @@ async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
     seen = []
     while not seen or not seen[-1].is_ready:
         view = cluster.store.view()
-        seen.append(progress.of_service(view, cluster.services.get("web"), LoopClock().now()))
+        seen.append(progress.evaluate_service(view, cluster.services.get("web"), LoopClock().now()))
         if seen[-1].is_live:
             images = [task.spec.container_spec.image for task in running(view.find(Task))]
             assert images == ["new"] * 3
@@ -256,17 +259,20 @@ async def test_an_absent_node_does_not_excuse_replicas_that_were_just_asked_for(
 
 async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
     def cancel(tx):
-        for task in time_limit.interrupted(tx.find(Task), "a failed deployment"):
+        for task in job_time_limit.interrupt_tasks(tx.find(Task), "a failed deployment"):
             tx.put(task)
         scheduler = Scheduler()
-        list(scheduler.restore(tx))
+        list(scheduler.load_state(tx))
         scheduler.reconcile(tx, tx.now)
 
     await cluster.services.create(replace(JOB, task_template=build.task_spec(cpus=1000)))
     await asyncio.sleep(1)
     await cluster.store.update(cancel)
     await asyncio.sleep(30)
-    assert [time_limit.is_interrupted(t) for t in cluster.store.view().all(Task)] == [True, True]
+    assert [job_time_limit.is_interrupted(t) for t in cluster.store.view().all(Task)] == [
+        True,
+        True,
+    ]
 
 
 @pytest.mark.parametrize("then", ["wait", "crash", "drain", "repeat"])

@@ -6,9 +6,9 @@
 import pytest
 
 from manager.scheduler import scheduler
-from manager.volume_rules import hazards, reports
-from tests.support.volume_finder.draw import sequence
-from tests.support.volume_finder.runs import run
+from manager.volume_rules import data_risks, node_reports
+from tests.support.finders.volume_finder.draw import sequence
+from tests.support.finders.volume_finder.runs import run
 
 CASES = {
     "a replica gets its files back while a node is away": (
@@ -287,9 +287,9 @@ def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
 @pytest.mark.parametrize(
     ("module", "rule", "case", "kind"),
     [
-        (reports, "is_counted_on", "a prune on a drained home", "pruned"),
-        (scheduler, "has_paths", "a renamed service keeps its directory", "empty"),
-        (hazards, "split_copies", "a writer comes to spread readers", "silent split"),
+        (node_reports, "is_copy_needed", "a prune on a drained home", "pruned"),
+        (scheduler, "has_data_binds", "a renamed service keeps its directory", "empty"),
+        (data_risks, "split_copies", "a writer comes to spread readers", "silent split"),
     ],
 )
 def test_the_finder_notices_a_missing_rule(

@@ -15,20 +15,20 @@ import pytest
 from msgspec.structs import replace
 
 from common.csi.client import PluginFailed
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.node import Availability, Node, NodeCSIInfo, NodeDescription
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import ClusterVolume, TopologyRequirement, VolumeInfo
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
+from manager.csi.provisioner import Provisioner
 from manager.orchestrator.volume_enforcer import VolumeEnforcer
 from manager.scheduler.scheduler import Scheduler
-from manager.volumes.provisioner import Provisioner
 from tests.support import build
-from tests.support.agents_world import AgentsWorld, Machine
-from tests.support.fake_agents import Leader
-from tests.support.fake_storage import FakeStorage
+from tests.support.fakes.fake_agents import Leader
+from tests.support.fakes.fake_storage import FakeStorage
+from tests.support.simulation.agents_world import AgentsWorld, Machine
 
 SEEDS = int(os.environ.get("VOLUME_SEEDS", "5"))
 STEPS = 40
@@ -131,7 +131,11 @@ class StorageMachine(Machine):
 
     @property
     def running(self) -> bool:
-        return any(seen.live for seen in map(self.engine.observe, self.engine.tasks()) if seen)
+        return any(
+            seen.is_live
+            for seen in map(self.engine.container_state, self.engine.task_ids())
+            if seen
+        )
 
 
 class Cluster:
@@ -142,7 +146,7 @@ class Cluster:
         self.disk = Disk(self.rng)
         kind = type("OfThisDisk", (StorageMachine,), {"disk": self.disk})
         self.world = AgentsWorld(directory, seed, nodes=3, machine=kind)
-        self.leader = Leader(self.world.store, Ids(self.rng), self._loops)
+        self.leader = Leader(self.world.store, IdGenerator(self.rng), self._loops)
         self._provisioning: asyncio.Task[None] | None = None
 
     def _loops(self) -> list[Loop]:
@@ -166,8 +170,10 @@ class Cluster:
             ("exit", "exit", "restart", "reboot", "silence", "leader", "drain", "update", "node")
         ):
             case "exit":
-                for task_id in machine.engine.tasks():
-                    if (seen := machine.engine.observe(task_id)) is not None and seen.live:
+                for task_id in machine.engine.task_ids():
+                    if (
+                        seen := machine.engine.container_state(task_id)
+                    ) is not None and seen.is_live:
                         machine.engine.exit(task_id, 1)
             case "restart":
                 await machine.restart()

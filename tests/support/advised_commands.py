@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from cli.command_table import COMMANDS
-from cli.flags.docker_syntax import spelled_out
+from cli.flags.docker_syntax import normalize_arguments
 from cli.main import shoal
 from tests.support.product_source import last_name
 
@@ -39,13 +39,15 @@ def in_python(source: str) -> Iterator[Advised]:
 
     def visit(node: ast.AST) -> Iterator[Advised]:
         match node:
-            case ast.Call(func=ast.Name(id="command" | "update_command" as name)) if has_remedies:
+            case ast.Call(func=ast.Name(id="command" | "service_update_command" as name)) if (
+                has_remedies
+            ):
                 words = tuple(_text(one, constants) for one in node.args)
-                if name == "update_command":
+                if name == "service_update_command":
                     words = "service", "update", *words[1:], "SERVICE"
                 yield Advised(node.lineno, words, is_whole=True)
             case ast.Call(func=called) if (
-                last_name(called) in ("of", "derive") and "Sealer" in source
+                last_name(called) in ("for_file", "derive_key") and "FileCipher" in source
             ):
                 return  # the purposes of keys begin with "shoal"
             case ast.Constant(value=str()) | ast.JoinedStr():
@@ -99,7 +101,9 @@ def check(advised: Advised) -> None:
     ctx, words = click.Context(shoal, **shoal.context_settings), list(advised.words)
     while True:
         try:
-            values, words, _ = command.make_parser(ctx).parse_args(spelled_out(command, words))
+            values, words, _ = command.make_parser(ctx).parse_args(
+                normalize_arguments(command, words)
+            )
         except click.NoSuchOption as error:
             if UNKNOWN in error.option_name:
                 return

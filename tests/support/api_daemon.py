@@ -19,29 +19,29 @@ from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.errors import Conflict
 from common.histogram import Histogram
-from common.ids import Ids
+from common.ids import IdGenerator
 from lab import images as lab_images
 from manager.api.api import Api
-from manager.backups.plans import Plans
-from manager.backups.runner import Backups
+from manager.backups.plans import BackupPlans
+from manager.backups.runner import BackupRunner
 from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.requests.exec_relay import ExecRelay
-from manager.dispatcher.requests.exec_runs import Runs
-from manager.dispatcher.requests.table import Requests
+from manager.dispatcher.requests.one_off_runs import OneOffRuns
+from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
-from manager.local_volumes.change_runner import ChangeRunner
 from manager.raft.status import RaftStatus
-from manager.routes.traffic import Traffic
+from manager.routes.traffic_history import TrafficHistory
+from manager.volume_operations.change_runner import ChangeRunner
 from node.api.server.backend import Backend
 from tests.support import build
-from tests.support.fake_kernel import FakeKernel
-from tests.support.memory_proposer import LoopClock, memory_store
-from worker.builder.build_service import Builds
+from tests.support.fakes.fake_kernel import FakeKernel
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
+from worker.builder.build_service import BuildService
 from worker.engine.engine import Engine
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
-from worker.task_needs import TaskNeeds
+from worker.prune_protection import ResourcesUsedByTasks
 
 LEADING = RaftStatus(role="leader", term=1, leader_id="", members=(), commit=1, applied=1)
 
@@ -71,11 +71,11 @@ async def _none(*_: object) -> list[object]:
     return []
 
 
-def manager_on(store: Any, ids: Ids) -> Any:
+def manager_on(store: Any, ids: IdGenerator) -> Any:
     """Return a leader that has the real API for `store`."""
-    execs = ExecRelay(ids, Requests(lambda *_: False))
-    asks = VolumeRequests(ids, Requests(lambda *_: False))
-    backups = Backups(store=store, asks=asks, clock=LoopClock(), own_id="n1", before=_at_once)
+    execs = ExecRelay(ids, PendingRequests(lambda *_: False))
+    asks = VolumeRequests(ids, PendingRequests(lambda *_: False))
+    backups = BackupRunner(store=store, asks=asks, clock=LoopClock(), own_id="n1", before=_at_once)
     return SimpleNamespace(
         api=Api(
             store=store,
@@ -90,34 +90,36 @@ def manager_on(store: Any, ids: Ids) -> Any:
         dispatcher=SimpleNamespace(
             named_task=lambda _: None,
             execs=execs,
-            runs=Runs(store, execs),
+            runs=OneOffRuns(store, execs),
             local_volumes=asks,
             logs=_nothing,
             sender=SimpleNamespace(mismatches=0),
             stops=SimpleNamespace(unanswered=0),
         ),
-        term=SimpleNamespace(
+        leader_components=SimpleNamespace(
             volume_moves=SimpleNamespace(
                 move=_refuse, runner=ChangeRunner(store, None, LoopClock())
             ),
             routes=RouteChecks(store, "n1"),
-            restores=SimpleNamespace(restore=_refuse, download=_refuse),
-            returns=SimpleNamespace(go_back=_at_once),
-            notifier=SimpleNamespace(test=_at_once),
-            backups=SimpleNamespace(save=backups.save, check=backups.check, versions=_none),
-            plans=Plans(store=store, asks=asks, ids=ids, own_id="n1"),
+            restores=SimpleNamespace(restore=_refuse, prepare_download=_refuse),
+            returns=SimpleNamespace(revert=_at_once),
+            notifier=SimpleNamespace(send_test=_at_once),
+            backups=SimpleNamespace(
+                back_up=backups.back_up, verify=backups.verify, list_snapshots=_none
+            ),
+            plans=BackupPlans(store=store, asks=asks, ids=ids, own_id="n1"),
         ),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),
-        usage_of=_no_usage,
-        recent_traffic=Traffic(),
-        traffic_of=_no_usage,
+        resource_usage=_no_usage,
+        recent_traffic=TrafficHistory(),
+        route_traffic=_no_usage,
         is_leader=True,
         leader_address="",
         wait_leader=_at_once,
         catch_up=_at_once,
-        patience_s=lambda most_s: most_s,
+        leader_timeout_s=lambda most_s: most_s,
     )
 
 
@@ -139,19 +141,19 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
     kernel.install(patch)
     home = kernel.machine("192.0.2.1")
     networks = NetworkController(config, clock, rng, resolv_conf=Path("/dev/null"), machine=home)
-    images = Images(config)
+    images = ImageService(config)
     await networks.open()
     await images.open()
     async with contextlib.aclosing(_archive(directory)) as chunks:
         await images.archives.load(chunks)
     engine = Engine(config=config, images=images, networks=networks, clock=clock, rng=rng)
-    builds = Builds(engine, images, clock, config.state_dir / "builds")
+    builds = BuildService(engine, images, clock, config.state_dir / "builds")
     await builds.open()
     swarm = SimpleNamespace(
         state="active", is_manager_starting_or_stopping=False, node_id="n1", address="", error="",
-        paused=None,
+        paused_manager=None,
         managers=[], is_manager=True, member=None, check_unlocked=lambda: None,
-        warnings=(), damage=None, exclusively=_refuse, unlock=_refuse,
+        warnings=(), damage=None, command_lock=_refuse, unlock=_refuse,
     )  # fmt: skip
     yield cast(
         Backend,
@@ -159,16 +161,16 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
             config=config,
             version="0",
             clock=clock,
-            ids=Ids(rng),
+            ids=IdGenerator(rng),
             engine=engine,
             builds=builds,
             images=images,
             networks=networks,
             disk_warnings=(),
             access=SimpleNamespace(trouble="", port=2376, wait_open=_at_once),
-            task_needs=TaskNeeds,
+            task_references=ResourcesUsedByTasks,
             route_counters=lambda: asyncio.sleep(0, []),
-            manager=manager_on(store, Ids(rng)),
+            manager=manager_on(store, IdGenerator(rng)),
             swarm=swarm,
             load_swarm=lambda: swarm,
         ),

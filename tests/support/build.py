@@ -51,11 +51,11 @@ from common.model.task import (
 )
 from common.model.volume import (
     AccessMode,
+    AccessScope,
     ClusterVolume,
     ClusterVolumeSpec,
     MountVolume,
-    Scope,
-    Sharing,
+    SharingMode,
     VolumeInfo,
 )
 from manager.store.new_fields import NEWEST
@@ -282,7 +282,7 @@ def volume(
         spec=ClusterVolumeSpec(
             group=group,
             access_mode=AccessMode(
-                scope=Scope(scope), sharing=Sharing(sharing), mount_volume=MountVolume()
+                scope=AccessScope(scope), sharing=SharingMode(sharing), mount_volume=MountVolume()
             ),
             availability=availability,
         ),

@@ -21,30 +21,30 @@ from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, Role
 from manager.ca import root_rotation
-from manager.ca.authority import Authority
+from manager.ca.authority import CertificateAuthority
 from manager.ca.join_tokens import new_token
-from manager.component_types import Term
+from manager.component_types import LeaderComponents
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.leader_loops import service_loops
 from manager.raft.node import RaftNode
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
-from node.api.cluster.events import relay
+from node.api.cluster.events import relay_cluster_events
 from node.host.machine_watch import MachineWatch
-from node.membership.addresses.requests import InitRequest, JoinRequest
+from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
+from node.membership.cluster_membership import ClusterMembership, MembershipDeps
 from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
-from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.swarm import Swarm
-from tests.support.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
+from tests.support.fakes.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.inline import run_inline
 from tests.support.ports import free_port
-from worker.agent.agent import Agent, Host
+from worker.agent.agent import Agent, AgentHost
 from worker.engine.events import EventBus
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -75,24 +75,24 @@ class Parts:
         store: Store,
         raft: RaftNode,
         clock: Clock,
-        ids: Ids,
+        ids: IdGenerator,
         rng: random.Random,
     ) -> None:
         self._failing, self._store, self._raft = failing, store, raft
         self._clock, self._ids, self._rng = clock, ids, rng
 
-    def term(self) -> Term:
+    def create_leader_components(self) -> LeaderComponents:
         dispatcher = Dispatcher(
             self._store,
             self._clock,
             self._rng,
-            silent_elsewhere=lambda node_id: self._raft.status.is_silent(node_id),
+            silent_elsewhere=lambda node_id: self._raft.status.is_peer_unreachable(node_id),
             first_leader=self._raft.is_first_leader,
         )
         rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
         loops = service_loops(self._ids, Scheduler())  # the allocator gives nodes their subnets
-        unused = dict.fromkeys(Term.__struct_fields__[3:])
-        return Term(dispatcher, [*loops, rotating], [self._failing], **unused)
+        unused = dict.fromkeys(LeaderComponents.__struct_fields__[3:])
+        return LeaderComponents(dispatcher, [*loops, rotating], [self._failing], **unused)
 
 
 class RestlessNetworks(FakeNetworks):
@@ -147,7 +147,7 @@ class Machine:
             ),
             files=IdentityFiles(self.directory),
             clock=self.clock,
-            ids=Ids(rng),
+            ids=IdGenerator(rng),
             rng=rng,
             make_agent=self._make_agent,
             make_api=echo_app,
@@ -160,7 +160,7 @@ class Machine:
             machine=MachineWatch(),
             serve_api=AsyncMock(),
             serve_access=AsyncMock(),
-            relay=lambda manager: relay(manager, self.events),
+            relay=lambda manager: relay_cluster_events(manager, self.events),
         )
         return Swarm(deps, self._forget)
 
@@ -171,7 +171,7 @@ class Machine:
         rng, task_db = random.SystemRandom(), self.directory / "tasks.db"
         engine, plugins = FakeEngine(rng), CSIPlugins(self.directory / "csi")
         engine.volumes = ClusterVolumes(self.directory / "volumes", plugins)
-        host = Host(describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng)
+        host = AgentHost(describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng)
         handlers = handlers_of(engine, RestlessNetworks(rng), NoLocalVolumes())
         return Agent(membership, host, engine, handlers)
 
@@ -256,13 +256,16 @@ def certificates_without_child_processes() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for module in (
             "node.membership.credentials.security_config",
-            "node.membership.restore",
+            "node.membership.restore_from_backup",
             "node.membership.join_cluster",
             "node.membership.credentials.root_ca",
             "node.membership.credentials.expired_certificate",
         ):
             patch.setattr(f"{module}.run_in_process", run_inline)
-        patch.setattr("manager.manager.Authority", functools.partial(Authority, run=run_inline))
+        patch.setattr(
+            "manager.manager.CertificateAuthority",
+            functools.partial(CertificateAuthority, run=run_inline),
+        )
         yield
 
 

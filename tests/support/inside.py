@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from common.model.container import ContainerCreate, HostConfig
-from tests.support.fake_node import EngineNode
+from tests.support.fakes.fake_node import EngineNode
 from worker.runtime.seccomp import default
 
 

@@ -24,14 +24,14 @@ from common.model.base import Annotations, Object
 from common.model.routes import NETWORK_ID
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task
-from common.protocol.routes import RouteChange
+from common.protocol.route_table import RouteChange
 from lab.api import wait_until
 from manager.dispatcher.assignments import route_table as leader
 from tests.support import build
 from tests.support.ports import free_port
-from worker.proxy import haproxy_config, plan
-from worker.proxy.control import Control
-from worker.proxy.route_table import Checked, RouteTable
+from worker.proxy import haproxy_config, haproxy_state
+from worker.proxy.haproxy_control import HAProxyControl
+from worker.proxy.route_table import RouteTable, ValidCertificates
 
 PROGRAM = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin")
 
@@ -87,11 +87,11 @@ class LocalProxy:
     def __init__(self, directory: Path) -> None:
         self.ports = free_port(), free_port()
         self.loads = 0  # how often HAProxy has read its files
-        self.state: plan.State | None = None
-        self._control = Control(directory)
+        self.state: haproxy_state.HAProxyState | None = None
+        self._control = HAProxyControl(directory)
         self._services: dict[str, Service] = {}
         self._leader = leader.RouteTable(self._tasks)
-        self._table, self._checked = RouteTable(), Checked()
+        self._table, self._checked = RouteTable(), ValidCertificates()
         self._process: subprocess.Popen[bytes] | None = None
 
     def _tasks(self, id: str) -> list[Task]:
@@ -107,29 +107,33 @@ class LocalProxy:
             if isinstance(one, Service):
                 self._services[one.id] = one
             self._leader.observe(one, removed=removed)
-        if change := self._leader.drain():
+        if change := self._leader.pop_change():
             sent = msgspec.msgpack.encode(change)
             self._table.apply(msgspec.msgpack.decode(sent, type=RouteChange))
         self._checked.update(self._table.certificates)
-        wanted, old = self._table.wanted(self._checked.pems), self.state
-        if old and not anew and (new := plan.next_state(old, wanted)):
-            for command in plan.commands(old, new, wanted, ()):
-                asyncio.run(self._control.run(command._replace(text=self._local(command.text))))
-            for server in plan.added_servers(new, old):
-                asyncio.run(self._control.ask(f"del server {server}"))
+        wanted, old = self._table.desired_routes(self._checked.pems), self.state
+        if old and not anew and (new := haproxy_state.next_state(old, wanted)):
+            for command in haproxy_state.update_commands(old, new, wanted, ()):
+                asyncio.run(
+                    self._control.run_command(command._replace(text=self._local(command.text)))
+                )
+            for server in haproxy_state.added_servers(new, old):
+                asyncio.run(self._control.request(f"del server {server}"))
             self.state = new
         else:
-            self.state = plan.first_state(wanted)
-            self._start(haproxy_config.files(self.state, wanted, "token", ipv6=False))
+            self.state = haproxy_state.initial_state(wanted)
+            self._start(haproxy_config.render_files(self.state, wanted, "token", ipv6=False))
 
     def _local(self, text: str) -> str:
         for name, port, own in zip(("HTTP", "HTTPS"), (80, 443), self.ports, strict=True):
             text = text.replace(f"setenv {name} :{port}", f"setenv {name} 127.0.0.1:{own}")
-        return text.replace(plan.DIRECTORY, str(self._control.directory))
+        return text.replace(haproxy_state.DIRECTORY, str(self._control.directory))
 
     def _start(self, files: Mapping[str, bytes]) -> None:
         self.stop()
-        self._control.write({name: self._local(d.decode()).encode() for name, d in files.items()})
+        self._control.write_files(
+            {name: self._local(d.decode()).encode() for name, d in files.items()}
+        )
         admin = self._control.directory / "sockets" / "admin"
         admin.unlink(missing_ok=True)
         config = self._control.directory / "files" / haproxy_config.CONFIG
@@ -137,7 +141,7 @@ class LocalProxy:
         self._process = process = subprocess.Popen(command)
         wait_until(lambda: admin.exists() or process.poll() is not None, "HAProxy starts", 30)
         assert asyncio.run(self._control.info())["description"] == "token"
-        self._control.write({})
+        self._control.write_files({})
         self.loads += 1
 
     @contextlib.contextmanager

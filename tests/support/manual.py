@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 # test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
-# those of from-docker.md, on machines with dockerd. test_teamwork.py types variables.md.
+# those of from-docker.md, on machines with dockerd. test_shared_variables.py types variables.md.
 _ELSEWHERE = ("first-day", "from-docker", "variables")
 # These need packages from the internet, a spare machine or Trivy. Their commands are only parsed.
 _NOT_TYPED = ("tutorial", "how-deployments-work", "replace-a-machine", "production")

@@ -100,7 +100,7 @@ def _is_message(node: ast.expr, variables: dict[str, bool]) -> bool:
     match node:
         case ast.Name(id=name) if name in variables:
             return variables[name]
-        case ast.Call(func=ast.Name(id="str" | "repr" | "describe"), args=[inner]):
+        case ast.Call(func=ast.Name(id="str" | "repr" | "describe_error"), args=[inner]):
             return bool(_ERROR.fullmatch(last_name(inner))) or _is_message(inner, variables)
         case (
             ast.Subscript(slice=ast.Constant(value=str(key)))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 import pytest
 from hypothesis import settings
 
-from tests.support.virtual_time import loop_factories
+from tests.support.simulation.virtual_time import loop_factories
 
 settings.register_profile("shoal", derandomize=True, deadline=None)
 settings.load_profile("shoal")

@@ -28,7 +28,7 @@ CORES = [
     "common/protocol",
     "manager/raft/core.py",
     "manager/raft/log.py",
-    "manager/raft/progress.py",
+    "manager/raft/follower_progress.py",
     "manager/raft/quorum.py",
     "manager/orchestrator",
     "manager/allocator",

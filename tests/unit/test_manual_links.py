@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from cli.main import shoal
-from common.compose import project, stack
+from common.compose import project, stack_spec
 from common.errors import Invalid
 from common.model.stack import StackSpec
-from manager.api.admission import admit
+from manager.api.admission import admit_spec
 from tests.support import manual
 from tests.support.paths import ROOT
 
@@ -89,11 +89,11 @@ def test_each_command_of_the_guides_runs_on_a_lab_or_has_a_reason():
 
 def load_and_validate(*texts):
     files = {Path(f"/shop/{number}.yaml"): text.encode() for number, text in enumerate(texts)}
-    request = project.Request(Path("/shop"), tuple(files))
-    loaded = project.load(request, {}, lambda path: files.get(path, b"DB_PASSWORD=secret"))
-    spec = json.dumps(stack.stack(loaded, "shop"))
+    request = project.LoadOptions(Path("/shop"), tuple(files))
+    loaded = project.load_project(request, {}, lambda path: files.get(path, b"DB_PASSWORD=secret"))
+    spec = json.dumps(stack_spec.convert_stack(loaded, "shop"))
     for service in msgspec.json.decode(spec, type=StackSpec).services:
-        admit(service)
+        admit_spec(service)
 
 
 @pytest.mark.parametrize(

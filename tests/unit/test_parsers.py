@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from tests.support import fuzz
-from tests.support.inner_parsers import HANDOVER, MEMBERS, RECORD, pack
-from tests.support.parser_table import PARSERS
+from tests.support.finders import fuzz
+from tests.support.finders.inner_parsers import HANDOVER, MEMBERS, RECORD, pack
+from tests.support.finders.parser_table import PARSERS
 from tests.support.steps import TooManySteps
 
 FAILURES = (Exception, fuzz.Hang, TooManySteps)

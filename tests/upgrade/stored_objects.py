@@ -10,7 +10,7 @@ from typing import Any
 from lab import images
 from lab.api import wait_until
 from lab.machine import Machine
-from tests.support import fake_csi
+from tests.support.fakes import fake_csi
 
 _ACCESS = {"Scope": "multi", "Sharing": "all", "MountVolume": {}}
 

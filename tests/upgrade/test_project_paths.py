@@ -9,7 +9,7 @@ import pytest
 
 from lab import images, release
 from lab.upgrade import PRESENT, Upgrade
-from tests.support.hidden_files import hide_from_machines, laptop_directory
+from tests.support.lab.hidden_files import hide_from_machines, laptop_directory
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 

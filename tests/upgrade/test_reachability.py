@@ -6,7 +6,7 @@ import pytest
 
 from lab.release import COMMITS, LAST
 from lab.upgrade import PRESENT, Upgrade
-from tests.support.reachability import Walk, World, prepare
+from tests.support.lab.reachability import Walk, World, prepare
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.daemon.status_reasons import task_reason
+from cli.client.status_reasons import task_reason
 from lab import images
 from lab.api import wait_until
 from lab.upgrade import PRESENT, Upgrade

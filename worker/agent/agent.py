@@ -1,7 +1,7 @@
 """Runs the tasks that the managers assign to this node, also while no manager can be reached.
 
 manager ──Assign──► Agent ──► Networks.apply, then NodeTasks ──► one TaskManager for each task
-    ◄─StatusReport── Reporter ◄── task managers
+    ◄─StatusReport── StatusReporter ◄── task managers
                      TaskDatabase ◄── task managers: the state for a restart of the daemon
 """
 
@@ -18,9 +18,9 @@ import msgspec
 
 from common.asyncio_tasks import run_as_task
 from common.clock import Clock
-from common.errors import NodeRemoved, ShoalError, describe
+from common.errors import NodeRemoved, ShoalError, describe_error
 from common.model.node import NodeDescription
-from common.protocol.attachments import AttachFailed, FromAgentAttach
+from common.protocol.data_path_checks import PathCheck, PathReport
 from common.protocol.dispatcher import (
     Assign,
     Hello,
@@ -36,25 +36,25 @@ from common.protocol.dispatcher import (
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
-from common.protocol.path_checks import PathCheck, PathReport
+from common.protocol.network_attachments import AttachFailed, FromAgentAttach
 from common.protocol.task_usage import UsageReport
-from common.protocol.timing import CONNECT_S, WORK_S, retries
-from common.waiting import wait_set
+from common.protocol.timeouts import CONNECT_S, WORK_S, retry_backoff
+from common.waiting import wait_for_event
 from common.wire.message_stream import Stream, StreamClosed
-from worker.agent.api_sockets import ApiSockets
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
-from worker.agent.image_peers import ImagePeerDirectory
+from worker.agent.image_peers import ImagePeerLookup
 from worker.agent.log_publisher import LogSender
+from worker.agent.manager_picker import ManagerPicker
 from worker.agent.node_tasks import NodeTasks
-from worker.agent.remotes import Remotes
-from worker.agent.session import Ended, Session, Unanswered
-from worker.agent.task_secrets import TaskFiles
-from worker.agent.timing import POLL_MAX_S
-from worker.network.controller.attachable import Attachments
+from worker.agent.polling import POLL_MAX_S
+from worker.agent.session import ManagerUnresponsive, Session, SessionEnded
+from worker.agent.task_api_sockets import TaskApiSockets
+from worker.agent.task_secrets import TaskSecrets
+from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
-from worker.volumes.volume_requests import VolumeRequestHandler
+from worker.volumes.leader_requests import VolumeRequestHandler
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class Networks(Protocol):
     """The methods of the node's networks that the agent uses."""
 
     @property
-    def attachments(self) -> Attachments: ...
+    def attachments(self) -> StandaloneAttachments: ...
 
     async def open_tunnel(self) -> None: ...
 
@@ -95,7 +95,7 @@ class Networks(Protocol):
 
     def digest(self) -> str: ...
 
-    def listed(self) -> tuple[str, ...] | None: ...
+    def dns_listed_services(self) -> tuple[str, ...] | None: ...
 
     async def moved(self, timeout_s: float) -> None: ...
 
@@ -117,16 +117,16 @@ class Addresses(Protocol):
 
 
 class Membership(Protocol):
-    """The agent's link to its cluster (`node/membership/member.py`)."""
+    """The agent's link to its cluster (`node/membership/cluster_membership.py`)."""
 
     @property
     def state(self) -> Addresses: ...
     async def connect(self, address: str) -> Stream: ...
     def on_role(self, update: SessionUpdate | Welcome) -> None: ...
-    def on_twin(self, reason: str) -> None: ...
+    def on_duplicate_node(self, reason: str) -> None: ...
 
 
-class Host(msgspec.Struct, frozen=True, kw_only=True):
+class AgentHost(msgspec.Struct, frozen=True, kw_only=True):
     """The machine on which the agent runs. For `task_db` and `boot_id`, see `NodeTasks`."""
 
     describe: Callable[[], Awaitable[NodeDescription]]
@@ -136,17 +136,17 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
 
 
-class Handlers(msgspec.Struct, frozen=True, kw_only=True):
+class AgentHandlers(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of the node that the agent runs, or to which it passes the leader's messages."""
 
     networks: Networks
     paths: Callable[[PathCheck], Awaitable[PathReport]] | None  # checks the overlay's data path
-    files: TaskFiles
+    files: TaskSecrets
     volumes: ClusterVolumes
     local_volumes: VolumeRequestHandler
-    holders: ImagePeerDirectory  # finds nodes from which this one can get image layers
+    holders: ImagePeerLookup  # finds nodes from which this one can get image layers
     proxy: NodeProxy
-    sockets: ApiSockets
+    sockets: TaskApiSockets
 
 
 class _NewSessionNeeded(Exception):
@@ -160,7 +160,7 @@ class Agent:
     """Runs the tasks that managers assign to this node."""
 
     def __init__(
-        self, membership: Membership, host: Host, executor: Executor, handlers: Handlers
+        self, membership: Membership, host: AgentHost, executor: Executor, handlers: AgentHandlers
     ) -> None:
         self._membership = membership
         self._host = host
@@ -169,11 +169,11 @@ class Agent:
         self.volumes, self._local_volumes = handlers.volumes, handlers.local_volumes
         self._files, self.holders = handlers.files, handlers.holders
         self._proxy, self._sockets = handlers.proxy, handlers.sockets
-        self._remotes = Remotes(membership.state.manager_addresses, host.rng)
+        self._remotes = ManagerPicker(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
         self._silent: set[str] = set()  # managers from which the last attempt got no answer
         self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
-        self._backoff = retries(host.rng)
+        self._backoff = retry_backoff(host.rng)
         self._tasks = NodeTasks(
             executor,
             host.task_db,
@@ -198,11 +198,13 @@ class Agent:
         try:
             async with asyncio.TaskGroup() as group:
                 await self._networks.open_tunnel()
-                await self._tasks.begin(group)
+                await self._tasks.resume_stored_tasks(group)
                 others = [
                     group.create_task(self.volumes.run(), name="cluster volumes"),
                     group.create_task(self._proxy.run(), name="proxy"),
-                    group.create_task(self._sockets.run(self._executor.tasks), name="API sockets"),
+                    group.create_task(
+                        self._sockets.run(self._executor.task_ids), name="API sockets"
+                    ),
                 ]
                 await self.volumes.wait_for_plugins()
                 await self._sessions()
@@ -219,7 +221,7 @@ class Agent:
         # number of redirects in a row, and the leader to connect to next
         redirects, leader, address = 0, None, None
         while True:
-            self._remotes.update(self._membership.state.manager_addresses)
+            self._remotes.set_addresses(self._membership.state.manager_addresses)
             hint = self._hints.pop() if self._hints else None
             # This node's own manager always answers, but may be the last to hear of the leader.
             address = hint or leader or self._remotes.pick(_now(), rather_not=address)
@@ -229,7 +231,7 @@ class Agent:
                 log.error("this node is no longer in the cluster: %s", answer.reason)
                 return
             if isinstance(answer, Refused) and answer.is_twin:
-                self._membership.on_twin(answer.reason)
+                self._membership.on_duplicate_node(answer.reason)
             leader = self._leader(answer)
             redirects = redirects + 1 if leader else 0
             if leader is None or redirects > REDIRECTS_MAX:
@@ -238,14 +240,14 @@ class Agent:
                 electing = isinstance(answer, Redirect)
                 most_s = POLL_MAX_S if electing else None
                 if address in self._silent:
-                    wait_s = max(began + self._backoff.next_s(CUT_OFF_S) - _now(), 0.0)
+                    wait_s = max(began + self._backoff.next_delay_s(CUT_OFF_S) - _now(), 0.0)
                 else:
-                    wait_s = self._backoff.next_s(most_s)
-                await wait_set(self._hinted, wait_s)
+                    wait_s = self._backoff.next_delay_s(most_s)
+                await wait_for_event(self._hinted, wait_s)
                 self._hinted.clear()
 
     @property
-    def leader(self) -> str:
+    def leader_address(self) -> str:
         """The address of the manager with which the agent has a session now, or ""."""
         return self._manager if self._has_session else ""
 
@@ -265,7 +267,7 @@ class Agent:
             self._hints = list(addresses)
             if self._hints:
                 self._hinted.set()
-        return self.leader
+        return self.leader_address
 
     def _leader(self, answer: Redirect | Refused | None) -> str | None:
         """Return the leader's address from a manager's answer.
@@ -277,7 +279,7 @@ class Agent:
         address = answer.leader.address
         if address in self._silent:
             return address  # the fault may have been in this node's network
-        return None if self._remotes.failed_lately(address, _now()) else address
+        return None if self._remotes.has_failed_recently(address, _now()) else address
 
     async def _one_session(self, address: str) -> Redirect | Refused | None:
         """Run one session with the manager at `address`.
@@ -299,8 +301,8 @@ class Agent:
             if _is_unanswered(error):
                 self._silent.add(address)
             if not (was_silent and address in self._silent):
-                log.info("cannot reach manager %s: %s", address, describe(error))
-            self._remotes.failed(address, _now())
+                log.info("cannot reach manager %s: %s", address, describe_error(error))
+            self._remotes.record_failure(address, _now())
             return None
         try:
             return await self._talk_to(address, stream)
@@ -320,7 +322,7 @@ class Agent:
                 listener=self._membership.state.address,
                 digest=self._networks.digest(),
                 volumes=local.inventory(),
-                volume_report=stack.enter_context(local.reporting()),
+                volume_report=stack.enter_context(local.report_session()),
                 checks_paths=self._paths is not None,
                 drains=self._executor.drains,
             )
@@ -329,15 +331,17 @@ class Agent:
             await run_as_task(session.run(hello))
         except _NewSessionNeeded:
             self._backoff.reset()
-        except Ended as end:
+        except SessionEnded as end:
             log.info("manager %s ended the session: %s", address, end.answer)
             return end.answer
         except (msgspec.MsgspecError, ShoalError, OSError, TimeoutError) as error:
-            log.info("session with manager %s ended: %s", address, describe(error))
+            log.info("session with manager %s ended: %s", address, describe_error(error))
             # A leader closes the session of a node that was frozen, and waits for the next one.
-            is_closed = isinstance(error, StreamClosed) and not isinstance(error, Unanswered)
+            is_closed = isinstance(error, StreamClosed) and not isinstance(
+                error, ManagerUnresponsive
+            )
             if not (is_closed and self._has_session):
-                self._remotes.failed(address, _now())
+                self._remotes.record_failure(address, _now())
         finally:
             self._has_session = False
             stack.close()
@@ -345,8 +349,8 @@ class Agent:
 
     # Methods that sessions call
 
-    async def welcome(self, welcome: Welcome) -> None:
-        self._remotes.worked(self._manager)
+    async def on_welcome(self, welcome: Welcome) -> None:
+        self._remotes.record_success(self._manager)
         self._has_session, self._hints = True, []
         try:
             await self._networks.join(
@@ -360,29 +364,29 @@ class Agent:
         finally:
             # Report the welcome only now, because the code that waits for it uses the cluster's
             # networks at once.
-            self.session_update(welcome)
+            self.on_session_update(welcome)
 
-    async def attach(self, send: Callable[[FromAgentAttach], Awaitable[None]]) -> None:
+    async def sync_attachments(self, send: Callable[[FromAgentAttach], Awaitable[None]]) -> None:
         await self._networks.attachments.run(send)
 
-    def attach_failed(self, message: AttachFailed) -> None:
-        self._networks.attachments.failed(message)
+    def on_attach_failed(self, message: AttachFailed) -> None:
+        self._networks.attachments.on_attach_failed(message)
 
-    def session_update(self, update: SessionUpdate | Welcome) -> None:
+    def on_session_update(self, update: SessionUpdate | Welcome) -> None:
         self._heartbeat_s = update.heartbeat_s
-        self._remotes.update(manager.address for manager in update.managers)
+        self._remotes.set_addresses(manager.address for manager in update.managers)
         self._membership.on_role(update)
 
-    async def apply(self, assign: Assign) -> None:
+    async def apply_assignment(self, assign: Assign) -> None:
         await self._networks.apply(assign.network)
-        self._networks.attachments.applied()
-        self._tasks.apply(assign)
-        self._files.take(assign, self._tasks.all())
+        self._networks.attachments.on_table_change()
+        self._tasks.apply_assignment(assign)
+        self._files.apply_assignment(assign, self._tasks.all())
         if assign.routes:
-            await self._proxy.take(assign.routes)
+            await self._proxy.apply_change(assign.routes)
         self._backoff.reset()
 
-    async def watch(
+    async def watch_for_reconnect(
         self,
         requests: Callable[[], set[type]],
         send: Callable[[WarningsChanged], Awaitable[None]] | None,
@@ -412,25 +416,25 @@ class Agent:
         await self._moved.wait()
         raise _NewSessionNeeded
 
-    def digests(self) -> tuple[str, str]:
+    def state_digests(self) -> tuple[str, str]:
         return self._networks.digest(), self._tasks.digest
 
-    def listed(self) -> tuple[str, ...] | None:
-        return self._networks.listed()
+    def dns_listed_services(self) -> tuple[str, ...] | None:
+        return self._networks.dns_listed_services()
 
-    def proxy_lags(self) -> bool:
+    def is_proxy_lagging(self) -> bool:
         return self._proxy.lags
 
     def log_sender(
         self, request: LogRequest, send: Callable[[LogChunk | LogEnd], Awaitable[None]]
     ) -> LogSender:
-        return LogSender(request, self._executor, self._tasks.started, send)
+        return LogSender(request, self._executor, self._tasks.wait_started, send)
 
-    async def usage(self, task_ids: tuple[str, ...]) -> UsageReport:
+    async def usage_report(self, task_ids: tuple[str, ...]) -> UsageReport:
         tasks = await self._tasks.usage(task_ids)
         return UsageReport(at_ns=int(_now() * 1e9), tasks=tasks)
 
-    async def check_paths(
+    async def check_connectivity(
         self, check: PathCheck, send: Callable[[PathReport], Awaitable[None]]
     ) -> None:
         if self._paths is not None:
@@ -444,9 +448,9 @@ class Agent:
     async def report_volumes(
         self, hello: Hello, welcome: Welcome, send: Callable[[VolumesChanged], Awaitable[None]]
     ) -> None:
-        await self._local_volumes.report(hello.volumes, send, welcome.takes_volume_reports)
+        await self._local_volumes.report_changes(hello.volumes, send, welcome.takes_volume_reports)
 
-    async def volume_request(
+    async def handle_volume_request(
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]
     ) -> None:
         await self._local_volumes.serve(request, send)

@@ -24,29 +24,36 @@ from common.model.task import (
     Resources,
     Task,
 )
-from common.model.task_template import SERVICE, Context, context, expand, expand_source, within
-from common.numbers import is_number
-from worker.agent.task_secrets import wanted
-from worker.engine.config.device_requests import mapping
-from worker.engine.model.container import InMemoryFile
-from worker.network.local.api_view import BRIDGE
+from common.model.task_template import (
+    SERVICE,
+    TemplateContext,
+    build_template_context,
+    expand,
+    expand_mount_source,
+    shared_budget,
+)
+from common.numbers import is_whole_number
+from worker.agent.task_secrets import required_files
+from worker.engine.config.device_requests import parse_device_mapping
+from worker.engine.model.container import TmpfsFile
+from worker.network.local.api_json import BRIDGE
 from worker.network.model import ISOLATED, Attachment, HostPort
-from worker.volumes.cluster_volumes import Mounted
+from worker.volumes.cluster_volumes import MountedVolume
 
-_NONE: Mapping[str, Mounted] = {}
+_NONE: Mapping[str, MountedVolume] = {}
 # A host in a command: http://HOST, USER@HOST, -h HOST, --host=HOST, or HOST:PORT
 _HOST = re.compile(r"""(?://|@|\s-h\s?|\s--host[=\s])["']?([\w.-]+)|[\s"']([\w.-]+):\d""")
 _ID_MAX = 2**32 - 1  # of users and groups
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The arguments with which the engine creates a task's container."""
 
     name: str
     body: ContainerCreate
     attachments: tuple[Attachment, ...] | None  # None: use the network mode in `body`
     host_ports: tuple[HostPort, ...]
-    files: tuple[InMemoryFile, ...] = ()
+    files: tuple[TmpfsFile, ...] = ()
 
 
 def container_spec(task: Task) -> ContainerSpec:
@@ -65,8 +72,10 @@ def stop_grace_s(task: Task, default_s: float) -> float:
     return spec.stop_grace_period / SECOND
 
 
-@within(SERVICE)
-def plan(task: Task, node: NodeDescription, volumes: Mapping[str, Mounted] = _NONE) -> Plan:
+@shared_budget(SERVICE)
+def container_plan(
+    task: Task, node: NodeDescription, volumes: Mapping[str, MountedVolume] = _NONE
+) -> ContainerPlan:
     """Return the configuration for the container of `task` on this node.
 
     `volumes` are the task's cluster volumes, by their paths in the container. Raises Invalid,
@@ -74,8 +83,8 @@ def plan(task: Task, node: NodeDescription, volumes: Mapping[str, Mounted] = _NO
     """
     spec = container_spec(task)
     _refuse_unsupported(spec, node)
-    names = context(task, node)
-    on_host = any(wish.target == "host" for wish in task.spec.networks)
+    names = build_template_context(task, node)
+    on_host = any(attachment.target == "host" for attachment in task.spec.networks)
     body = ContainerCreate(
         hostname=expand(spec.hostname, names),
         user=spec.user,
@@ -92,26 +101,26 @@ def plan(task: Task, node: NodeDescription, volumes: Mapping[str, Mounted] = _NO
         stop_timeout=_whole_seconds(spec.stop_grace_period),
         host_config=_host(task, spec, names, "host" if on_host else "default", volumes),
     )
-    return Plan(
+    return ContainerPlan(
         name=task.name or task.id,
         body=body,
         attachments=None if on_host else _attachments(task),
         host_ports=() if on_host else _host_ports(task),
         files=tuple(
-            InMemoryFile(path, _owner(path, target.uid), _owner(path, target.gid), target.mode)
-            for _, target, path in wanted(task)
+            TmpfsFile(path, _owner(path, target.uid), _owner(path, target.gid), target.mode)
+            for _, target, path in required_files(task)
         ),
     )
 
 
 def _owner(path: str, text: str) -> int:
-    if text and not (is_number(text) and int(text) <= _ID_MAX):
+    if text and not (is_whole_number(text) and int(text) <= _ID_MAX):
         raise Invalid(f"file {path}: uid or gid {text[:40]!r} is not a number up to {_ID_MAX}")
     return int(text or 0)
 
 
 def _refuse_unsupported(spec: ContainerSpec, node: NodeDescription) -> None:
-    if missing := sorted(spec.rights - set(node.service_rights)):
+    if missing := sorted(spec.required_privileges - set(node.service_rights)):
         raise Forbidden(
             f"services may not use {missing[0]} on node {node.hostname}: add it to service_rights "
             "in the node's settings to allow it"
@@ -138,9 +147,9 @@ def _labels(task: Task, spec: ContainerSpec) -> dict[str, str]:
 def _host(
     task: Task,
     spec: ContainerSpec,
-    names: Context,
+    names: TemplateContext,
     network_mode: str,
-    volumes: Mapping[str, Mounted],
+    volumes: Mapping[str, MountedVolume],
 ) -> HostConfig:
     resources = task.spec.resources or ResourceRequirements()
     limits, reserved = resources.limits or Resources(), resources.reservations or Resources()
@@ -158,7 +167,8 @@ def _host(
         cap_add=spec.capability_add or None,
         cap_drop=spec.capability_drop or None,
         privileged=spec.privileged,
-        devices=(*map(mapping, spec.devices), *_blocks(spec.mounts, names, volumes)) or None,
+        devices=(*map(parse_device_mapping, spec.devices), *_blocks(spec.mounts, names, volumes))
+        or None,
         security_opt=security_options(spec.privileges or {}) or None,
         init=spec.init,
         sysctls=spec.sysctls or None,
@@ -183,7 +193,7 @@ def _default_oom_score(task: Task, spec: ContainerSpec, *resources: Resources) -
     """
     has_data = any(mount.type != "tmpfs" and not mount.read_only for mount in spec.mounts)
     is_sized = any(one.memory_bytes for one in resources)
-    return 0 if has_data or is_sized or routes.is_proxy(task) else 300
+    return 0 if has_data or is_sized or routes.is_proxy_task(task) else 300
 
 
 def _memory_and_swap(resources: ResourceRequirements) -> int:
@@ -192,13 +202,13 @@ def _memory_and_swap(resources: ResourceRequirements) -> int:
     return 0 if swap is None or limits is None else -1 if swap < 0 else limits.memory_bytes + swap
 
 
-def _is_block(mount: Mount, volumes: Mapping[str, Mounted]) -> bool:
+def _is_block(mount: Mount, volumes: Mapping[str, MountedVolume]) -> bool:
     found = volumes.get(mount.target)
     return found is not None and found.is_block
 
 
 def _blocks(
-    mounts: Iterable[Mount], names: Context, volumes: Mapping[str, Mounted]
+    mounts: Iterable[Mount], names: TemplateContext, volumes: Mapping[str, MountedVolume]
 ) -> Iterator[DeviceMapping]:
     """Yield the task's cluster volumes that are block devices, as devices of the container."""
     for mount in mounts:
@@ -210,7 +220,7 @@ def _blocks(
             )
 
 
-def _mount(mount: Mount, names: Context, volumes: Mapping[str, Mounted]) -> Mount:
+def _mount(mount: Mount, names: TemplateContext, volumes: Mapping[str, MountedVolume]) -> Mount:
     target = expand(mount.target, names)
     if mount.target in volumes:
         source, only = volumes[mount.target].path, mount.read_only
@@ -225,7 +235,10 @@ def _mount(mount: Mount, names: Context, volumes: Mapping[str, Mounted]) -> Moun
         options = options or VolumeOptions()
         options = replace(options, labels={STACK: stack} | options.labels)
     return replace(
-        mount, source=expand_source(mount.source, names), target=target, volume_options=options
+        mount,
+        source=expand_mount_source(mount.source, names),
+        target=target,
+        volume_options=options,
     )
 
 
@@ -238,7 +251,7 @@ def _checked_hosts(task: Task, spec: ContainerSpec) -> Iterator[str]:
     if not (called := {(one or other).lower() for one, other in _HOST.findall(command)}):
         return
     called -= {name.lower() for line in spec.hosts for name in line.split()[1:]}
-    aliases = {wish.target: wish.aliases for wish in task.spec.networks}
+    aliases = {attachment.target: attachment.aliases for attachment in task.spec.networks}
     for network in task.networks_attachments:
         for name in (task.service_annotations.name, *aliases.get(network.network_id, ())):
             if name.lower() in called and network.addresses:
@@ -275,10 +288,10 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
         )
         for attachment in task.networks_attachments
     ]
-    asked = any(wish.target == BRIDGE for wish in task.spec.networks)
+    asked = any(requested.target == BRIDGE for requested in task.spec.networks)
     # A route does not take the bridge from a service that has no other network.
     is_alone = not asked and all(item.network_id == routes.NETWORK_ID for item in found)
-    is_alone &= not routes.is_proxy(task)
+    is_alone &= not routes.is_proxy_task(task)
     # The network bridge needs the role admin, so a stack gets only the way out by naming none.
     is_isolated = is_alone and bool(task.stack)
     is_isolated |= not asked and _is_entered_by_its_node(task)

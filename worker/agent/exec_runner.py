@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from common.errors import ShoalError, describe
+from common.errors import ShoalError, describe_error
 from common.protocol.dispatcher import ToAgent
 from common.protocol.exec import (
     CREDIT,
@@ -22,7 +22,7 @@ from common.protocol.exec import (
 Send = Callable[[FromAgentExec], Awaitable[None]]
 
 
-class NotStarted(ShoalError):
+class ExecStartFailed(ShoalError):
     """The command could not be started. `exit_code` is 126 or 127, as in a shell."""
 
     def __init__(self, message: str, exit_code: int) -> None:
@@ -58,12 +58,12 @@ Start = Callable[[ExecRequest], Awaitable[Process]]
 class ExecRunner:
     """Runs the command that a client requested.
 
-    `take` receives the client's input and other messages.
+    `on_message` receives the client's input and other messages.
     """
 
     def __init__(self, request: ExecRequest, start: Start, send: Send) -> None:
         self._request = request
-        self._piece = request.piece
+        self._piece = request.max_chunk_size
         self._start = start
         self._send = send
         self._credit = asyncio.Semaphore(CREDIT)
@@ -71,7 +71,7 @@ class ExecRunner:
         self._size = 0, 0
         self._resized = asyncio.Event()
 
-    def take(self, message: ToAgent) -> None:
+    def on_message(self, message: ToAgent) -> None:
         """Handle a message from the client.
 
         Input beyond the permitted amount is dropped, so that a manager cannot fill this node's
@@ -93,12 +93,12 @@ class ExecRunner:
         """
         try:
             process = await self._start(self._request)
-        except NotStarted as error:
+        except ExecStartFailed as error:
             await self._output(1, f"{error}\r\n".encode())
             await self._end(error.exit_code)
             return
         except (ShoalError, OSError) as error:
-            await self._end(None, describe(error))
+            await self._end(None, describe_error(error))
             return
         try:
             await self._transfer(process)
@@ -116,7 +116,7 @@ class ExecRunner:
                     await self._output(stream, data[begin : begin + self._piece])
             try:
                 code = await process.exit_code()
-            except NotStarted as error:
+            except ExecStartFailed as error:
                 code, failure = error.exit_code, str(error)
             except ShoalError as error:  # the engine forgets the exit codes of old commands
                 failure = str(error)

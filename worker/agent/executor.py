@@ -17,47 +17,46 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from common.apart import calculate
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import ResourceAccess
+from common.config import GenericResourceConfig
+from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound
 from common.model import project_mounts, route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
-from common.model.task_template import effort
+from common.model.task_template import estimate_render_cost
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config, routed_ports
-from worker.agent.api_sockets import TARGET, ApiSockets
-from worker.agent.drain import drain
-from worker.agent.exec_clients import RunClients
-from worker.agent.exec_runner import NotStarted, Process
-from worker.agent.exec_transfers import start_transfer
-from worker.agent.node_paths import adapt_mounts
+from worker.agent.connection_draining import drain_connections
+from worker.agent.copy_and_port_forward import start_transfer
+from worker.agent.exec_runner import ExecStartFailed, Process
+from worker.agent.one_off_clients import OneOffRunClients
 from worker.agent.project_mounts import ProjectMounts
+from worker.agent.task_api_sockets import TARGET, TaskApiSockets
 from worker.agent.task_images import TaskImages
-from worker.agent.task_secrets import TaskFiles, wanted
+from worker.agent.task_secrets import TaskSecrets, required_files
 from worker.agent.task_states import ObservedContainer, VolumeUser
+from worker.agent.well_known_mounts import adapt_mounts
 from worker.engine.config.device_requests import add_assigned_resources
 from worker.engine.exec import ExecConfig, ExecFailed
-from worker.engine.logs import options
-from worker.engine.logs.archive import LogArchive
-from worker.engine.logs.logs import LogQuery
-from worker.engine.stdio import NullStdio, Pipes
-from worker.lasting_failures import LastingFailures
-from worker.proxy import container as proxy_container
-from worker.proxy import log_lines
+from worker.engine.logs import driver_options
+from worker.engine.logs.container_logs import LogQuery
+from worker.engine.logs.task_log_archive import LogArchive
+from worker.engine.stdio import ExecStdio, NullStdio
+from worker.failure_warnings import PersistentFailures
+from worker.proxy import haproxy_container, log_filter
+from worker.proxy.http_status_check import BadResponse
 from worker.proxy.node_proxy import NodeProxy
-from worker.proxy.status_check import BadResponse
 from worker.volumes.cluster_volumes import ClusterVolumes
 
 if TYPE_CHECKING:
     from worker.engine.engine import Engine
     from worker.engine.model.container import Container
-    from worker.images.image_service import Images
-    from worker.images.registry.layer_fetcher import Peers
+    from worker.images.image_service import ImageService
+    from worker.images.registry.peer_layer_fetcher import LayerPeers
     from worker.network.model import HostPort
 
 
@@ -79,15 +78,15 @@ class Executor(Protocol):
 
     drains: bool  # whether `stop` lets a task answer its last requests; otherwise the leader waits
 
-    def tasks(self) -> list[str]:
+    def task_ids(self) -> list[str]:
         """Return the ids of the tasks that have a container on this node."""
         ...
 
-    def observe(self, task_id: str) -> ObservedContainer | None:
+    def container_state(self, task_id: str) -> ObservedContainer | None:
         """Return the current state of the task's container, or None without a container."""
         ...
 
-    async def changed(self, task_id: str, seen: ObservedContainer) -> None:
+    async def wait_changed(self, task_id: str, seen: ObservedContainer) -> None:
         """Wait until the container's state differs from `seen`, or the container is removed."""
         ...
 
@@ -103,7 +102,7 @@ class Executor(Protocol):
         """Make the task's image and volumes available on this node."""
         ...
 
-    async def gather(self, task: Task) -> None:
+    async def wait_dependencies(self, task: Task) -> None:
         """Wait until the secrets, configs and volumes of the task are available on this node."""
         ...
 
@@ -111,7 +110,7 @@ class Executor(Protocol):
         """Create the task's container."""
         ...
 
-    async def try_start(self, task: Task) -> None:
+    async def check_startable(self, task: Task) -> None:
         """Raise the error with which `start` would fail, as far as it can be known beforehand."""
         ...
 
@@ -122,12 +121,12 @@ class Executor(Protocol):
         """
         ...
 
-    async def open_routes(self, task: Task) -> str:
+    async def open_routed_ports(self, task: Task) -> str:
         """Let proxies reach the routed ports of the running task. Return why they cannot, or ""."""
         ...
 
-    async def check_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
-        """Try the task's routes (`worker/proxy/status_check.py`). Raises Unavailable."""
+    async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+        """Try the task's routes (`worker/proxy/http_status_check.py`). Raises Unavailable."""
         ...
 
     async def stop(self, task: Task) -> None:
@@ -138,7 +137,7 @@ class Executor(Protocol):
         """
         ...
 
-    async def release(self, task_id: str) -> None:
+    async def release_project_files(self, task_id: str) -> None:
         """After a task's end, give the other users of its volumes their project files back.
 
         Failures are only logged.
@@ -168,8 +167,8 @@ class Executor(Protocol):
     async def exec(self, request: ExecRequest) -> Process:
         """Run a command in the container.
 
-        Raises NotStarted if the command cannot be started, Conflict if the container does not run,
-        and NotFound if there is no container.
+        Raises ExecStartFailed if the command cannot be started, Conflict if the container does not
+        run, and NotFound if there is no container.
         """
         ...
 
@@ -182,16 +181,16 @@ class EngineExecutor:
     def __init__(
         self,
         engine: "Engine",
-        images: "Images",
+        images: "ImageService",
         describe: Callable[[], NodeDescription],
-        files: TaskFiles,
+        files: TaskSecrets,
         volumes: ClusterVolumes,
         *,
         stop_grace_s: float = 10.0,
-        access: Mapping[str, ResourceAccess] | None = None,
-        peers: "Callable[[Task], Awaitable[Peers | None]]",
+        access: Mapping[str, GenericResourceConfig] | None = None,
+        peers: "Callable[[Task], Awaitable[LayerPeers | None]]",
         proxy: NodeProxy,
-        sockets: ApiSockets,
+        sockets: TaskApiSockets,
         project_directory: Path,
         is_backend: Callable[[str], bool] = lambda task_id: False,
         download: Callable[[BackupDownload], Process] | None = None,
@@ -205,7 +204,7 @@ class EngineExecutor:
         """
         self._engine = engine
         self._images = TaskImages(images)
-        self._runs = RunClients(engine)
+        self._runs = OneOffRunClients(engine)
         self._describe = describe
         self._files = files
         self._volumes = volumes
@@ -220,28 +219,28 @@ class EngineExecutor:
         self._archive = archive
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
-        self._failed_stops = LastingFailures()
+        self._failed_stops = PersistentFailures()
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning if a container still runs after many attempts to stop it."""
         for task_id in list(self._failed_stops.since):
-            if (container := self._find(task_id)) is None or not container.live:
+            if (container := self._find(task_id)) is None or not container.has_process:
                 self._failed_stops.clear(task_id)
         return self._failed_stops.warnings
 
-    def tasks(self) -> list[str]:
+    def task_ids(self) -> list[str]:
         self._containers = {
-            container.task: container.id
+            container.task_id: container.id
             for container in self._engine.list(all=True)
-            if container.task
+            if container.task_id
         }
         return list(self._containers)
 
-    def observe(self, task_id: str) -> ObservedContainer | None:
+    def container_state(self, task_id: str) -> ObservedContainer | None:
         container = self._find(task_id)
         return None if container is None else _seen(container)
 
-    async def changed(self, task_id: str, seen: ObservedContainer) -> None:
+    async def wait_changed(self, task_id: str, seen: ObservedContainer) -> None:
         container = self._find(task_id)
         if container is not None:
             await self._engine.wait_for(container.id, lambda c: _seen(c) != seen)
@@ -249,7 +248,7 @@ class EngineExecutor:
     def writes_remote_volume(self, task_id: str) -> bool:
         own = self._find(task_id)
         return own is not None and any(
-            (volume := self._engine.volumes.record(point.name)) is None
+            (volume := self._engine.volumes.get_record(point.name)) is None
             or volume.driver != "local"
             or bool(volume.options)
             for point in own.record.mounts
@@ -263,8 +262,8 @@ class EngineExecutor:
             VolumeUser(
                 volume=point.name,
                 name=other.name,
-                task_id=other.task,
-                live=other.live,
+                task_id=other.task_id,
+                live=other.has_process,
                 stopping=other.current.manually_stopped,
             )
             for other in (self._engine.list(all=True) if names else ())
@@ -275,41 +274,43 @@ class EngineExecutor:
     async def pull(self, task: Task) -> None:
         image = container_config.container_spec(task).image
         if image == routes.NODE_HAPROXY:
-            await self._images.ensure_empty(image)
+            await self._images.ensure_scratch_image(image)
         else:
-            auth = self._files.credentials(task)
-            await self._images.ensure(image, auth, lambda: self._peers(task), task.stack)
+            auth = self._files.registry_auth(task)
+            await self._images.ensure_pulled(image, auth, lambda: self._peers(task), task.stack)
             await self._check_image(task)
-        if project_mounts.of(task.spec.container_spec):
-            await self._files.ready(task, archives=True)
-        await self._volumes.ready(task)
-        await self._runs.wait(task)
+        if project_mounts.from_spec(task.spec.container_spec):
+            await self._files.wait_ready(task, archives=True)
+        await self._volumes.wait_until_mounted(task)
+        await self._runs.wait_for_client(task)
 
     async def _check_image(self, task: Task) -> None:
         container = container_config.container_spec(task)
         if container.restricted_image:
-            auth = self._files.credentials(task)
-            await self._images.check_right(container.image, auth, task.stack)
+            auth = self._files.registry_auth(task)
+            await self._images.check_access(container.image, auth, task.stack)
 
-    async def gather(self, task: Task) -> None:
-        await self._files.ready(task)
-        await self._volumes.ready_again(task)
-        if routes.is_proxy(task):
-            await self._proxy.ready()
+    async def wait_dependencies(self, task: Task) -> None:
+        await self._files.wait_ready(task)
+        await self._volumes.wait_until_remounted(task)
+        if routes.is_proxy_task(task):
+            await self._proxy.wait_ready()
 
     async def create(self, task: Task) -> None:
-        given = task, self._describe(), self._volumes.places(task)
-        plan = await calculate(effort(task.spec), lambda: container_config.plan(*given))
-        body = self._runs.configured(task, adapt_mounts(plan.body, self._sockets))
-        if routes.is_proxy(task):
-            await run_in_thread_shielded(self._proxy.control.prepare)
-            body = proxy_container.confined(body, self._proxy.control.directory)
+        given = task, self._describe(), self._volumes.mounts_for_task(task)
+        plan = await run_cpu_bound(
+            estimate_render_cost(task.spec), lambda: container_config.container_plan(*given)
+        )
+        body = self._runs.with_client_stdio(task, adapt_mounts(plan.body, self._sockets))
+        if routes.is_proxy_task(task):
+            await run_in_thread_shielded(self._proxy.control.prepare_directory)
+            body = haproxy_container.haproxy_container_config(body, self._proxy.control.directory)
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)
-            body = self._sockets.mounted(task.id, body)
+            body = self._sockets.with_socket_mount(task.id, body)
         await self._check_image(task)  # again, because its tag may have moved since the pull
-        if project_mounts.of(task.spec.container_spec):
-            body = await self._projects.stage(task, body, self._files.archives(task))
+        if project_mounts.from_spec(task.spec.container_spec):
+            body = await self._projects.stage_files(task, body, self._files.project_archives(task))
         try:
             created = await self._engine.create(
                 add_assigned_resources(body, task.assigned_generic_resources, self._access),
@@ -322,12 +323,12 @@ class EngineExecutor:
         except Conflict:
             # The container's name is taken, perhaps by this task's own container: if an earlier
             # call of this method was cancelled, the engine has still created the container.
-            self.tasks()
+            self.task_ids()
             if self._find(task.id) is None:
                 raise
         else:
             self._known[task.id] = created
-            if rights := container_config.container_spec(task).rights:
+            if rights := container_config.container_spec(task).required_privileges:
                 told = {
                     "task": task.name,
                     "rights": ",".join(sorted(rights)),
@@ -335,20 +336,24 @@ class EngineExecutor:
                 }
                 log.info("created a container with special privileges for a service", extra=told)
 
-    async def try_start(self, task: Task) -> None:
+    async def check_startable(self, task: Task) -> None:
         # A trial costs a process. Once is enough for all replicas, and restarts need none.
         if self._proven.get(task.service_id) != _what_starts(task):
-            mounts = project_mounts.of(task.spec.container_spec)
-            unfilled = [project_mounts.clean_target(m.target) for m in mounts if m.kind == "volume"]
-            await self._engine.try_start(await self._filled(task), unfilled)
+            mounts = project_mounts.from_spec(task.spec.container_spec)
+            unfilled = [
+                project_mounts.normalize_target(m.target) for m in mounts if m.kind == "volume"
+            ]
+            await self._engine.dry_run_start(await self._filled(task), unfilled)
             self._prove(task)
 
     async def start(self, task: Task) -> tuple[str, ...]:
         container = await self._filled(task)
-        start = functools.partial(self._runs.start, task, container)
-        async with self._projects.starting(self._engine.find(container)) as kept:
-            if routes.is_proxy(task):
-                await self._proxy.start(start, lambda: bool((c := self._find(task.id)) and c.live))
+        start = functools.partial(self._runs.start_container, task, container)
+        async with self._projects.populate_volumes(self._engine.find(container)) as kept:
+            if routes.is_proxy_task(task):
+                await self._proxy.start(
+                    start, lambda: bool((c := self._find(task.id)) and c.has_process)
+                )
             else:
                 await start()
         self._prove(task)
@@ -368,48 +373,54 @@ class EngineExecutor:
         container = self._must_find(task.id)
         for point in self._engine.find(container).record.mounts:
             if point.type == "volume" and not point.anonymous:
-                await self._engine.volumes.protect(point.name)
-        if wanted(task):
-            await self._engine.fill(container, await self._files.contents(task, self._describe()))
+                await self._engine.volumes.protect_from_prune(point.name)
+        if required_files(task):
+            await self._engine.write_tmpfs_files(
+                container, await self._files.file_contents(task, self._describe())
+            )
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)  # a reboot has removed it
-            await self._engine.files.link(container, SOCKET, TARGET)
+            await self._engine.files.create_symlink(container, SOCKET, TARGET)
         return container
 
-    async def open_routes(self, task: Task) -> str:
-        container, own = self._find(task.id), routed_ports.route_address(task)
-        ports = route_label.ports(task.service_annotations.labels)
+    async def open_routed_ports(self, task: Task) -> str:
+        container, own = self._find(task.id), routed_ports.proxy_network_address(task)
+        ports = route_label.target_ports(task.service_annotations.labels)
         if not (ports and own and container and container.sandbox):
             return ""
-        runtime = self._engine.runtimes.path(container.host_config.runtime)
+        runtime = self._engine.runtimes.binary_path(container.host_config.runtime)
         if os.path.basename(runtime) not in _KERNEL_SOCKETS:
             return ""
         netns = container.sandbox.netns
-        return await read_in_thread(routed_ports.open_ports, container.pid, netns, own.ip, ports)
+        return await read_in_thread(
+            routed_ports.make_ports_reachable, container.pid, netns, own.ip, ports
+        )
 
-    async def check_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
-        if (own := routed_ports.route_address(task)) is None:
+    async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+        if (own := routed_ports.proxy_network_address(task)) is None:
             return None
-        return await self._proxy.check_status(task, str(own.ip), has_failed=has_failed)
+        return await self._proxy.check_http_status(task, str(own.ip), has_failed=has_failed)
 
     async def stop(self, task: Task) -> None:
         container = self._find(task.id)
         grace_s = container_config.stop_grace_s(task, self._stop_grace_s)
         is_balanced = task.networks_attachments or self._is_backend(task.id)
         if is_balanced and not task.desired_state.to_run and container and container.pid:
-            await drain(container.pid, routed_ports.route_address(task), grace_s)
+            await drain_connections(
+                container.pid, routed_ports.proxy_network_address(task), grace_s
+            )
         try:
             await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
         except Exception as error:
-            self._failed_stops.failed(f"cannot stop task {task.id}", error, task.id)
+            self._failed_stops.record_failure(f"cannot stop task {task.id}", error, task.id)
             raise
 
-    async def release(self, task_id: str) -> None:
+    async def release_project_files(self, task_id: str) -> None:
         if (container := self._find(task_id)) is not None:
-            await self._projects.release(container)
+            await self._projects.on_task_ended(container)
 
     async def remove(self, task_id: str) -> None:
-        await self.release(task_id)
+        await self.release_project_files(task_id)
         container = self._find(task_id)
         if container is not None:
             await self._archive_log(container)
@@ -427,19 +438,23 @@ class EngineExecutor:
         service_id, name = (
             labels.get(f"com.docker.swarm.{key}") for key in ("service.id", "task.name")
         )
-        if service_id and name and options.readable(container.host_config.log_config):
-            await self._archive.keep(service_id, name, container.id)
+        if (
+            service_id
+            and name
+            and driver_options.supports_reading(container.host_config.log_config)
+        ):
+            await self._archive.archive_log(service_id, name, container.id)
 
     async def archived_logs(self, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         if self._archive is None:
             return
-        for name in await self._archive.find(request.archive_of, request.since_ns):
+        for name in await self._archive.find_tasks(request.archive_of, request.since_ns):
             task_id = name.rpartition(".")[2]
             if task_id in request.task_ids and self._find(task_id):
                 continue  # its removal is not finished
             read = functools.partial(self._archive.read, request.archive_of, name)
             query, is_proxy = _log_query(task_id, request), name.startswith(f"{routes.PROXY}.")
-            lines = log_lines.without_noise(read, query) if is_proxy else read(query)
+            lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
             async with contextlib.aclosing(lines):
                 async for line in lines:
                     yield LogLine(task_id=task_id, task_name=name, **msgspec.structs.asdict(line))
@@ -447,9 +462,12 @@ class EngineExecutor:
     async def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         id, query = self._must_find(task_id), _log_query(task_id, request)
         record = self._engine.find(id).record
-        details, read = options.details(record), functools.partial(self._engine.streams.logs, id)
+        details, read = (
+            driver_options.format_log_details(record),
+            functools.partial(self._engine.streams.logs, id),
+        )
         is_proxy = (record.config.labels or {}).get("com.docker.swarm.service.name") == routes.PROXY
-        lines = log_lines.without_noise(read, query) if is_proxy else read(query)
+        lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
         async with contextlib.aclosing(lines) as open_lines:  # type: ignore[type-var]
             async for line in open_lines:
                 yield LogLine(
@@ -499,13 +517,13 @@ class EngineExecutor:
             pipes = await self._engine.execs.start(exec_id, request.tty, request.detach)
         except ExecFailed as error:
             code: int = self._engine.execs.inspect(exec_id)["ExitCode"]
-            raise NotStarted(str(error), code) from error
+            raise ExecStartFailed(str(error), code) from error
         return _EngineProcess(self._engine, exec_id, pipes or NullStdio(()), detached=pipes is None)
 
     @property
     def _known(self) -> dict[str, str]:
         if self._containers is None:
-            self.tasks()
+            self.task_ids()
         assert self._containers is not None
         return self._containers
 
@@ -529,7 +547,7 @@ class _EngineProcess:
     """A command that the engine runs, as a `Process` (exec_runner.py)."""
 
     def __init__(
-        self, engine: "Engine", exec_id: str, stdio: Pipes | NullStdio, *, detached: bool
+        self, engine: "Engine", exec_id: str, stdio: ExecStdio | NullStdio, *, detached: bool
     ) -> None:
         self._engine = engine
         self._exec_id = exec_id
@@ -541,7 +559,7 @@ class _EngineProcess:
         self.close = stdio.hang_up
 
     async def resize(self, rows: int, columns: int) -> None:
-        if isinstance(self._stdio, Pipes):
+        if isinstance(self._stdio, ExecStdio):
             self._stdio.resize(rows, columns)
 
     async def exit_code(self) -> int | None:
@@ -592,8 +610,8 @@ def _seen(container: "Container") -> ObservedContainer:
         error=container.current.error if has_run else container.error,
         health=container.health,
         failed_check=_last_check(container) if container.health == "unhealthy" else "",
-        node_address=container.node_address,
-        ports=open_ports(container.sandbox.host_ports if container.sandbox else ()),
+        node_address=container.bridge_address,
+        ports=host_port_status(container.sandbox.host_ports if container.sandbox else ()),
         image_volumes=tuple(
             path[:_PATH_MAX] for path in sorted(container.record.config.volumes or ())[:_PATHS_MAX]
         ),
@@ -612,7 +630,7 @@ def _last_check(container: "Container") -> str:
     return text[-CHECK_MAX:] if text else f"the check ended with exit code {last.exit_code}"
 
 
-def has_path(engine: "Engine", path: str) -> bool:
+def is_host_path_in_use(engine: "Engine", path: str) -> bool:
     """Whether a running container uses the file, directory or device at `path` of this node."""
     return any(
         any(point.source == path for point in container.record.mounts)
@@ -621,7 +639,7 @@ def has_path(engine: "Engine", path: str) -> bool:
     )
 
 
-def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
+def host_port_status(opened: Iterable["HostPort"]) -> PortStatus:
     """Return the open ports of a task that are published in host mode.
 
     A port that is open for both IPv4 and IPv6 is listed once.

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 
 from common.errors import ShoalError
 from common.protocol.layer_peers import ImagePeer, ImagePeers, ImagePeersRequest
-from worker.agent.timing import BRIEF_S
+from worker.agent.polling import BRIEF_S
 
 
-class ImagePeerDirectory:
+class ImagePeerLookup:
     """Asks the managers which nodes have an image, and receives the answers.
 
     `send` sends a message to the manager of the current session. Without a session, `send` is None.
@@ -19,7 +19,7 @@ class ImagePeerDirectory:
         self.send: Callable[[ImagePeersRequest], Awaitable[None]] | None = None
         self._waiting: dict[str, asyncio.Future[tuple[ImagePeer, ...]]] = {}
 
-    async def of(self, task_id: str) -> tuple[ImagePeer, ...]:
+    async def peers_for_task(self, task_id: str) -> tuple[ImagePeer, ...]:
         """Return the nodes that may have the task's image; none if no answer comes in time."""
         if self.send is None:
             return ()
@@ -34,7 +34,7 @@ class ImagePeerDirectory:
         finally:
             self._waiting.pop(task_id, None)
 
-    def take(self, said: ImagePeers) -> None:
+    def on_reply(self, said: ImagePeers) -> None:
         answer = self._waiting.get(said.task_id)
         if answer is not None and not answer.done():
             answer.set_result(said.nodes)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from common.errors import ShoalError, describe
+from common.errors import ShoalError, describe_error
 from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogLine, LogRequest, ToAgent
 from worker.agent.executor import Executor
 
@@ -47,7 +47,7 @@ class LogSender:
         self._moved = asyncio.Condition()
         self._is_read = False
 
-    def take(self, message: ToAgent) -> None:
+    def on_message(self, message: ToAgent) -> None:
         """Handle a message of the manager about this request."""
         if isinstance(message, LogCredit):
             for _ in range(min(message.chunks, CREDIT_MAX)):
@@ -70,7 +70,7 @@ class LogSender:
                     async for line in old:
                         await self._put(line)
             except OSError as error:
-                errors.append(describe(error))
+                errors.append(describe_error(error))
         async with asyncio.TaskGroup() as group:
             for task_id in self._request.task_ids:
                 group.create_task(self._read(task_id, errors))
@@ -83,7 +83,7 @@ class LogSender:
             if self._request.follow:  # to follow a log, first wait until its container has started
                 is_there = await self._started(task_id)
             else:
-                is_there = self._executor.observe(task_id) is not None
+                is_there = self._executor.container_state(task_id) is not None
             if not is_there:
                 return  # without a container, there are no lines and no error
             request = self._request
@@ -96,7 +96,7 @@ class LogSender:
                 async for line in lines:
                     await self._put(line)
         except (ShoalError, OSError) as error:
-            errors.append(describe(error))
+            errors.append(describe_error(error))
 
     async def _put(self, line: LogLine) -> None:
         async with self._moved:

@@ -14,15 +14,15 @@ from typing import Any
 from common.clock import Clock
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign, task_fingerprint
-from common.protocol.endpoint_table import Digest
+from common.protocol.endpoint_table import SetDigest
 from common.protocol.task_usage import TaskUsage
-from common.protocol.timing import WORK_S
+from common.protocol.timeouts import WORK_S
 from worker.agent.executor import Executor
-from worker.agent.reporter import Reporter, is_unsettled, may_wait
+from worker.agent.status_reporter import StatusReporter, can_batch_status, is_in_transition
 from worker.agent.task_db import TaskDatabase
-from worker.agent.task_manager import TaskManager, remove_leftover
+from worker.agent.task_manager import TaskManager, remove_orphaned_container
 from worker.agent.volume_fence import VolumeFence
-from worker.engine.slots import Slots
+from worker.engine.concurrency_limit import ConcurrencyLimit
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class NodeTasks:
         *,
         has_leader: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Prepare to run tasks; `begin` starts this.
+        """Prepare to run tasks; `resume_stored_tasks` starts this.
 
         - `task_db`: path of the task database.
         - `boot_id` is different after each reboot of the machine. After a reboot, the containers
@@ -57,7 +57,7 @@ class NodeTasks:
           start takes more than `WORK_S` seconds, it does not count any more: a plugin may hang.
         - `has_leader`: whether the node has a session. If not, it restarts ended tasks itself.
         """
-        self.reporter = Reporter()
+        self.reporter = StatusReporter()
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
@@ -65,13 +65,13 @@ class NodeTasks:
         self._boot_id = boot_id
         self._starts_max = starts or 2 * (os.cpu_count() or 1)
         # Limits for simultaneous starts, by the volume drivers that the tasks use.
-        self._starts: dict[frozenset[str], Slots] = {}
+        self._starts: dict[frozenset[str], ConcurrencyLimit] = {}
         self._task_managers: dict[str, TaskManager] = {}  # by task id
         self._fence = VolumeFence(executor, self._assigned)
         # The newest work for each task, which waits for earlier work for the same task.
         self._running: dict[str, asyncio.Task[None]] = {}
         self._fingerprints: dict[str, tuple[str, str]] = {}
-        self._digest = Digest()
+        self._digest = SetDigest()
         # Set when a manager has sent this node's tasks, or after `OFFLINE_START_S` seconds. Before
         # that, no container is started.
         self._may_start = asyncio.Event()
@@ -81,9 +81,9 @@ class NodeTasks:
     @property
     def digest(self) -> str:
         """The digest of the assigned tasks, to compare with the manager's."""
-        return self._digest.text
+        return self._digest.hex
 
-    async def begin(self, group: asyncio.TaskGroup) -> None:
+    async def resume_stored_tasks(self, group: asyncio.TaskGroup) -> None:
         """Continue the tasks in the database. Their running containers are kept.
 
         All work runs in `group`.
@@ -92,9 +92,9 @@ class NodeTasks:
         entries, facts = await self._database.open()
         rebooted = bool(self._boot_id) and facts.get(_BOOT, self._boot_id) != self._boot_id
         if self._boot_id:
-            self._database.put_fact(_BOOT, self._boot_id)
+            self._database.put_metadata(_BOOT, self._boot_id)
         for entry in entries:
-            self.reporter.note(entry.task.id, entry.status)
+            self.reporter.record(entry.task.id, entry.status)
             self._run_task(entry.task, entry.status, revive=rebooted)
         self._background = [
             group.create_task(self._start_without_manager(), name="offline start"),
@@ -102,7 +102,10 @@ class NodeTasks:
         ]
 
     async def remove_all(self) -> None:
-        """Remove all tasks and their containers. Then end the work that `begin` has started."""
+        """Remove all tasks and their containers.
+
+        Then end the work that `resume_stored_tasks` has started.
+        """
         for task_id in list(self._task_managers):
             self._drop(task_id)
         await asyncio.gather(*self._running.values())
@@ -114,7 +117,7 @@ class NodeTasks:
         self._group = None
         await self._database.close()
 
-    def apply(self, assign: Assign) -> None:
+    def apply_assignment(self, assign: Assign) -> None:
         """Add, change and remove tasks as a manager has requested."""
         if assign.complete:
             self._keep_only({task.id for task in assign.tasks})
@@ -130,7 +133,7 @@ class NodeTasks:
         return [task_manager.task for task_manager in self._task_managers.values()]
 
     def unfinished(self) -> list[Task] | None:
-        """Return the tasks that have not ended, or None before `begin` has read the database.
+        """Return the tasks that have not ended, or None before `resume_stored_tasks` has run.
 
         An ended task counts until the leader has seen its end, because its successor may need the
         same image and volumes. Without a leader, this can take long.
@@ -143,13 +146,13 @@ class NodeTasks:
             if not one.status.state.has_ended or one.task.desired_state <= TaskState.RUNNING
         ]
 
-    async def started(self, task_id: str) -> bool:
+    async def wait_started(self, task_id: str) -> bool:
         """Wait until a task's container has started, or will not start any more.
 
         Return False if the task has no container, or is not assigned to this node.
         """
         task_manager = self._task_managers.get(task_id)
-        return task_manager is not None and await task_manager.started()
+        return task_manager is not None and await task_manager.wait_started()
 
     async def usage(self, task_ids: tuple[str, ...]) -> tuple[TaskUsage, ...]:
         """Return the CPU and memory use of those tasks in `task_ids` that run on this node."""
@@ -168,7 +171,7 @@ class NodeTasks:
         """Remove all tasks except those with an id in `wanted`, and containers without a task."""
         for task_id in [id for id in self._task_managers if id not in wanted]:
             self._drop(task_id)
-        for task_id in self._executor.tasks():
+        for task_id in self._executor.task_ids():
             if task_id not in wanted and task_id not in self._running:
                 self._remove_container(task_id)
 
@@ -180,7 +183,7 @@ class NodeTasks:
         else:
             task_manager.update(task)
             if _is_outdated(task.status, task_manager.status):
-                self.reporter.note(task.id, task_manager.status)
+                self.reporter.record(task.id, task_manager.status)
         self._database.put(task_manager.task, task_manager.status)
 
     def _run_task(self, task: Task, status: TaskStatus, *, revive: bool = False) -> TaskManager:
@@ -201,7 +204,7 @@ class NodeTasks:
         self._run_in_order(task.id, task_manager.run)
         return task_manager
 
-    def _slots(self, task: Task) -> Slots:
+    def _slots(self, task: Task) -> ConcurrencyLimit:
         """Return the object that limits how many tasks like this one start at the same time.
 
         Tasks with the same volume drivers share a limit, so that a driver that hangs does not delay
@@ -211,13 +214,13 @@ class NodeTasks:
         drivers = container.volume_drivers if container is not None else frozenset()
         if task.volumes:
             drivers |= {_CLUSTER}
-        return self._starts.setdefault(drivers, Slots(WORK_S, self._starts_max))
+        return self._starts.setdefault(drivers, ConcurrencyLimit(WORK_S, self._starts_max))
 
     def _drop(self, task_id: str) -> None:
         """Remove a task that is no longer assigned to this node."""
         self._update_digest(task_id, None)
-        self.reporter.drop(task_id)
-        self._database.drop(task_id)
+        self.reporter.forget_task(task_id)
+        self._database.delete_task(task_id)
         task_manager = self._task_managers.pop(task_id, None)
         if task_manager is not None:
             task_manager.remove()
@@ -225,7 +228,7 @@ class NodeTasks:
     def _remove_container(self, task_id: str) -> None:
         """Remove the container of a task that is not assigned to this node."""
         log.info("removing the container of task %s, which is not assigned here", task_id)
-        self._run_in_order(task_id, lambda: remove_leftover(task_id, self._executor))
+        self._run_in_order(task_id, lambda: remove_orphaned_container(task_id, self._executor))
 
     def _run_in_order(self, task_id: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `work` for a task as soon as earlier work for the same task has ended."""
@@ -250,11 +253,11 @@ class NodeTasks:
         if task.id not in self._task_managers:
             return
         self._database.put(task, status)
-        waits = may_wait(task, status) and any(
-            one.task.service_id == task.service_id and is_unsettled(one.task, one.status)
+        waits = can_batch_status(task, status) and any(
+            one.task.service_id == task.service_id and is_in_transition(one.task, one.status)
             for one in reversed(self._task_managers.values())
         )
-        self.reporter.note(task.id, status, waits=waits)
+        self.reporter.record(task.id, status, waits=waits)
 
 
 def _is_outdated(known: TaskStatus, own: TaskStatus) -> bool:

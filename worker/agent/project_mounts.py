@@ -24,19 +24,19 @@ from msgspec.structs import replace
 from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.disk import files
 from common.disk.remove_tree import remove_tree
-from common.errors import ShoalError, describe
+from common.errors import ShoalError, describe_error
 from common.model import project_mounts
 from common.model.container import ContainerCreate
 from common.model.mounts import Mount
-from common.model.project_mounts import ProjectFile, ProjectMount, clean_target
+from common.model.project_mounts import ProjectFile, ProjectMount, normalize_target
 from common.model.task import Task
-from worker.agent import project_copies
+from worker.agent import project_file_copies
 from worker.engine.model.container import Container, MountPoint
-from worker.volumes import project_sync
+from worker.volumes import project_file_sync
 
 if TYPE_CHECKING:
     from worker.engine.engine import Engine
-    from worker.images.image_service import Images
+    from worker.images.image_service import ImageService
 
 _VOLUMES = "volumes"
 _KEPT_MAX, _PATH_MAX = 10, 512  # of a task's kept files, because each status is stored with them
@@ -52,7 +52,7 @@ class _VolumeFiles(msgspec.Struct, frozen=True):
 class ProjectMounts:
     """The project mounts of all tasks. Tasks without any cost no work on the disk."""
 
-    def __init__(self, directory: Path, engine: "Engine", images: "Images") -> None:
+    def __init__(self, directory: Path, engine: "Engine", images: "ImageService") -> None:
         self._directory = directory
         self._engine = engine
         self._images = images
@@ -66,30 +66,32 @@ class ProjectMounts:
         async with self._loading:
             if self._staged is None:
                 found = await read_in_thread(lambda: {p.name for p in self._directory.glob("*")})
-                used = {container.task for container in self._engine.list(all=True)}
+                used = {container.task_id for container in self._engine.list(all=True)}
                 for task_id in found - used:
                     await run_in_thread_shielded(remove_tree, self._directory / task_id)
                 self._staged = found & used
             return self._staged
 
-    async def stage(
+    async def stage_files(
         self, task: Task, body: ContainerCreate, archives: Mapping[str, bytes]
     ) -> ContainerCreate:
         """Write the task's files to the disk, and return `body` with the mounts of its copies.
 
         `archives` has the data of secrets by name. No volume changes yet: an old task may use it.
         """
-        mounts, host = project_mounts.of(task.spec.container_spec), body.host_config
+        mounts, host = project_mounts.from_spec(task.spec.container_spec), body.host_config
         image, directory = self._images.get(body.image), self._directory / task.id
         layers, user = self._images.lower_dirs(image.id), body.user or image.config.user
         (await self._load()).add(task.id)
         with _errors("prepare the paths of the project"):
-            owner = await read_in_thread(project_copies.find_user, layers, user)
+            owner = await read_in_thread(project_file_copies.resolve_uid_gid, layers, user)
             # In a user namespace, only the mounts of volumes translate ids.
-            on_host = self._engine.host_owner(host, *owner)
+            on_host = self._engine.host_uid_gid(host, *owner)
             await run_in_thread_shielded(_write, directory, mounts, archives, owner, on_host)
             for path in task.new_directories:
-                await run_in_own_thread(partial(project_copies.make_host_directory, path, on_host))
+                await run_in_own_thread(
+                    partial(project_file_copies.make_host_directory, path, on_host)
+                )
         copies = (
             Mount(type="bind", source=f"{directory}/{n}", target=m.target, read_only=m.read_only)
             for n, m in enumerate(mounts)
@@ -98,31 +100,31 @@ class ProjectMounts:
         return replace(body, host_config=replace(host, mounts=(*(host.mounts or ()), *copies)))
 
     @contextlib.asynccontextmanager
-    async def starting(self, container: Container) -> AsyncIterator[tuple[str, ...]]:
+    async def populate_volumes(self, container: Container) -> AsyncIterator[tuple[str, ...]]:
         """Put a task's files into its volumes. Start its container within this context.
 
         Yield the value of `TaskStatus.kept_files`.
         """
-        if container.task not in await self._load():
+        if container.task_id not in await self._load():
             yield ()
             return
-        self._starting[container.task] = container
+        self._starting[container.task_id] = container
         try:
             wanted, kept = await self._read(container), []
             for point in _volume_points(container, wanted):
                 async with self._locks.setdefault(point.name, asyncio.Lock()):
                     kept += await self._sync(point, wanted)
-            own = self._directory / container.task
+            own = self._directory / container.task_id
             await run_in_own_thread(
-                partial(project_copies.make_mount_points, own, container.record)
+                partial(project_file_copies.make_mount_points, own, container.record)
             )
             yield tuple(path[:_PATH_MAX] for path in kept[:_KEPT_MAX])
         finally:
-            del self._starting[container.task]
+            del self._starting[container.task_id]
 
-    async def release(self, ended: Container) -> None:
+    async def on_task_ended(self, ended: Container) -> None:
         """Give the volumes of a task that has ended the files of the tasks that still run."""
-        if ended.task not in await self._load():
+        if ended.task_id not in await self._load():
             return
         for name in sorted({point.name for point in ended.record.mounts if point.type == "volume"}):
             try:
@@ -130,7 +132,7 @@ class ProjectMounts:
                     for point, wanted in reversed(await self._latest_users(name, ended)):
                         await self._sync(point, wanted)
             except ShoalError as error:
-                log.warning("volume %s keeps the files of task %s: %s", name, ended.task, error)
+                log.warning("volume %s keeps the files of task %s: %s", name, ended.task_id, error)
 
     async def _latest_users(
         self, volume: str, ended: Container
@@ -140,7 +142,7 @@ class ProjectMounts:
         running = sorted(self._engine.list(), key=lambda one: one.current.started_at)
         for other in reversed([*running, *self._starting.values()]):
             has_volume = any(point.name == volume for point in other.record.mounts)
-            if other is ended or other.task not in staged or not has_volume:
+            if other is ended or other.task_id not in staged or not has_volume:
                 continue
             wanted = await self._read(other)
             for point in _volume_points(other, wanted):
@@ -158,7 +160,7 @@ class ProjectMounts:
             staged.discard(task_id)
 
     async def _read(self, container: Container) -> _VolumeFiles:
-        path = self._directory / container.task / _VOLUMES
+        path = self._directory / container.task_id / _VOLUMES
         with _errors("read the files of the project"):
             return msgspec.msgpack.decode(await read_in_thread(path.read_bytes), type=_VolumeFiles)
 
@@ -169,9 +171,9 @@ class ProjectMounts:
         mounted = {p.subpath for one in users for p in one.record.mounts if p.name == point.name}
         owner = (0, 0) if point.read_only else wanted.owner
         with _errors(f"copy the files of the project into volume {point.name}"):
-            async with volumes.held((point.name,), "project files"):
+            async with volumes.keep_mounted((point.name,), "project files"):
                 kept = await run_in_thread_shielded(
-                    project_sync.sync,
+                    project_file_sync.sync,
                     volumes.path(point.name),
                     point.subpath,
                     given,
@@ -202,10 +204,10 @@ def _write(
     for number, mount in enumerate(mounts):
         given = project_mounts.unpack([archives[name] for name in mount.secrets])
         if mount.kind == "volume":
-            by_target[clean_target(mount.target)] = given
+            by_target[normalize_target(mount.target)] = given
         elif mount.kind == "copy":
-            tree = project_sync.tree_of(given)
-            project_copies.write(directory / str(number), tree.get("", tree), on_host)
+            tree = project_file_sync.build_file_tree(given)
+            project_file_copies.write_entry(directory / str(number), tree.get("", tree), on_host)
     files.replace(directory / _VOLUMES, msgspec.msgpack.encode(_VolumeFiles(owner, by_target)))
     files.sync_directory(directory.parent)
 
@@ -215,4 +217,4 @@ def _errors(action: str) -> Iterator[None]:
     try:
         yield
     except (OSError, msgspec.DecodeError) as error:
-        raise ShoalError(f"cannot {action}: {describe(error)}") from error
+        raise ShoalError(f"cannot {action}: {describe_error(error)}") from error

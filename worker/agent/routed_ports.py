@@ -9,20 +9,20 @@ from pathlib import Path
 
 from common.model import routes
 from common.model.task import Task
-from worker.agent import sockets
-from worker.agent.sockets import Socket
-from worker.network.sandbox.route_redirect import redirect
-from worker.network.sandbox.rules import RESOLVER
-from worker.proxy import port_wait
+from worker.agent import proc_net_sockets
+from worker.agent.proc_net_sockets import SocketEntry
+from worker.network.sandbox.nft_rules import RESOLVER
+from worker.network.sandbox.proxy_dnat import redirect_proxy_traffic
+from worker.proxy import not_listening_status
 
 
-def route_address(task: Task) -> IPv4Interface | None:
+def proxy_network_address(task: Task) -> IPv4Interface | None:
     """Return the task's address on the network of the proxies, or None."""
     found = (one for one in task.networks_attachments if one.network_id == routes.NETWORK_ID)
     return next((IPv4Interface(one.addresses[0]) for one in found if one.addresses), None)
 
 
-def ways(servers: Iterable[Socket], own: IPv4Address) -> dict[int, IPv4Address]:
+def listen_addresses(servers: Iterable[SocketEntry], own: IPv4Address) -> dict[int, IPv4Address]:
     """Return for each port that proxies can use the address at which its server listens.
 
     That is `own` for a server that listens at all addresses.
@@ -36,21 +36,21 @@ def ways(servers: Iterable[Socket], own: IPv4Address) -> dict[int, IPv4Address]:
     return found
 
 
-def open_ports(pid: int, netns: str, own: IPv4Address, ports: Collection[int]) -> str:
+def make_ports_reachable(pid: int, netns: str, own: IPv4Address, ports: Collection[int]) -> str:
     """Make `ports` of a container reachable at `own`. Return why one is not, or "".
 
     `pid` is the container's process, and `netns` the path of its network namespace. This function
     blocks.
     """
     try:
-        servers = sockets.servers(Path(f"/proc/{pid}/net"))
-        found = ways(servers, own)
+        servers = proc_net_sockets.listening_sockets(Path(f"/proc/{pid}/net"))
+        found = listen_addresses(servers, own)
         elsewhere = {port: address for port, address in found.items() if address != own}
         if elsewhere.keys() & ports:
-            redirect(netns, own, elsewhere)
+            redirect_proxy_traffic(netns, own, elsewhere)
     except OSError as error:
         return f"the node cannot open the routed ports: {error}"
     if closed := [port for port in ports if port not in found]:
         others = {str(one) for one in servers if str(one.address) != RESOLVER}
-        return port_wait.reason(min(closed), others)
+        return not_listening_status.not_listening_message(min(closed), others)
     return ""

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk import stored
+from common.disk import state_files
 from common.model.task import Task, TaskStatus
-from common.protocol.timing import RETRY_MAX_S
+from common.protocol.timeouts import RETRY_MAX_S
 
 log = logging.getLogger(__name__)
 
@@ -28,13 +28,13 @@ CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 # SQLite's errors for a file with invalid contents. Other errors may be temporary, such as those for
 # a full disk, a lock or too many open files.
 _DAMAGE = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
-_TROUBLE = (sqlite3.Error, OSError, ValueError)  # msgspec raises ValueErrors for invalid data
+_DB_ERRORS = (sqlite3.Error, OSError, ValueError)  # msgspec raises ValueErrors for invalid data
 _encoder = msgspec.msgpack.Encoder()
 _task = msgspec.msgpack.Decoder(Task)
 _status = msgspec.msgpack.Decoder(TaskStatus)
 
 
-class Entry(msgspec.Struct, frozen=True):
+class StoredTask(msgspec.Struct, frozen=True):
     """A task as last assigned by a manager, with its last reported state."""
 
     task: Task
@@ -44,13 +44,14 @@ class Entry(msgspec.Struct, frozen=True):
 class TaskDatabase:
     """The SQLite file with this node's tasks.
 
-    Call `open` once to read it, and `put`, `drop` and `put_fact` for changes. `run` writes them.
+    Call `open` once to read it, and `put`, `delete_task` and `put_metadata` for changes. `run`
+    writes them.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._db: sqlite3.Connection | None = None
-        self._entries: dict[str, Entry | None] = {}  # changes to write; None deletes the task
+        self._entries: dict[str, StoredTask | None] = {}  # changes to write; None deletes the task
         self._facts: dict[str, str] = {}
         self._news = asyncio.Event()
         # Two callers may each have a thread that uses the file. This lock keeps the file
@@ -58,7 +59,7 @@ class TaskDatabase:
         self._in_use = threading.Lock()
         self._ended = False
 
-    async def open(self) -> tuple[list[Entry], dict[str, str]]:
+    async def open(self) -> tuple[list[StoredTask], dict[str, str]]:
         """Return all stored tasks and facts, such as the machine's boot id.
 
         If the file is corrupt, or has the format of another release, it is renamed and replaced by
@@ -69,25 +70,25 @@ class TaskDatabase:
         try:
             try:
                 return await run_in_thread_shielded(self._open)
-            except _TROUBLE as error:
+            except _DB_ERRORS as error:
                 await run_in_thread_shielded(self._close)
                 if not _is_damage(error):
                     raise
                 await run_in_thread_shielded(self._put_aside, error)
                 return await run_in_thread_shielded(self._open)
-        except _TROUBLE as error:
+        except _DB_ERRORS as error:
             log.error("cannot read the task database %s: %s", self._path, error)
             return [], {}
 
     def put(self, task: Task, status: TaskStatus) -> None:
-        self._entries[task.id] = Entry(task, status)
+        self._entries[task.id] = StoredTask(task, status)
         self._news.set()
 
-    def drop(self, task_id: str) -> None:
+    def delete_task(self, task_id: str) -> None:
         self._entries[task_id] = None
         self._news.set()
 
-    def put_fact(self, name: str, value: str) -> None:
+    def put_metadata(self, name: str, value: str) -> None:
         self._facts[name] = value
         self._news.set()
 
@@ -112,7 +113,7 @@ class TaskDatabase:
         except BaseException as error:
             self._entries = entries | self._entries
             self._facts = facts | self._facts
-            if not isinstance(error, _TROUBLE):
+            if not isinstance(error, _DB_ERRORS):
                 raise
             log.error("cannot write the task database %s: %s", self._path, error)
             return False
@@ -124,7 +125,7 @@ class TaskDatabase:
         self._ended = True
         await run_in_thread_shielded(self._close)
 
-    def _open(self) -> tuple[list[Entry], dict[str, str]]:
+    def _open(self) -> tuple[list[StoredTask], dict[str, str]]:
         with self._in_use:
             return ([], {}) if self._ended else self._read(self._connect())
 
@@ -139,9 +140,9 @@ class TaskDatabase:
         self._db = db
         return db
 
-    def _read(self, db: sqlite3.Connection) -> tuple[list[Entry], dict[str, str]]:
+    def _read(self, db: sqlite3.Connection) -> tuple[list[StoredTask], dict[str, str]]:
         entries = [
-            Entry(_task.decode(task), _status.decode(status))
+            StoredTask(_task.decode(task), _status.decode(status))
             for task, status in db.execute("SELECT task, status FROM tasks ORDER BY id")
         ]
         return entries, dict(db.execute("SELECT name, value FROM facts"))
@@ -149,7 +150,7 @@ class TaskDatabase:
     def _put_aside(self, error: Exception) -> None:
         """Rename the corrupt database, and the write-ahead log with its newest changes."""
         wal, index = (self._path.with_name(self._path.name + end) for end in ("-wal", "-shm"))
-        aside = stored.put_aside(
+        aside = state_files.quarantine(
             self._path,
             error,
             "The tasks of this node keep running, and its managers send them again.",
@@ -159,13 +160,13 @@ class TaskDatabase:
             wal.rename(aside.with_name(aside.name + "-wal"))
         index.unlink(missing_ok=True)  # SQLite creates it again from the write-ahead log
 
-    def _write(self, entries: dict[str, Entry | None], facts: dict[str, str]) -> None:
+    def _write(self, entries: dict[str, StoredTask | None], facts: dict[str, str]) -> None:
         with self._in_use:
             if not self._ended:
                 self._put_all(self._db or self._connect(), entries, facts)
 
     def _put_all(
-        self, db: sqlite3.Connection, entries: dict[str, Entry | None], facts: dict[str, str]
+        self, db: sqlite3.Connection, entries: dict[str, StoredTask | None], facts: dict[str, str]
     ) -> None:
         with db:
             db.executemany(

@@ -11,17 +11,17 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from common.docker.image_reference import Reference, is_shared, parse
+from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
 from common.reasons import Reason
-from worker.agent.timing import BRIEF_S
-from worker.images.store.manifest import platform
+from worker.agent.polling import BRIEF_S
+from worker.images.store.manifest import parse_platform
 from worker.images.store.singleflight import SingleFlight
 
 if TYPE_CHECKING:
-    from worker.images.image_service import Images
-    from worker.images.registry.layer_fetcher import Peers
+    from worker.images.image_service import ImageService
+    from worker.images.registry.peer_layer_fetcher import LayerPeers
     from worker.images.store.image import Image
 
 ANSWER_S = 5.0  # how long a task waits for the digest of a tag
@@ -29,7 +29,7 @@ ANSWER_S = 5.0  # how long a task waits for the digest of a tag
 # SLOW_FOR_S. Otherwise, each step of a rolling update would wait again.
 SLOW_FOR_S = 60.0
 
-FindPeers = Callable[[], Awaitable["Peers | None"]]
+FindPeers = Callable[[], Awaitable["LayerPeers | None"]]
 
 log = logging.getLogger(__name__)
 
@@ -37,13 +37,13 @@ log = logging.getLogger(__name__)
 class TaskImages:
     """Pulls the images of tasks. Tasks that start together share their requests for a tag."""
 
-    def __init__(self, images: "Images") -> None:
+    def __init__(self, images: "ImageService") -> None:
         self._images = images
         self._lookups: SingleFlight[str] = SingleFlight()
         self._pulls: SingleFlight[None] = SingleFlight()
         self._slow_until: dict[str, float] = {}  # by registry, in the event loop's time
 
-    async def ensure(
+    async def ensure_pulled(
         self, name: str, auth: RegistryAuth | None, peers: FindPeers, stack: str = ""
     ) -> None:
         """Pull the image `name` if this node lacks it, or if its tag has moved.
@@ -68,7 +68,7 @@ class TaskImages:
         key = f"{name} {hash(auth)}"
         try:
             digest = await self._lookups.run(key, lambda _: self._digest(tag, auth), _no_progress)
-            if is_foreign or tag.with_digest(digest).familiar not in image.repo_digests:
+            if is_foreign or tag.with_digest(digest).familiar_name not in image.repo_digests:
                 await self._pulls.run(f"{key} {digest}", pull, _no_progress)
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
@@ -78,19 +78,19 @@ class TaskImages:
 
         `pull --platform` gives such an image the tag and the digest of the whole index.
         """
-        if is_shared(name) or image.platform.rank(platform()) is not None:
+        if is_shared_image(name) or image.platform.match_rank(parse_platform()) is not None:
             return False
-        return len(self._images.record(image.id).manifests) > 1
+        return len(self._images.get_record(image.id).manifests) > 1
 
-    async def check_right(self, name: str, auth: RegistryAuth | None, stack: str) -> None:
+    async def check_access(self, name: str, auth: RegistryAuth | None, stack: str) -> None:
         """Raise Forbidden unless `stack` may use this node's image `name`. Raises NotFound."""
         image = self._images.get(name)
-        if is_shared(name) or self._images.record(image.id).is_open_to(stack):
+        if is_shared_image(name) or self._images.get_record(image.id).is_accessible_to(stack):
             return  # access to shared images was already checked by the managers
         own, reason = "", "no registry is known to have it"
         with contextlib.suppress(Invalid):
             own = parse(name).repository
-        sources = (parse(one) for one in image.repo_digests if not is_shared(one))
+        sources = (parse(one) for one in image.repo_digests if not is_shared_image(one))
         # The task's own repository comes last, because its error helps most.
         for source in sorted(sources, key=lambda one: one.repository == own):
             login = auth if source.repository == own else None
@@ -100,7 +100,7 @@ class TaskImages:
                 is_own = source.repository == own
                 reason = str(error) if is_own else "it came from another repository"
             else:
-                await self._images.admit(image.id, source, login, stack)
+                await self._images.record_pull_access(image.id, source, login, stack)
                 return
         raise Forbidden(
             f"this node got image {name} with a login, and stack {stack} has not proved its right "
@@ -109,7 +109,7 @@ class TaskImages:
             reason=Reason.REGISTRY_DENIED,
         )
 
-    async def ensure_empty(self, name: str) -> None:
+    async def ensure_scratch_image(self, name: str) -> None:
         """Create an empty image under this name, unless the node has it."""
         try:
             self._images.on_use(self._images.get(name).id)
@@ -122,7 +122,7 @@ class TaskImages:
         limit_s = BRIEF_S if tag.host in self._slow_until else ANSWER_S
         try:
             async with asyncio.timeout(limit_s):
-                return await self._images.digest(tag, auth)
+                return await self._images.remote_digest(tag, auth)
         except TimeoutError:
             self._slow_until.setdefault(tag.host, now + SLOW_FOR_S)
             raise Unavailable(f"registry {tag.host} did not answer within {limit_s:g} s") from None
@@ -138,7 +138,7 @@ def registry_tag(name: str, image: "Image") -> Reference | None:
         tag = parse(name)
     except Invalid:
         return None
-    if tag.digest or tag.familiar not in image.repo_tags:
+    if tag.digest or tag.familiar_name not in image.repo_tags:
         return None
     known = any(parse(one).repository == tag.repository for one in image.repo_digests)
     return tag if known else None

@@ -15,29 +15,36 @@ from typing import Any
 
 import msgspec
 
-from common import volume_wait
+from common import volume_wait_status
 from common.asyncio_tasks import race
 from common.clock import Clock
-from common.errors import PortTaken, ShoalError, Unavailable, describe, reason_of
+from common.errors import PortTaken, ShoalError, Unavailable, describe_error, error_reason_code
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
-from common.protocol.timing import retries
+from common.protocol.timeouts import retry_backoff
 from common.reasons import NO_CAUSE, Cause, Reason
-from common.waiting import at_most, wait_set
-from worker.agent import response_wait
+from common.waiting import at_most, wait_for_event
+from worker.agent import error_grace_period
 from worker.agent.executor import Executor
 from worker.agent.local_restart import restart_delay_s
-from worker.agent.task_states import ObservedContainer, Step, ending, exit_reason, moved, next_step
-from worker.agent.timing import HANGS_S, poll, poll_s
+from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
+from worker.agent.task_states import (
+    ObservedContainer,
+    TaskStep,
+    exit_reason,
+    final_task_state,
+    has_container_changed,
+    next_step,
+)
 from worker.agent.volume_fence import VolumeFence
-from worker.engine.slots import Slots
-from worker.proxy import port_wait
+from worker.engine.concurrency_limit import ConcurrencyLimit
+from worker.proxy import not_listening_status
 
 log = logging.getLogger(__name__)
 
 TRIES = 4  # number of attempts at an operation that fails with Unavailable
 RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be longer
-_STEPS_TO_START = (Step.PREPARE, Step.REPORT_READY, Step.START)
+_STEPS_TO_START = (TaskStep.PREPARE, TaskStep.REPORT_READY, TaskStep.START)
 
 
 class TaskManager:
@@ -51,7 +58,7 @@ class TaskManager:
         task: Task,
         status: TaskStatus,
         executor: Executor,
-        starts: Slots,
+        starts: ConcurrencyLimit,
         clock: Clock,
         report: Callable[[Task, TaskStatus], None],
         *,
@@ -109,8 +116,8 @@ class TaskManager:
             # A power cut has taken the last status from the disk, or the task was restarted without
             # a leader. A job must not run twice, but one that has already started again is not
             # stopped halfway.
-            seen = self._executor.observe(task.id)
-            if seen is None or not seen.live or task.desired_state is TaskState.RUNNING:
+            seen = self._executor.container_state(task.id)
+            if seen is None or not seen.is_live or task.desired_state is TaskState.RUNNING:
                 self.status = task.status
                 self._stopping.set()
         self._note_desired_state()
@@ -125,32 +132,32 @@ class TaskManager:
         self._started.set()
         self._news.set()
 
-    async def started(self) -> bool:
+    async def wait_started(self) -> bool:
         """Wait for the start of the task's container, or for the task's end or removal.
 
         Return False if the task has no container.
         """
         await self._started.wait()
-        return self._executor.observe(self.task.id) is not None
+        return self._executor.container_state(self.task.id) is not None
 
     async def run(self) -> None:
         while not self._removed:
             self._news.clear()
-            seen = self._executor.observe(self.task.id)
+            seen = self._executor.container_state(self.task.id)
             step = next_step(
                 self.status.state,
                 self.task.desired_state,
                 seen,
                 revive=self._revive,
-                moved=moved(self.status, seen, self._boot_id),
+                moved=has_container_changed(self.status, seen, self._boot_id),
             )
             # After a reboot, a container that has run before is still to be started.
-            is_started = seen is not None and seen.state != "created" and step is not Step.START
+            is_started = seen is not None and seen.state != "created" and step is not TaskStep.START
             if is_started or self.status.state.has_ended:
                 self._started.set()
-            if step is Step.WAIT and self.status.state.has_ended and not self._is_released:
+            if step is TaskStep.WAIT and self.status.state.has_ended and not self._is_released:
                 self._is_released = True
-                await self._executor.release(self.task.id)
+                await self._executor.release_project_files(self.task.id)
             if step in _STEPS_TO_START and not self._may_start.is_set():
                 await self._unless(self._news, self._may_start.wait())
                 continue
@@ -162,46 +169,46 @@ class TaskManager:
 
     # The steps of the task
 
-    async def _do(self, step: Step, seen: ObservedContainer | None) -> None:
+    async def _do(self, step: TaskStep, seen: ObservedContainer | None) -> None:
         match step:
-            case Step.ACCEPT:
+            case TaskStep.ACCEPT:
                 self._set_state(TaskState.ACCEPTED, "accepted", seen)
-            case Step.PREPARE:
+            case TaskStep.PREPARE:
                 await self._prepare()
-            case Step.REPORT_READY:
+            case TaskStep.REPORT_READY:
                 await self._report_ready(seen)
-            case Step.START:
+            case TaskStep.START:
                 await self._start(seen)
-            case Step.REPORT_RUNNING:
+            case TaskStep.REPORT_RUNNING:
                 assert seen is not None
                 await self._report_running(seen)
-            case Step.WAIT if seen is not None and (delay_s := self._restart_delay_s()):
+            case TaskStep.WAIT if seen is not None and (delay_s := self._restart_delay_s()):
                 await self._restart_without_leader(seen, delay_s)
-            case Step.WATCH | Step.WAIT if seen is not None:
+            case TaskStep.WATCH | TaskStep.WAIT if seen is not None:
                 if self.status.state is TaskState.READY:
                     self._report_wait(self.task.waits_for, seen)  # the leader holds the task back
-                await self._unless(self._news, self._executor.changed(self.task.id, seen))
-            case Step.WATCH | Step.WAIT:
+                await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+            case TaskStep.WATCH | TaskStep.WAIT:
                 await self._news.wait()
-            case Step.STOP:
+            case TaskStep.STOP:
                 await self._executor.stop(self.task)
-            case Step.STOP_UNHEALTHY:
+            case TaskStep.STOP_UNHEALTHY:
                 await self._executor.stop(self.task)
-                ended = self._executor.observe(self.task.id)
+                ended = self._executor.container_state(self.task.id)
                 said = f": {seen.failed_check}" if seen is not None and seen.failed_check else ""
                 err = f"task: unhealthy container{said}"
                 self._set_state(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
-            case Step.REPORT_SHUTDOWN:
+            case TaskStep.REPORT_SHUTDOWN:
                 self._set_state(TaskState.SHUTDOWN, "shutdown", seen)
-            case Step.REPORT_EXITED:
+            case TaskStep.REPORT_EXITED:
                 assert seen is not None
-                state, err = ending(seen)
+                state, err = final_task_state(seen)
                 message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
                 self._set_state(state, message, seen, err, reason)
-            case Step.REPORT_MISSING:
+            case TaskStep.REPORT_MISSING:
                 err = "task: the container has vanished"
                 self._set_state(TaskState.FAILED, "", None, err, Reason.CRASHED)
-            case Step.REMOVE:
+            case TaskStep.REMOVE:
                 await self._executor.remove(self.task.id)
 
     def _restart_delay_s(self) -> float | None:
@@ -213,7 +220,7 @@ class TaskManager:
     async def _restart_without_leader(self, seen: ObservedContainer, delay_s: float) -> None:
         """Wait for `delay_s`. If there is no leader then, take back the task's end."""
         async with at_most(delay_s):
-            await self._unless(self._news, self._executor.changed(self.task.id, seen))
+            await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
             return
         if self._has_leader() or self._news.is_set():
             return
@@ -243,29 +250,29 @@ class TaskManager:
             self._set_state(TaskState.READY, "prepared", seen)
 
     async def _try_start_once(self) -> None:
-        await self._unless(self._stopping, self._executor.gather(self.task))
-        await self._in_turn(self._executor.try_start, "tried")
+        await self._unless(self._stopping, self._executor.wait_dependencies(self.task))
+        await self._in_turn(self._executor.check_startable, "tried")
 
     async def _start(self, seen: ObservedContainer | None) -> None:
         async def has_changed() -> bool:
-            return self._fence.obstacle(self.task) != reason
+            return self._fence.start_blocker(self.task) != reason
 
-        if reason := self._fence.obstacle(self.task):
+        if reason := self._fence.start_blocker(self.task):
             self._report_wait(reason, seen)
-            await self._unless(self._news, poll(has_changed))
+            await self._unless(self._news, poll_until(has_changed))
             return
         if self.status.state < TaskState.STARTING or self.status.reason is Reason.VOLUME_IN_USE:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
 
     async def _start_once(self) -> None:
-        await self._unless(self._stopping, self._executor.gather(self.task))
+        await self._unless(self._stopping, self._executor.wait_dependencies(self.task))
         await self._in_turn(self._start_if_free, "started")
 
     async def _start_if_free(self, task: Task) -> None:
         """Start the container, unless another one was told to stop while this task had to wait."""
-        if not self._fence.obstacle(task):
-            with self._fence.starting(task.id):
+        if not self._fence.start_blocker(task):
+            with self._fence.mark_starting(task.id):
                 self._kept_files = await self._executor.start(task)
             self._revive = False
 
@@ -273,13 +280,16 @@ class TaskManager:
         """Report that the task runs, unless it has to wait until its program listens.
 
         A health check replaces that wait. A task that has run before waits only after a reboot, and
-        at most `port_wait.LIMIT_S`. It reports nothing meanwhile, as that would bring it requests.
+        at most `not_listening_status.LIMIT_S`. It reports nothing meanwhile, as that would bring it
+        requests.
         """
-        reason = await self._executor.open_routes(self.task)
+        reason = await self._executor.open_routed_ports(self.task)
         now = asyncio.get_running_loop().time()
         self._listen_since = now if self._listen_since is None else self._listen_since
         waited_s = now - self._listen_since
-        is_overdue = waited_s >= port_wait.LIMIT_S or self.status.reason is Reason.NOT_LISTENING
+        is_overdue = (
+            waited_s >= not_listening_status.LIMIT_S or self.status.reason is Reason.NOT_LISTENING
+        )
         is_new = self.status.state is TaskState.STARTING
         is_revived = self.status.boot_id not in ("", self._boot_id)
         if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
@@ -288,11 +298,15 @@ class TaskManager:
             else:
                 self._set_state(TaskState.RUNNING, "started", seen)
             return
-        message, err = (port_wait.OVERDUE, reason) if is_overdue else (port_wait.WAITING, "")
+        message, err = (
+            (not_listening_status.OVERDUE, reason)
+            if is_overdue
+            else (not_listening_status.WAITING, "")
+        )
         if is_new and (message, err) != (self.status.message, self.status.err):
             code = Reason.NOT_LISTENING if is_overdue else Reason.AWAITING_PORT
             self._set_state(TaskState.STARTING, message, seen, err, code)
-        await wait_set(self._news, poll_s(waited_s))
+        await wait_for_event(self._news, poll_interval_s(waited_s))
 
     async def _report_if_answering(self, seen: ObservedContainer) -> None:
         """Report that the task runs, unless it answers worse than those that have the requests."""
@@ -300,12 +314,12 @@ class TaskManager:
         since = self._check_since = now() if self._check_since is None else self._check_since
         has_failed = before is Reason.BAD_RESPONSE
         try:
-            bad = await self._executor.check_status(self.task, has_failed=has_failed)
-            cause = response_wait.cause(bad, now() - since, has_failed=has_failed)
+            bad = await self._executor.check_http_status(self.task, has_failed=has_failed)
+            cause = error_grace_period.not_ready_cause(bad, now() - since, has_failed=has_failed)
         except Unavailable:  # without a proxy, nothing new is known
             is_held = has_failed or before is Reason.AWAITING_RESPONSE
             cause = Cause(before, self.status.err) if is_held else NO_CAUSE
-        if self._executor.observe(self.task.id) != seen:
+        if self._executor.container_state(self.task.id) != seen:
             return
         if not cause:
             self._check_since = None
@@ -313,14 +327,14 @@ class TaskManager:
             return
         if (cause.reason, cause.text) != (before, self.status.err):
             self._set_state(
-                TaskState.STARTING, response_wait.MESSAGE, seen, cause.text, cause.reason
+                TaskState.STARTING, error_grace_period.MESSAGE, seen, cause.text, cause.reason
             )
-        await wait_set(self._news, response_wait.pause_s(now() - since))
+        await wait_for_event(self._news, error_grace_period.retry_delay_s(now() - since))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:
             self._set_state(
-                self.status.state, volume_wait.MESSAGE, seen, reason, Reason.VOLUME_IN_USE
+                self.status.state, volume_wait_status.MESSAGE, seen, reason, Reason.VOLUME_IN_USE
             )
 
     async def _in_turn(self, work: Callable[[Task], Coroutine[Any, Any, None]], done: str) -> None:
@@ -328,7 +342,7 @@ class TaskManager:
 
         If `work` hangs, raises ShoalError. Otherwise, managers would wait for the task forever.
         """
-        async with self._starts.one():
+        async with self._starts.acquire():
             if self._stopping.is_set():
                 return
             try:
@@ -352,10 +366,10 @@ class TaskManager:
                 if attempt == TRIES - 1:
                     raise
                 log.warning("task %s: trying again after: %s", self.task.id, error)
-            if await wait_set(self._stopping, RETRY_S * 2**attempt):
+            if await wait_for_event(self._stopping, RETRY_S * 2**attempt):
                 return
 
-    async def _failed(self, step: Step, error: Exception) -> None:
+    async def _failed(self, step: TaskStep, error: Exception) -> None:
         """Handle the error of a step.
 
         If the step was to stop or remove the container, wait a moment. `run` then tries again.
@@ -363,29 +377,31 @@ class TaskManager:
         """
         if not isinstance(error, ShoalError):
             log.error("task %s: cannot %s", self.task.id, step.value, exc_info=error)
-        text = describe(error)
-        if step in (Step.STOP, Step.STOP_UNHEALTHY, Step.REMOVE):
+        text = describe_error(error)
+        if step in (TaskStep.STOP, TaskStep.STOP_UNHEALTHY, TaskStep.REMOVE):
             log.warning("task %s: cannot %s: %s", self.task.id, step.value, text)
-            await wait_set(self._news, RETRY_S)
+            await wait_for_event(self._news, RETRY_S)
             return
         rejected = self.status.state < TaskState.STARTING or isinstance(error, PortTaken)
         state = TaskState.REJECTED if rejected else TaskState.FAILED
-        self._set_state(state, "", self._executor.observe(self.task.id), text, reason_of(error))
+        self._set_state(
+            state, "", self._executor.container_state(self.task.id), text, error_reason_code(error)
+        )
 
     async def _remove_container(self) -> None:
         """Stop and remove the task's container. Retry until that succeeds."""
-        backoff = retries()
+        backoff = retry_backoff()
         while True:
-            seen = self._executor.observe(self.task.id)
+            seen = self._executor.container_state(self.task.id)
             try:
-                if seen is not None and seen.live:
+                if seen is not None and seen.is_live:
                     await self._executor.stop(self.task)
                 await self._executor.remove(self.task.id)  # without a container, a socket may exist
-                if self._executor.observe(self.task.id) is None:
+                if self._executor.container_state(self.task.id) is None:
                     return
             except Exception as error:  # noqa: BLE001 - keep trying
                 log.warning("task %s: cannot remove its container: %s", self.task.id, error)
-                await asyncio.sleep(backoff.next_s())
+                await asyncio.sleep(backoff.next_delay_s())
 
     # Methods for all steps of a task
 
@@ -401,11 +417,11 @@ class TaskManager:
         if (
             state is TaskState.RUNNING
             and seen is not None
-            and seen.live
+            and seen.is_live
             and seen.health == "healthy"
         ):
             reason = reason or Reason.HEALTHY
-        if state.has_ended or (seen is not None and seen.live):
+        if state.has_ended or (seen is not None and seen.is_live):
             self._revive = False
         if seen is None:
             container, address, ports = before.container_status, "", before.port_status
@@ -422,7 +438,7 @@ class TaskManager:
             reason_code=reason.value,
             container_status=container,
             port_status=ports,
-            node_address=address if seen is not None and seen.live else before.node_address,
+            node_address=address if seen is not None and seen.is_live else before.node_address,
             # Keep the old boot id until the container runs again. If the daemon restarts before
             # that, it still notices that the machine has rebooted.
             boot_id=before.boot_id if self._revive else self._boot_id,
@@ -447,12 +463,12 @@ class TaskManager:
             working.result()  # only now, because its clean-up may fail, too
 
 
-async def remove_leftover(task_id: str, executor: Executor) -> None:
+async def remove_orphaned_container(task_id: str, executor: Executor) -> None:
     """Remove the container of a task that is not assigned here. Retry until that succeeds."""
-    backoff = retries()
-    while executor.observe(task_id) is not None:
+    backoff = retry_backoff()
+    while executor.container_state(task_id) is not None:
         try:
             await executor.remove(task_id)
         except (ShoalError, OSError) as error:
             log.warning("cannot remove the container of task %s: %s", task_id, error)
-            await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(backoff.next_delay_s())

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound
 from common.model.extension_labels import RUN_OF
 from common.model.image import RegistryAuth
@@ -19,14 +19,21 @@ from common.model.node import NodeDescription
 from common.model.project_mounts import ARCHIVES
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.task import CONFIGS, SECRETS, FileTarget, Task
-from common.model.task_template import FILES, Context, context, effort, expand, within
+from common.model.task_template import (
+    FILES,
+    TemplateContext,
+    build_template_context,
+    estimate_render_cost,
+    expand,
+    shared_budget,
+)
 from common.protocol.dispatcher import Assign
-from worker.agent.timing import HANGS_S
+from worker.agent.polling import HANGS_S
 
 _Specs = Mapping[str, SecretSpec | ConfigSpec]  # by id
 
 
-class Wanted(NamedTuple):
+class RequiredFile(NamedTuple):
     """A secret or config that a task needs as a file: the object's id and the file's path."""
 
     id: str
@@ -34,12 +41,12 @@ class Wanted(NamedTuple):
     path: str
 
 
-def wanted(task: Task) -> list[Wanted]:
+def required_files(task: Task) -> list[RequiredFile]:
     """Return the secrets and configs that `task` gets as files, in a fixed order."""
     return [file for file in _needed(task) if not file.target.name.startswith(ARCHIVES)]
 
 
-def _needed(task: Task) -> list[Wanted]:
+def _needed(task: Task) -> list[RequiredFile]:
     """Return all secrets and configs of `task`, with the archives of its project mounts."""
     spec = task.spec.container_spec
     if spec is None:
@@ -47,13 +54,13 @@ def _needed(task: Task) -> list[Wanted]:
     secrets = [(item.secret_id, item.file, SECRETS) for item in spec.secrets]
     configs = [(item.config_id, item.file, CONFIGS) for item in spec.configs]
     return [
-        Wanted(id, file, file.path(directory))
+        RequiredFile(id, file, file.path(directory))
         for id, file, directory in (*secrets, *configs)
         if file is not None
     ]
 
 
-class TaskFiles:
+class TaskSecrets:
     """The secrets, configs and registry credentials that the managers have sent."""
 
     def __init__(self) -> None:
@@ -64,7 +71,7 @@ class TaskFiles:
         self._news = asyncio.Event()
         self._told = asyncio.Event()  # set when a manager has sent the node's tasks
 
-    def take(self, assign: Assign, tasks: Iterable[Task]) -> None:
+    def apply_assignment(self, assign: Assign, tasks: Iterable[Task]) -> None:
         """Store the secrets, configs and credentials in `assign`. Delete those that no task needs.
 
         `tasks` are all tasks of this node.
@@ -92,11 +99,11 @@ class TaskFiles:
             news, self._news = self._news, asyncio.Event()
             news.set()
 
-    def credentials(self, task: Task) -> RegistryAuth | None:
+    def registry_auth(self, task: Task) -> RegistryAuth | None:
         """Return the credentials for pulling the image of `task`, or None."""
         return self._credentials.get(task.id)
 
-    async def ready(self, task: Task, *, archives: bool = False) -> None:
+    async def wait_ready(self, task: Task, *, archives: bool = False) -> None:
         """Wait until the managers have sent all secrets and configs of `task`.
 
         The `archives` of its project mounts are needed only until its container is created.
@@ -104,7 +111,7 @@ class TaskFiles:
         Raises NotFound if the managers cannot get a secret, and Conflict if a file does not arrive
         in time.
         """
-        files = _needed(task) if archives else wanted(task)
+        files = _needed(task) if archives else required_files(task)
         if not self._lacking(files):
             return
         await self._told.wait()
@@ -120,37 +127,37 @@ class TaskFiles:
                 path = lacking[0].path
                 raise Conflict(f"no manager sent the file {path} within {HANGS_S:g} s") from error
 
-    def _lacking(self, files: list[Wanted]) -> list[Wanted]:
+    def _lacking(self, files: list[RequiredFile]) -> list[RequiredFile]:
         return [file for file in files if file.id not in self._found]
 
-    def archives(self, task: Task) -> dict[str, bytes]:
-        """Return the parts of the task's archives by name. Call `ready` first."""
+    def project_archives(self, task: Task) -> dict[str, bytes]:
+        """Return the parts of the task's archives by name. Call `wait_ready` first."""
         return {
             file.target.name.removeprefix(ARCHIVES): self._found[file.id].spec.data
             for file in _needed(task)
             if file.target.name.startswith(ARCHIVES)
         }
 
-    async def contents(self, task: Task, node: NodeDescription) -> list[bytes]:
-        """Return the contents of the task's files in the order of `wanted`.
+    async def file_contents(self, task: Task, node: NodeDescription) -> list[bytes]:
+        """Return the contents of the task's files in the order of `required_files`.
 
-        Templates are filled in. Raises Invalid if that fails. Call `ready` first.
+        Templates are filled in. Raises Invalid if that fails. Call `wait_ready` first.
         """
-        specs = {file.id: self._found[file.id].spec for file in wanted(task)}
+        specs = {file.id: self._found[file.id].spec for file in required_files(task)}
         templates = list(filter(_is_template, specs.values()))
-        steps = effort(task.spec, *templates) if templates else 0
-        return await calculate(steps, lambda: _contents(task, node, specs))
+        steps = estimate_render_cost(task.spec, *templates) if templates else 0
+        return await run_cpu_bound(steps, lambda: _contents(task, node, specs))
 
 
 def _is_template(spec: SecretSpec | ConfigSpec) -> bool:
     return spec.templating is not None and bool(spec.templating.name)
 
 
-@within(FILES)
+@shared_budget(FILES)
 def _contents(task: Task, node: NodeDescription, specs: _Specs) -> list[bytes]:
-    names: Context | None = None
+    names: TemplateContext | None = None
     found = []
-    for spec in (specs[file.id] for file in wanted(task)):
+    for spec in (specs[file.id] for file in required_files(task)):
         if not _is_template(spec):
             found.append(spec.data)
             continue
@@ -161,10 +168,10 @@ def _contents(task: Task, node: NodeDescription, specs: _Specs) -> list[bytes]:
     return found
 
 
-def _context(task: Task, node: NodeDescription, specs: _Specs) -> Context:
+def _context(task: Task, node: NodeDescription, specs: _Specs) -> TemplateContext:
     spec = task.spec.container_spec
     assert spec is not None
-    plain = context(task, node)
+    plain = build_template_context(task, node)
     lines = [expand(line, plain) for line in spec.env]
     texts = {id: one.data.decode(errors="surrogateescape") for id, one in specs.items()}
     calls = {
@@ -182,7 +189,7 @@ def _context(task: Task, node: NodeDescription, specs: _Specs) -> Context:
     }
     # A one-off command needs the same files as its service.
     name = task.service_annotations.labels.get(RUN_OF, task.service_annotations.name)
-    return Context({**plain.fields, ".Service.Name": name}, plain.labels, calls)
+    return TemplateContext({**plain.fields, ".Service.Name": name}, plain.labels, calls)
 
 
 def _text(name: str, data: bytes) -> str:

@@ -16,7 +16,7 @@ import msgspec
 
 from common.model.task import PortStatus, TaskState, TaskStatus
 from common.reasons import Reason
-from worker.engine.config.oom import OUT_OF_MEMORY
+from worker.engine.config.oom_messages import OUT_OF_MEMORY
 
 
 class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
     image_volumes: tuple[str, ...] = ()
 
     @property
-    def live(self) -> bool:
+    def is_live(self) -> bool:
         return self.state in ("running", "paused", "restarting")
 
 
@@ -49,7 +49,7 @@ class VolumeUser(msgspec.Struct, frozen=True, kw_only=True):
     stopping: bool  # it has got its stop signal since its last start
 
 
-class Step(enum.Enum):
+class TaskStep(enum.Enum):
     """A step in the life of a task. Its value completes the log line "cannot …"."""
 
     ACCEPT = "report that the task is accepted"
@@ -74,7 +74,7 @@ def next_step(
     *,
     revive: bool = False,
     moved: bool = False,
-) -> Step:
+) -> TaskStep:
     """Return the next step for a task.
 
     `state` is the last reported state. With `revive`, the machine has rebooted since then. If the
@@ -83,39 +83,41 @@ def next_step(
     """
     if state.has_ended:
         if seen is None:
-            return Step.WAIT
+            return TaskStep.WAIT
         if desired is TaskState.REMOVE:
-            return Step.REMOVE
+            return TaskStep.REMOVE
         # If the container runs, the user started it again. The task has ended, so stop the
         # container.
-        return Step.STOP if seen.live else Step.WAIT
+        return TaskStep.STOP if seen.is_live else TaskStep.WAIT
     if not desired.to_run:
-        return Step.STOP if seen is not None and seen.live else Step.REPORT_SHUTDOWN
+        return TaskStep.STOP if seen is not None and seen.is_live else TaskStep.REPORT_SHUTDOWN
     if state < TaskState.ACCEPTED:
-        return Step.ACCEPT
+        return TaskStep.ACCEPT
     if state < TaskState.READY:
-        return Step.PREPARE if seen is None else Step.REPORT_READY
+        return TaskStep.PREPARE if seen is None else TaskStep.REPORT_READY
     if seen is None:
-        return Step.REPORT_MISSING
+        return TaskStep.REPORT_MISSING
     if state is TaskState.READY:
-        return Step.START if desired >= TaskState.RUNNING else Step.WAIT
+        return TaskStep.START if desired >= TaskState.RUNNING else TaskStep.WAIT
     return _after_start(state, seen, revive, moved)
 
 
-def _after_start(state: TaskState, seen: ObservedContainer, revive: bool, moved: bool) -> Step:
-    if not seen.live:
-        return Step.START if seen.state == "created" or revive else Step.REPORT_EXITED
+def _after_start(state: TaskState, seen: ObservedContainer, revive: bool, moved: bool) -> TaskStep:
+    if not seen.is_live:
+        return TaskStep.START if seen.state == "created" or revive else TaskStep.REPORT_EXITED
     if seen.health == "unhealthy":
-        return Step.STOP_UNHEALTHY
+        return TaskStep.STOP_UNHEALTHY
     if state is TaskState.RUNNING and moved:
         # Report this at once, because requests may still go to the old address.
-        return Step.REPORT_RUNNING
+        return TaskStep.REPORT_RUNNING
     if state is TaskState.STARTING and seen.health in ("", "healthy"):
-        return Step.REPORT_RUNNING
-    return Step.WATCH
+        return TaskStep.REPORT_RUNNING
+    return TaskStep.WATCH
 
 
-def moved(said: TaskStatus, seen: ObservedContainer | None, boot_id: str = "") -> bool:
+def has_container_changed(
+    said: TaskStatus, seen: ObservedContainer | None, boot_id: str = ""
+) -> bool:
     """Whether the running container has another process, address or boot id than last reported."""
     if seen is None or seen.state != "running":
         return False
@@ -136,7 +138,7 @@ def exit_reason(seen: ObservedContainer) -> Reason:
     return Reason.BAD_COMMAND if seen.error and seen.exit_code in (126, 127) else Reason.CRASHED
 
 
-def ending(seen: ObservedContainer) -> tuple[TaskState, str]:
+def final_task_state(seen: ObservedContainer) -> tuple[TaskState, str]:
     """Return the final state of a task whose container has ended, and the reason."""
     if seen.exit_code == 0 and not seen.oom_killed and not seen.error:
         return TaskState.COMPLETE, ""

@@ -18,11 +18,11 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.disk import files, stored
-from common.disk.disk_room import read_room
+from common.disk import files, state_files
+from common.disk.disk_space import read_disk_space
 from common.protocol.usage_history import DAY_STEP_S, LENGTH, OF_DAY, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
-from worker.engine.stats import available_memory, machine_cpu_ns, machine_memory
+from worker.engine.stats_and_top import available_memory, machine_cpu_ns, machine_memory
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ def _checksum(last: int, series: dict[str, bytes]) -> int:
     return zlib.crc32(msgspec.msgpack.encode((last, series)))
 
 
-class Ring:
+class UsageRingBuffer:
     """The CPU and memory use of the machine and its services in LENGTH steps. Does no I/O."""
 
     def __init__(self) -> None:
@@ -96,13 +96,13 @@ class Ring:
             memory=tuple(_value(values[LENGTH + place]) for place in order),
         )
 
-    def pack(self) -> bytes:
-        """Return all data in a form that `unpack` can read after a restart."""
+    def serialize(self) -> bytes:
+        """Return all data in a form that `deserialize` can read after a restart."""
         series = {name: values.tobytes() for name, values in self._series.items()}
         return msgspec.msgpack.encode(_Saved(self.last, series, _checksum(self.last, series)))
 
-    def unpack(self, data: bytes) -> None:
-        """Replace all data by `data`, which `pack` returned.
+    def deserialize(self, data: bytes) -> None:
+        """Replace all data by `data`, which `serialize` returned.
 
         Raises msgspec.MsgspecError, ValueError.
         """
@@ -126,8 +126,8 @@ class UsageHistory:
         `measure` returns the usage of each running container. `path` is the file in which the
         history survives a restart of the daemon.
         """
-        self.hour = Ring()
-        self._day = Ring()
+        self.hour = UsageRingBuffer()
+        self._day = UsageRingBuffer()
         self._disk: tuple[int, int] | None = None
         self._measure = measure
         self._clock = clock
@@ -158,7 +158,7 @@ class UsageHistory:
                 try:
                     self.hour.add(step, used := self._rates(await self._measure()))
                     self._day.add_peaks(step * STEP_S // DAY_STEP_S, used)
-                    room = await read_in_thread(read_room, self._directory)
+                    room = await read_in_thread(read_disk_space, self._directory)
                     self._disk = room.total - room.free, room.total
                 except OSError as error:
                     log.warning("cannot measure the CPU and memory use: %s", error)
@@ -195,11 +195,11 @@ class UsageHistory:
         try:
             try:
                 if data := path.read_bytes():
-                    self._files[path].unpack(data)
+                    self._files[path].deserialize(data)
                 else:  # a power failure can leave it so
                     log.info("%s is empty: the charts start again", path)
             except (ValueError, msgspec.MsgspecError) as error:
-                stored.put_aside(path, error, "The charts start again.")
+                state_files.quarantine(path, error, "The charts start again.")
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -210,7 +210,7 @@ class UsageHistory:
         for path, ring in self._files.items():
             try:
                 await run_in_thread_shielded(
-                    files.replace, path, ring.pack(), sync=False, mode=0o600
+                    files.replace, path, ring.serialize(), sync=False, mode=0o600
                 )
             except OSError as error:
                 log.warning("cannot write %s: %s", path, error.strerror)

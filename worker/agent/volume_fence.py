@@ -9,9 +9,9 @@ under a leader of an earlier release.
 import contextlib
 from collections.abc import Callable, Iterator
 
-from common import volume_wait
+from common import volume_wait_status
 from common.model.task import Task
-from common.volumes.volume_sharing import may_overlap
+from common.volumes.volume_sharing import may_run_concurrently
 from worker.agent.executor import Executor
 from worker.agent.task_states import VolumeUser
 
@@ -30,7 +30,7 @@ class VolumeFence:
         self._starting: set[str] = set()
 
     @contextlib.contextmanager
-    def starting(self, task_id: str) -> Iterator[None]:
+    def mark_starting(self, task_id: str) -> Iterator[None]:
         """Count the task's container as running, because a start cannot be taken back."""
         self._starting.add(task_id)
         try:
@@ -38,7 +38,7 @@ class VolumeFence:
         finally:
             self._starting.discard(task_id)
 
-    def obstacle(self, task: Task) -> str:
+    def start_blocker(self, task: Task) -> str:
         """Return why the created container of `task` must not start now, or ""."""
         every = [(one, self._assigned(one.task_id)) for one in self._executor.volume_users(task.id)]
         users = [(one, other) for one, other in every if one.live or one.task_id in self._starting]
@@ -56,8 +56,8 @@ class VolumeFence:
             staying = (
                 t for u, t in every if t and u.volume == user.volume and not _is_leaving(u, t)
             )
-            if other is None or not may_overlap(task, other, staying):
-                return volume_wait.reason(user.volume, user.name)
+            if other is None or not may_run_concurrently(task, other, staying):
+                return volume_wait_status.status_message(user.volume, user.name)
         return ""
 
 

@@ -8,19 +8,21 @@ from typing import Protocol
 from common.errors import Invalid
 from common.model.backups import CLUSTER, Snapshot
 from common.protocol.backups import BackupResult, BackupTask
-from worker.backups.extraction import extract
+from worker.backups.extraction import extract_snapshot
 from worker.backups.restic import Restic
-from worker.backups.scratch import scratch_directory
+from worker.backups.scratch_dirs import scratch_directory
 
 
-class Files(Protocol):
-    """Knows what the directory contains; see `node/membership/cluster_files.py`."""
+class ClusterStateFiles(Protocol):
+    """Knows what the directory contains; see `node/membership/cluster_backup_files.py`."""
 
     async def write(self, directory: Path) -> tuple[str, ...]: ...
     async def check(self, directory: Path) -> tuple[str, ...]: ...
 
 
-async def save_cluster(restic: Restic, task: BackupTask, files: Files) -> BackupResult:
+async def back_up_cluster(
+    restic: Restic, task: BackupTask, files: ClusterStateFiles
+) -> BackupResult:
     if task.made_at is None:
         raise Invalid("a backup needs a time")
     wanted = Snapshot(
@@ -33,22 +35,24 @@ async def save_cluster(restic: Restic, task: BackupTask, files: Files) -> Backup
     )
     async with scratch_directory(restic.host.engine, "cluster-") as directory:
         notes = await files.write(directory)
-        saved = await restic.save(directory, wanted, verify=task.verify)
+        saved = await restic.backup(directory, wanted, verify=task.verify)
     if task.verify:
-        await restic.finish([saved.id], may_mark=task.has_new_managers)
+        await restic.mark_finished([saved.id], may_mark=task.has_new_managers)
     return BackupResult(snapshots=(saved,), sent_bytes=restic.sent_bytes, notes=notes)
 
 
-async def check_cluster(restic: Restic, task: BackupTask, files: Files) -> BackupResult:
+async def check_cluster_backup(
+    restic: Restic, task: BackupTask, files: ClusterStateFiles
+) -> BackupResult:
     if len(task.volumes) != 1 or (snapshot := task.volumes[0].snapshot) is None:
         raise Invalid("a check of the cluster needs one snapshot")
-    async with restored_cluster(restic, snapshot) as directory:
+    async with extract_cluster_backup(restic, snapshot) as directory:
         return BackupResult(notes=await files.check(directory))
 
 
 @contextlib.asynccontextmanager
-async def restored_cluster(restic: Restic, snapshot: Snapshot) -> AsyncIterator[Path]:
+async def extract_cluster_backup(restic: Restic, snapshot: Snapshot) -> AsyncIterator[Path]:
     """Yield a scratch directory with the files of `snapshot`."""
     async with scratch_directory(restic.host.engine, "cluster-") as directory:
-        await extract(restic, snapshot, directory / "cluster")
+        await extract_snapshot(restic, snapshot, directory / "cluster")
         yield directory / "cluster"

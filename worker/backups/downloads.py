@@ -9,20 +9,22 @@ from typing import IO
 
 from common.errors import Conflict
 from common.protocol.exec import BackupDownload
-from worker.backups.extraction import extract
+from worker.backups.extraction import extract_snapshot
 from worker.backups.restic import Restic
-from worker.backups.restic_container import ResticHost
-from worker.backups.scratch import scratch_directory
+from worker.backups.restic_container import ResticRunner
+from worker.backups.scratch_dirs import scratch_directory
 from worker.engine.filesystem import tar_writer
 from worker.engine.filesystem.tar_pipe import stream_from_thread
-from worker.volumes.path_replacement import is_sqlite
+from worker.volumes.single_path_restore import is_sqlite
 
 
-async def download(host: ResticHost, wanted: BackupDownload) -> AsyncGenerator[bytes, None]:
+async def download_from_snapshot(
+    host: ResticRunner, wanted: BackupDownload
+) -> AsyncGenerator[bytes, None]:
     """Yield a tar. All files are restored first, so a damaged backup gives the client nothing."""
     async with scratch_directory(host.engine, "download-") as scratch:
         top = scratch / wanted.snapshot.name
-        await extract(Restic(host, wanted.repository), wanted.snapshot, top, wanted.path)
+        await extract_snapshot(Restic(host, wanted.repository), wanted.snapshot, top, wanted.path)
         chunks = stream_from_thread(partial(_pack, top / wanted.path))
         async with contextlib.aclosing(chunks):
             async for chunk in chunks:

@@ -13,20 +13,20 @@ from common.disk.disk_usage import disk_usage
 from common.errors import NotFound, ShoalError
 from common.model.backups import Repository, Snapshot
 from common.model.mounts import Mount
-from worker.backups import failures
-from worker.backups.failures import ResticFailed
-from worker.backups.restic_container import SHORT_QUIET_S, Command, ResticHost, bind
-from worker.backups.scratch import scratch_directory
+from worker.backups import restic_errors
+from worker.backups.restic_container import SHORT_QUIET_S, ResticCommand, ResticRunner, bind_mount
+from worker.backups.restic_errors import ResticFailed
+from worker.backups.scratch_dirs import scratch_directory
 from worker.backups.snapshot_tags import (
     FINISHES,
     HOST,
     UNFINISHED,
-    Listed,
-    options_for,
-    path_of,
-    snapshot_of,
+    ResticSnapshot,
+    parse_snapshot,
+    path_in_snapshot,
+    restic_backup_options,
 )
-from worker.backups.sparse_files import HOLES_MIN, Layout, measure_layout, parse_layout
+from worker.backups.sparse_files import HOLES_MIN, SparseLayout, measure_layout, parse_layout
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -50,52 +50,54 @@ class Restic:
 
     def __init__(
         self,
-        host: ResticHost,
+        host: ResticRunner,
         repository: Repository,
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.host = host
         self.repository = repository
-        self.sent_bytes = 0  # what `save` has added to the repository
+        self.sent_bytes = 0  # what `backup` has added to the repository
         self.notes: list[str] = []  # for the user
         self._progress = progress
         self._copied = 0  # by the commands that have ended
         self._tags: dict[str, tuple[str, ...]] = {}  # by the id of the snapshot
         self._run = partial(host.run, repository)
 
-    async def open(self, *, create: bool = False) -> str:
+    async def open_repository(self, *, create: bool = False) -> str:
         """Return the repository's id. Its lock shows that this node can write there."""
-        command = Command(["cat", "config"], quiet_s=SHORT_QUIET_S)
+        command = ResticCommand(["cat", "config"], quiet_s=SHORT_QUIET_S)
         try:
             output = await self._run(command)
         except ResticFailed as error:
-            if not create or error.cause is not failures.MISSING:
+            if not create or error.cause is not restic_errors.MISSING:
                 raise
-            await self._run(Command(["init"], quiet_s=SHORT_QUIET_S))
+            await self._run(ResticCommand(["init"], quiet_s=SHORT_QUIET_S))
             output = await self._run(command)
         return msgspec.json.decode(output.data, type=_Config).id
 
     async def snapshots(self) -> list[Snapshot]:
         """Return the complete snapshots that Shoal has made, oldest first."""
         listing = await self._list()
-        marked = tuple(id for one in listing for id in one.finishes)
+        marked = tuple(id for one in listing for id in one.finished_ids)
         complete = (one for one in listing if not one.is_unfinished or one.id.startswith(marked))
-        return sorted(filter(None, map(snapshot_of, complete)), key=lambda one: one.made_at)
+        return sorted(filter(None, map(parse_snapshot, complete)), key=lambda one: one.made_at)
 
-    async def _list(self) -> list[Listed]:
-        command = Command(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
+    async def _list(self) -> list[ResticSnapshot]:
+        command = ResticCommand(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
         output = await self._run(command)
         # restic leaves out what it cannot read, and still exits with 0.
         for line in output.warnings.splitlines():
             # matches text: restic's
             if line.startswith("could not load snapshots"):
-                raise ResticFailed(failures.cause_in(line)[0], self.repository.address, line)
+                raise ResticFailed(
+                    restic_errors.parse_failure_cause(line)[0], self.repository.address, line
+                )
             # matches text: restic's
             if line.startswith(("could not load snapshot", "Ignoring")):
                 self.notes.append(f"a version is left out, because it cannot be read: {line}")
-        return msgspec.json.decode(output.data, type=list[Listed] | None) or []
+        return msgspec.json.decode(output.data, type=list[ResticSnapshot] | None) or []
 
-    async def save(
+    async def backup(
         self,
         directory: Path,
         snapshot: Snapshot,
@@ -110,7 +112,7 @@ class Restic:
         `verify`, all files are read, and so is the snapshot, which is left unfinished.
         """
         size = await run_in_own_thread(partial(disk_usage, directory))
-        path, summary = path_of(snapshot.name), _Message()
+        path, summary = path_in_snapshot(snapshot.name), _Message()
 
         def take(line: bytes) -> None:
             nonlocal summary
@@ -122,34 +124,40 @@ class Restic:
                     self._progress(self._copied + message.bytes_done)
 
         arguments = ["backup", "--json", "--cleanup-cache", path]
-        arguments += options_for(msgspec.structs.replace(snapshot, size=size))
+        arguments += restic_backup_options(msgspec.structs.replace(snapshot, size=size))
         if size >= HOLES_MIN:
-            arguments += (await run_in_own_thread(partial(measure_layout, directory))).options()
+            arguments += (
+                await run_in_own_thread(partial(measure_layout, directory))
+            ).restic_options()
         arguments += ["--tag", UNFINISHED] if unfinished or verify else []
         arguments += ["--force"] if verify else []
         arguments += ["--ignore-ctime"] if by_mtime else []
         try:
-            await self._run(Command(arguments, mount=bind(directory, path), on_line=take))
+            await self._run(
+                ResticCommand(arguments, mount=bind_mount(directory, path), on_line=take)
+            )
         except ResticFailed:
             if summary.snapshot_id:  # exit code 3: it lacks the files that could not be read
                 with contextlib.suppress(ShoalError):
                     await self.discard([summary.snapshot_id])
             raise
         if not summary.snapshot_id:
-            raise ResticFailed(failures.UNKNOWN, self.repository.address, "it made no snapshot")
+            raise ResticFailed(
+                restic_errors.UNKNOWN, self.repository.address, "it made no snapshot"
+            )
         if verify:  # restic uses data that it has stored before, even if that is damaged
-            await self.read(summary.snapshot_id)
+            await self.verify_snapshot(summary.snapshot_id)
         self.sent_bytes += summary.data_added_packed or summary.data_added
         self._copied += size
         self._progress(self._copied)
         return msgspec.structs.replace(snapshot, id=summary.snapshot_id, size=size)
 
-    async def read(self, id: str) -> None:
+    async def verify_snapshot(self, id: str) -> None:
         """Download and decrypt all files of a snapshot, without storing them."""
         arguments = ["dump", "--cache-dir", "/tmp", id, "/"]  # our cache could hide damage
-        await self._run(Command(arguments, writes=False, discards_output=True))
+        await self._run(ResticCommand(arguments, writes=False, discards_output=True))
 
-    async def finish(self, ids: Sequence[str], *, may_mark: bool = False) -> None:
+    async def mark_finished(self, ids: Sequence[str], *, may_mark: bool = False) -> None:
         """Remove the tag of unfinished snapshots. That gives them new ids.
 
         Any other lock prevents that. With `may_mark`, an empty snapshot then marks them as
@@ -158,15 +166,15 @@ class Restic:
         try:
             await self._remove_tag(ids)
         except ResticFailed as error:
-            if error.cause is not failures.LOCKED or not may_mark:
+            if error.cause is not restic_errors.LOCKED or not may_mark:
                 raise
             tags = (f"--tag={FINISHES}{id}" for id in ids)
             async with scratch_directory(self.host.engine, "marker-") as empty:
                 arguments = ["backup", "--host", HOST, *tags, "/marker"]
-                await self._run(Command(arguments, mount=bind(empty, "/marker")))
+                await self._run(ResticCommand(arguments, mount=bind_mount(empty, "/marker")))
 
     async def _remove_tag(self, ids: Sequence[str]) -> None:
-        output = await self._run(Command(["tag", "--remove", UNFINISHED, *ids]))
+        output = await self._run(ResticCommand(["tag", "--remove", UNFINISHED, *ids]))
         # restic also exits with 0 if it could not change a snapshot.
         if re.search(rb"modified (tags on )?%d snapshot" % len(ids), output.data):
             return
@@ -175,15 +183,15 @@ class Restic:
             raise NotFound(f"the repository {self.repository.address} lacks the new snapshot")
 
     async def discard(self, ids: Sequence[str]) -> None:
-        await self._run(Command(["forget", *ids]))
+        await self._run(ResticCommand(["forget", *ids]))
 
     async def forget(self, ids: Collection[str], plan_id: str) -> None:
         """Remove the snapshots `ids` if they exist, and the unfinished ones of a plan."""
         listing = await self._list()
-        marked = tuple(id for one in listing for id in one.finishes)
+        marked = tuple(id for one in listing for id in one.finished_ids)
         unwanted, finished, foreign = [], list[str](), []
         for one in listing:
-            if (ours := snapshot_of(one)) is None:
+            if (ours := parse_snapshot(one)) is None:
                 continue
             if one.id in ids:
                 unwanted.append(one.id)
@@ -192,19 +200,21 @@ class Restic:
             elif one.is_unfinished:
                 (finished if one.id.startswith(marked) else unwanted).append(one.id)
         if finished:
-            await self.finish(finished)
-        markers = (one for one in listing if one.finishes)
-        unwanted += (m.id for m in markers if not any(id.startswith(m.finishes) for id in foreign))
+            await self.mark_finished(finished)
+        markers = (one for one in listing if one.finished_ids)
+        unwanted += (
+            m.id for m in markers if not any(id.startswith(m.finished_ids) for id in foreign)
+        )
         if not unwanted:
             return
-        output = await self._run(Command(["forget", *unwanted]))
+        output = await self._run(ResticCommand(["forget", *unwanted]))
         # Before 0.19, restic may exit with 0 although it could not delete a snapshot.
         if {one.id for one in await self._list()}.intersection(unwanted):
-            line = failures.cause_in(output.warnings)[1]
-            raise ResticFailed(failures.UNDELETED, self.repository.address, line)
+            line = restic_errors.parse_failure_cause(output.warnings)[1]
+            raise ResticFailed(restic_errors.UNDELETED, self.repository.address, line)
 
     async def prune(self) -> None:
-        await self._run(Command(["prune"], on_line=lambda _: None))
+        await self._run(ResticCommand(["prune"], on_line=lambda _: None))
 
     async def check(self, data_subset: str = "") -> None:
         """Check the structure of the repository, that no file is missing, and some of the data."""
@@ -212,21 +222,23 @@ class Restic:
         arguments = ["check", "--cache-dir", "/tmp"]
         arguments += [f"--read-data-subset={data_subset}"] if data_subset else []
         # Without a lock, which any reader would prevent. The leader lets no node write meanwhile.
-        await self._run(Command(arguments, writes=False, on_line=lambda _: None))
+        await self._run(ResticCommand(arguments, writes=False, on_line=lambda _: None))
 
-    async def layout(self, snapshot: Snapshot) -> Layout:
+    async def sparse_layout(self, snapshot: Snapshot) -> SparseLayout:
         if snapshot.size >= HOLES_MIN and snapshot.id not in self._tags:
             self._tags = {listed.id: listed.tags or () for listed in await self._list()}
         return parse_layout(self._tags.get(snapshot.id, ()), snapshot.size)
 
-    async def write(self, arguments: Sequence[str], mount: Mount, size: int) -> None:
+    async def run_with_output_mount(
+        self, arguments: Sequence[str], mount: Mount, size: int
+    ) -> None:
         """Run a command that writes up to `size` bytes into `mount`."""
 
         def written(count: int) -> None:
             self._progress(self._copied + min(count, size))
 
         await self._run(
-            Command(arguments, False, mount, on_line=lambda _: None, on_written=written)
+            ResticCommand(arguments, False, mount, on_line=lambda _: None, on_written=written)
         )
         self._copied += size
         self._progress(self._copied)

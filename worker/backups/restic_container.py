@@ -24,16 +24,22 @@ from common.host import restic
 from common.model.backups import Repository
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.mounts import Mount
-from common.wire import proxies
+from common.wire import http_proxies
 from worker.agent.task_images import TaskImages
-from worker.backups import failures
-from worker.backups.access import DIRECTORY, FILES, Access, access_to, without_credentials
-from worker.backups.failures import ResticFailed
+from worker.backups import restic_errors
+from worker.backups.repository_access import (
+    DIRECTORY,
+    FILES,
+    RepositoryAccess,
+    redact_credentials,
+    restic_access,
+)
+from worker.backups.restic_errors import ResticFailed
 from worker.engine.engine import Engine
-from worker.engine.model.container import BUILD, InMemoryFile
-from worker.images.image_service import Images
+from worker.engine.model.container import BUILD, TmpfsFile
+from worker.images.image_service import ImageService
 from worker.runtime import capabilities
-from worker.volumes.uninterrupted import uninterrupted
+from worker.volumes.cancellation_shield import run_uninterrupted
 
 IMAGE = "node.invalid/restic:1"  # empty; the node's own programs are mounted
 WRITER = "shoal-restic-writer-"  # begins the names of containers that may hold a lock
@@ -57,33 +63,34 @@ _TO_RESTORE = (*_TO_READ, "CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP"
 _log = logging.getLogger(__name__)
 
 
-class Command(NamedTuple):
+class ResticCommand(NamedTuple):
     arguments: Sequence[str]
     writes: bool = True  # whether it changes or locks the repository
     mount: Mount | None = None  # the files to save, or the writable place to restore into
     quiet_s: float = QUIET_S
-    on_line: Callable[[bytes], None] | None = None  # gets the lines of stdout instead of `Output`
+    # Gets the lines of stdout instead of `ResticOutput`.
+    on_line: Callable[[bytes], None] | None = None
     on_written: Callable[[int], None] | None = None  # gets the number of bytes written so far
     discards_output: bool = False
     pipe: str = ""  # a shell command that reads the output, and gives the exit code
 
 
-class Output(NamedTuple):
+class ResticOutput(NamedTuple):
     data: bytes
     warnings: str
 
 
-class ResticHost:
+class ResticRunner:
     """The restic of this machine. It works also if the machine is in no cluster."""
 
-    def __init__(self, engine: Engine, images: Images, config: DaemonConfig) -> None:
+    def __init__(self, engine: Engine, images: ImageService, config: DaemonConfig) -> None:
         self.engine = engine
         self.config = config
         self._images = TaskImages(images)
         self._directory = config.state_dir / "restic"
         self._writing = asyncio.Lock()
 
-    async def run(self, repository: Repository, command: Command) -> Output:
+    async def run(self, repository: Repository, command: ResticCommand) -> ResticOutput:
         """Run restic. Raises ShoalError, and its kind ResticFailed unless restic exits with 0."""
         if not command.writes:
             return await self._run(repository, command)
@@ -91,26 +98,26 @@ class ResticHost:
             try:
                 return await self._run(repository, command)
             except ResticFailed as error:
-                if error.cause is not failures.LOCKED or self._has_writer():
+                if error.cause is not restic_errors.LOCKED or self._has_writer():
                     raise
-            await self._run(repository, Command(["unlock"], quiet_s=command.quiet_s))
+            await self._run(repository, ResticCommand(["unlock"], quiet_s=command.quiet_s))
             return await self._run(repository, command)
 
     async def unlock(self, repository: Repository) -> None:
         """Remove the locks of this node's dead runs, and all that are older than 30 minutes."""
         async with self._writing:
             if not self._has_writer():
-                await self._run(repository, Command(["unlock"], quiet_s=SHORT_QUIET_S))
+                await self._run(repository, ResticCommand(["unlock"], quiet_s=SHORT_QUIET_S))
 
     def _has_writer(self) -> bool:
         """Whether a restic that could not be killed may still use its lock."""
         return any(one.name.startswith(WRITER) for one in self.engine.list())
 
-    async def check(self, repository: Repository) -> Access:
+    async def check_prerequisites(self, repository: Repository) -> RepositoryAccess:
         """Raise ShoalError if this machine lacks a program, or the repository's directory."""
-        access = access_to(repository)
+        access = restic_access(repository)
         for program in ("restic", "ssh") if access.needs_ssh else ("restic",):
-            if not await read_in_thread(restic.find, program):
+            if not await read_in_thread(restic.find_binary, program):
                 raise NotFound(f"this node has no program {program}; {restic.INSTALL}")
         if not access.directory:
             return access
@@ -118,7 +125,7 @@ class ResticHost:
             async with asyncio.timeout(SHORT_QUIET_S):  # a file server may hang
                 directory = await run_in_own_thread(lambda: self._resolve(access.directory))
         except TimeoutError:
-            raise ResticFailed(failures.AWAY, repository.address, "") from None
+            raise ResticFailed(restic_errors.AWAY, repository.address, "") from None
         return access._replace(directory=directory)
 
     def _resolve(self, directory: str) -> str:
@@ -132,11 +139,11 @@ class ResticHost:
             raise Conflict(f"{directory} is in the daemon's state directory: choose another place")
         return str(found)
 
-    async def _run(self, repository: Repository, command: Command) -> Output:
-        access = await self.check(repository)
-        await self._images.ensure_empty(IMAGE)
+    async def _run(self, repository: Repository, command: ResticCommand) -> ResticOutput:
+        access = await self.check_prerequisites(repository)
+        await self._images.ensure_scratch_image(IMAGE)
         body = await read_in_thread(self._body, access, command)
-        variables = access.variables | proxies.variables(self.config.proxies)
+        variables = access.variables | http_proxies.proxy_environment(self.config.proxies)
         exports = "".join(f"export {k}={shlex.quote(v)}\n" for k, v in variables.items())
         texts = {f"{FILES}/{name}": text for name, text in access.files.items()}
         texts[f"{FILES}/variables"] = exports
@@ -144,23 +151,23 @@ class ResticHost:
         name = (WRITER if command.writes else "shoal-restic-") + secrets.token_hex(6)
 
         async def create() -> None:
-            points = tuple(InMemoryFile(path, mode=0o400) for path in texts)
+            points = tuple(TmpfsFile(path, mode=0o400) for path in texts)
             await self.engine.create(body, name, owner=BUILD, files=points)
-            await self.engine.fill(name, [text.encode() for text in texts.values()])
+            await self.engine.write_tmpfs_files(name, [text.encode() for text in texts.values()])
 
         try:
-            await uninterrupted(create())
+            await run_uninterrupted(create())
             return await _Run(self.engine, name, repository, command).output()
         finally:
-            await uninterrupted(remove_container(self.engine, name, "SIGINT"))
+            await run_uninterrupted(remove_container(self.engine, name, "SIGINT"))
 
-    def _body(self, access: Access, command: Command) -> ContainerCreate:
+    def _body(self, access: RepositoryAccess, command: ResticCommand) -> ContainerCreate:
         """Return the container's settings. This function blocks."""
         cache = self._directory / "cache"
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        mounts = [bind(at, at) for at in _SYSTEM if os.path.isdir(at)]
-        mounts += [bind(at, _AUTHORITIES[0]) for at in _AUTHORITIES if os.path.isfile(at)][:1]
-        mounts.append(bind(cache, "/cache", writable=True))
+        mounts = [bind_mount(at, at) for at in _SYSTEM if os.path.isdir(at)]
+        mounts += [bind_mount(at, _AUTHORITIES[0]) for at in _AUTHORITIES if os.path.isfile(at)][:1]
+        mounts.append(bind_mount(cache, "/cache", writable=True))
         if access.directory:
             source, read_only = access.directory, not command.writes
             mounts.append(Mount(type="bind", source=source, target=DIRECTORY, read_only=read_only))
@@ -211,7 +218,7 @@ class ResticHost:
         return f"shoal-{node[:40]}-{path.read_bytes()[:6].hex()}"
 
 
-def bind(source: str | Path, target: str, *, writable: bool = False) -> Mount:
+def bind_mount(source: str | Path, target: str, *, writable: bool = False) -> Mount:
     path = os.path.realpath(source)
     return Mount(type="bind", source=path, target=target, read_only=not writable)
 
@@ -220,7 +227,7 @@ async def remove_container(engine: Engine, name: str, signal: str = "") -> None:
     """Remove a container if it exists. If it runs, it first gets `signal` and a moment to end."""
     try:
         async with asyncio.timeout(_REMOVE_S):
-            if signal and engine.find(name).live:
+            if signal and engine.find(name).has_process:
                 await engine.stop(name, _INTERRUPT_S, signal)
             await engine.remove(name, force=True, volumes=True)
     except NotFound:
@@ -232,7 +239,9 @@ async def remove_container(engine: Engine, name: str, signal: str = "") -> None:
 class _Run:
     """Starts a container, and reads its output until it ends, fails for good, or hangs."""
 
-    def __init__(self, engine: Engine, name: str, repository: Repository, command: Command) -> None:
+    def __init__(
+        self, engine: Engine, name: str, repository: Repository, command: ResticCommand
+    ) -> None:
         self._engine = engine
         self._container = engine.find(name)
         self._repository = repository
@@ -241,33 +250,33 @@ class _Run:
         self._errors = b""
         self._printed = 0
 
-    async def output(self) -> Output:
+    async def output(self) -> ResticOutput:
         async with race(self._read(), self._until_quiet()) as (reading, _):
             if not reading.done():
                 quiet = f"no progress for {self._command.quiet_s:g} s"
-                cause, line = failures.cause_in(self._warnings())
-                if cause in (failures.UNKNOWN, failures.MISSING):
-                    cause = failures.AWAY
+                cause, line = restic_errors.parse_failure_cause(self._warnings())
+                if cause in (restic_errors.UNKNOWN, restic_errors.MISSING):
+                    cause = restic_errors.AWAY
                 detail = f"{quiet}; {line}" if line else quiet
                 raise ResticFailed(cause, self._repository.address, detail)
             code = reading.result()
         if code == 0:
-            return Output(bytes(self._data), self._warnings())
-        cause, line = failures.cause_in(self._warnings())
+            return ResticOutput(bytes(self._data), self._warnings())
+        cause, line = restic_errors.parse_failure_cause(self._warnings())
         if self._container.oom_killed:
             line = "this node has too little memory for it"
-        if cause is failures.UNKNOWN:
+        if cause is restic_errors.UNKNOWN:
             line = line or f"exit code {code}"
         raise ResticFailed(cause, self._repository.address, line)
 
     def _warnings(self) -> str:
-        return without_credentials(self._errors.decode(errors="replace"), self._repository)
+        return redact_credentials(self._errors.decode(errors="replace"), self._repository)
 
     async def _read(self) -> int | None:
         """Return restic's exit code, or None as soon as it repeats what cannot succeed."""
         attached = await self._engine.streams.attach(self._container.id)
         try:
-            await uninterrupted(self._engine.start(self._container.id))
+            await run_uninterrupted(self._engine.start(self._container.id))
             while packet := await attached.read():
                 stream, data = packet
                 self._printed += len(data)
@@ -275,7 +284,10 @@ class _Run:
                     self._take(data)
                     continue
                 self._errors = (self._errors + data)[-_ERRORS_MAX:]
-                if b"retrying" in data and failures.cause_in(self._warnings())[0].is_final:
+                if (
+                    b"retrying" in data
+                    and restic_errors.parse_failure_cause(self._warnings())[0].is_final
+                ):
                     return None
         finally:
             await attached.close()

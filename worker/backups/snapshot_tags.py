@@ -15,7 +15,7 @@ _MARK = re.compile(FINISHES + "[0-9a-f]{8,64}")
 _PATH = re.compile(rf"/volumes/(?P<volume>[a-zA-Z0-9][a-zA-Z0-9_.-]*)|{CLUSTER}")
 
 
-class Listed(msgspec.Struct, frozen=True):
+class ResticSnapshot(msgspec.Struct, frozen=True):
     """An item of `restic snapshots --json`."""
 
     id: str
@@ -30,18 +30,18 @@ class Listed(msgspec.Struct, frozen=True):
         return UNFINISHED in (self.tags or ())
 
     @property
-    def finishes(self) -> tuple[str, ...]:
+    def finished_ids(self) -> tuple[str, ...]:
         """The beginnings of the ids that this snapshot marks as finished."""
         tags = self.tags or () if self.hostname == HOST else ()
         return tuple(tag.removeprefix(FINISHES) for tag in tags if _MARK.fullmatch(tag))
 
 
-def path_of(name: str) -> str:
+def path_in_snapshot(name: str) -> str:
     """Return the path that the files of the volume `name`, or of CLUSTER, have in snapshots."""
     return CLUSTER if name == CLUSTER else f"/volumes/{name}"
 
 
-def options_for(snapshot: Snapshot) -> list[str]:
+def restic_backup_options(snapshot: Snapshot) -> list[str]:
     """Return the options of `restic backup` that store the fields of `snapshot`."""
     tags = {
         "cluster": snapshot.cluster_id,
@@ -55,7 +55,7 @@ def options_for(snapshot: Snapshot) -> list[str]:
     return ["--host", HOST, "--time", time, *given]
 
 
-def snapshot_of(listed: Listed) -> Snapshot | None:
+def parse_snapshot(listed: ResticSnapshot) -> Snapshot | None:
     """Return the snapshot, or None if Shoal has not made it."""
     tags = {k: unquote(v) for k, _, v in (tag.partition("=") for tag in listed.tags or ())}
     paths = listed.paths or ()

@@ -17,26 +17,26 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from common.disk.disk_usage import measure
+from common.disk.disk_usage import measure_directory
 from common.errors import Conflict
-from worker.backups.staging_files import data_ranges
+from worker.backups.file_copy import data_ranges
 
 HOLES_MIN = 16 << 20  # in one file; smaller snapshots have no layout
 FILES_MAX = 32  # each takes a run of restic
 _GO_MODES = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
 
 
-class Layout(NamedTuple):
+class SparseLayout(NamedTuple):
     room: int  # bytes on the disk that a restore needs
     holes: dict[str, int]  # path in the volume -> bytes
 
-    def options(self) -> list[str]:
+    def restic_options(self) -> list[str]:
         """Return the options of `restic backup` that store this."""
         sparse = (f"--tag=holes={size}:{quote(path)}" for path, size in self.holes.items())
         return [f"--tag=room={self.room}", *sparse]
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ResticLsEntry(msgspec.Struct, frozen=True):
     """A line of `restic ls --json`. The first one describes the snapshot, and has no path."""
 
     path: str = ""
@@ -47,7 +47,7 @@ class Entry(msgspec.Struct, frozen=True):
     mtime: dt.datetime | None = None
 
 
-def parse_layout(tags: Iterable[str], size: int) -> Layout:
+def parse_layout(tags: Iterable[str], size: int) -> SparseLayout:
     """Return the layout of a snapshot with `size` bytes. Release 0.4.0 has stored none."""
     room, holes = size, {}
     for tag in tags:
@@ -55,10 +55,10 @@ def parse_layout(tags: Iterable[str], size: int) -> Layout:
             room = int(found[1])
         elif found := re.fullmatch("holes=([0-9]{1,18}):(.+)", tag):
             holes[unquote(found[2])] = int(found[1])
-    return Layout(room, holes)
+    return SparseLayout(room, holes)
 
 
-def measure_layout(top: Path) -> Layout:
+def measure_layout(top: Path) -> SparseLayout:
     names: dict[int, list[str]] = collections.defaultdict(list)
     unread = [str(top)]
     while unread:
@@ -79,8 +79,8 @@ def measure_layout(top: Path) -> Layout:
         }
     )
     holes = {path: size for path, size in found.most_common(FILES_MAX) if size >= HOLES_MIN}
-    usage = measure(top)
-    return Layout(max(usage.size - sum(holes.values()), usage.allocated), holes)
+    usage = measure_directory(top)
+    return SparseLayout(max(usage.size - sum(holes.values()), usage.allocated), holes)
 
 
 def _has_attributes(path: str) -> bool:
@@ -95,7 +95,7 @@ def _count_holes(path: str) -> int:
         return size - sum(end - begin for begin, end in data_ranges(file.fileno(), 0, size))
 
 
-def put_file(file: Path, top: Path, entries: list[Entry]) -> None:
+def move_into_place(file: Path, top: Path, entries: list[ResticLsEntry]) -> None:
     """Move `file` to its place below `top`. `entries` describe its parents, and then itself."""
     paths = [f"{os.path.realpath(top)}{entry.path}" for entry in entries]
     if os.path.realpath(paths[-1]) != paths[-1]:

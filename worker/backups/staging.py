@@ -4,7 +4,7 @@ The files are copied while the containers run. Then the containers are frozen, a
 is copied again. So the copy is what a power cut would have left, and databases can start from it.
 
 Large amounts of cold files, such as uploads, are hard links to the originals instead. They need no
-room, but can still change: ask `Staged.changed` after reading them.
+room, but can still change: ask `StagedVolumes.changed_files` after reading them.
 """
 
 import asyncio
@@ -16,13 +16,18 @@ from typing import TypeVar
 
 from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.errors import Conflict
-from worker.backups.pause import Disturbed, PauseTooShort, while_paused, writers
-from worker.backups.scratch import scratch_directory
-from worker.backups.staging_copy import Copy, LastBackup
-from worker.backups.staging_writers import InUse, files_in_use
+from worker.backups.container_pause import (
+    PauseInterrupted,
+    PauseTooShort,
+    run_while_paused,
+    writing_containers,
+)
+from worker.backups.open_files import FilesInUse, files_in_use
+from worker.backups.scratch_dirs import scratch_directory
+from worker.backups.staging_copy import LastBackup, StagingCopy
 from worker.engine.engine import Engine
-from worker.volumes.disk_errors import disk_errors
-from worker.volumes.uninterrupted import uninterrupted
+from worker.volumes.cancellation_shield import run_uninterrupted
+from worker.volumes.disk_errors import translate_disk_errors
 
 T = TypeVar("T")
 
@@ -31,74 +36,77 @@ _SHORT_SHARE = 0.05  # a pass that takes less than this share of the limit is th
 _ATTEMPTS = 4  # the most pauses, if containers start or stop during them
 
 
-class Staged:
+class StagedVolumes:
     """The copy. `directory` has a directory for each volume, with the volume's name."""
 
-    def __init__(self, copy: Copy, paused_s: float) -> None:
+    def __init__(self, copy: StagingCopy, paused_s: float) -> None:
         self._copy = copy
         self.directory = copy.tree
         self.paused_s = paused_s
-        self.has_links = copy.has_links
+        self.has_links = copy.has_hard_links
         self.copied_ns = copy.copied_ns
         self.true_mtimes = copy.true_mtimes
         self.inodes = copy.inodes
         self.files = copy.files
         self.oldest_ns = copy.oldest_ns
 
-    async def changed(self) -> set[Path]:
+    async def changed_files(self) -> set[Path]:
         """Return the linked files that have changed since the pause, relative to `directory`."""
-        return await _in_thread(self._copy, self._copy.changed)
+        return await _in_thread(self._copy, self._copy.changed_files)
 
 
 @contextlib.asynccontextmanager
-async def staged(
+async def stage_volumes(
     engine: Engine,
     volumes: Sequence[str],
     pause_s: float,
     also_copy: Collection[Path] = (),
     last: Mapping[str, LastBackup] | None = None,
-) -> AsyncIterator[Staged]:
+) -> AsyncIterator[StagedVolumes]:
     """Within this context, provide a copy of plain `volumes`. Raises ShoalError and OSError.
 
     Their writers are paused for at most `pause_s` seconds. With 0, they keep running, and the files
-    are copied once. `also_copy` are results of `Staged.changed`, which are not linked again.
+    are copied once. `also_copy` are results of `StagedVolumes.changed_files`, which are not linked
+    again.
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
-    records = list(map(engine.volumes.record, volumes))
+    records = list(map(engine.volumes.get_record, volumes))
     async with contextlib.AsyncExitStack() as stack:
-        with disk_errors(f"copy {', '.join(volumes)} for a backup"):
+        with translate_disk_errors(f"copy {', '.join(volumes)} for a backup"):
             directory = await stack.enter_async_context(scratch_directory(engine, "staged-"))
-            copy = await run_in_thread_shielded(Copy, sources, directory, also_copy, last)
+            copy = await run_in_thread_shielded(StagingCopy, sources, directory, also_copy, last)
             paused_s = await _fill(engine, volumes, pause_s, copy)
-            if records != list(map(engine.volumes.record, volumes)):
+            if records != list(map(engine.volumes.get_record, volumes)):
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")
-            await _in_thread(copy, copy.finish)
-        yield Staged(copy, paused_s)
+            await _in_thread(copy, copy.build_tree)
+        yield StagedVolumes(copy, paused_s)
 
 
-async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Copy) -> float:
+async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: StagingCopy) -> float:
     """Make the passes, and return for how many seconds the containers were paused."""
 
-    async def run(work: Callable[[InUse], None]) -> None:
-        live = [one for one in writers(engine, volumes) if one.live]
+    async def run(work: Callable[[FilesInUse], None]) -> None:
+        live = [one for one in writing_containers(engine, volumes) if one.has_process]
         await _in_thread(copy, lambda: work(files_in_use(engine.freezer.pids(live))))
 
-    await run(copy.plan)
+    await run(copy.plan_hard_links)
     if not pause_s:
-        await run(copy.update)
+        await run(copy.copy_changes)
         return 0.0
     for _ in range(_ATTEMPTS):
         passes: list[float] = []
-        while needs_pass(passes, pause_s):
+        while needs_another_pass(passes, pause_s):
             begin = time.monotonic()
-            await run(copy.update)
+            await run(copy.copy_changes)
             passes.append(time.monotonic() - begin)
         # The pass in the pause has the same work as the last one.
-        if passes[-1] > pause_s and any(one.state == "running" for one in writers(engine, volumes)):
+        if passes[-1] > pause_s and any(
+            one.state == "running" for one in writing_containers(engine, volumes)
+        ):
             raise PauseTooShort(pause_s, passes[-1])
         try:
-            return await while_paused(engine, volumes, pause_s, lambda: run(copy.update))
-        except Disturbed as error:
+            return await run_while_paused(engine, volumes, pause_s, lambda: run(copy.copy_changes))
+        except PauseInterrupted as error:
             reason = error
     raise Conflict(
         f"cannot copy {', '.join(volumes)} at one moment, in {_ATTEMPTS} attempts: {reason}. "
@@ -106,14 +114,14 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Co
     )
 
 
-def needs_pass(passes: Sequence[float], pause_s: float) -> bool:
+def needs_another_pass(passes: Sequence[float], pause_s: float) -> bool:
     """Whether another pass would shorten the pause. `passes` has the seconds of those so far."""
     if len(passes) < _PASSES:
         return not passes or passes[-1] >= _SHORT_SHARE * pause_s
     return pause_s < passes[-1] < 0.75 * passes[-2]
 
 
-async def _in_thread(copy: Copy, work: Callable[[], T]) -> T:
+async def _in_thread(copy: StagingCopy, work: Callable[[], T]) -> T:
     """Run `work` in a thread. If the caller is cancelled, stop the work, and wait for its end."""
     copy.stop.clear()
     running = run_in_own_thread(work)
@@ -125,6 +133,6 @@ async def _in_thread(copy: Copy, work: Callable[[], T]) -> T:
         await asyncio.wait([running])
     except asyncio.CancelledError:
         copy.stop.set()
-        await uninterrupted(wait())
+        await run_uninterrupted(wait())
         raise
     return running.result()

@@ -19,13 +19,13 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from common.disk.consumers import size_text
-from common.disk.disk_room import read_room
+from common.disk.disk_space import read_disk_space
 from common.disk.remove_tree import remove_tree
+from common.disk.usage_breakdown import format_size
 from common.errors import ShoalError
-from worker.backups import staging_files as files
-from worker.backups.staging_tree import Directory, build, walk
-from worker.backups.staging_writers import InUse, file_key
+from worker.backups import file_copy
+from worker.backups.open_files import FilesInUse, inode_key
+from worker.backups.staging_tree import Directory, build_tree, walk_volume
 
 # A file is cold, and may be linked, if it is not expected to change while restic reads it. A
 # database changes its files in place, so there they must have been left alone for this long.
@@ -40,8 +40,8 @@ _ROOM_STEP = 8 << 20  # the free space is read again after so many bytes
 _UNSURE = -1
 
 
-class Stopped(Exception):
-    """`Copy.stop` has ended the work."""
+class CopyStopped(Exception):
+    """`StagingCopy.stop` has ended the work."""
 
 
 class LastBackup(NamedTuple):
@@ -52,7 +52,7 @@ class LastBackup(NamedTuple):
     inodes: Mapping[int, int]  # of the directories, by the hash of their path
 
 
-class _Linked(NamedTuple):
+class _LinkedFile(NamedTuple):
     """What shows whether a file has changed that is linked instead of copied."""
 
     ctime_ns: int
@@ -60,22 +60,22 @@ class _Linked(NamedTuple):
     attributes: int  # a hash, which takes less memory
 
     @staticmethod
-    def of(info: os.stat_result) -> "_Linked":
+    def of(info: os.stat_result) -> "_LinkedFile":
         attributes = (info.st_mtime_ns, info.st_size, info.st_mode, info.st_uid, info.st_gid)
-        return _Linked(info.st_ctime_ns, info.st_nlink, hash(attributes))
+        return _LinkedFile(info.st_ctime_ns, info.st_nlink, hash(attributes))
 
     def still_is(self, info: os.stat_result) -> bool:
         """Whether the file is unchanged. Deleting it changes its ctime, but not what we link to."""
-        now = _Linked.of(info)
+        now = _LinkedFile.of(info)
         is_deleted = now.names < self.names
         return now.attributes == self.attributes and (now.ctime_ns == self.ctime_ns or is_deleted)
 
 
-class Copy:
+class StagingCopy:
     """A copy of the volumes `sources` (name -> path) in the empty `directory`.
 
     The files `also_copy`, whose paths begin with the volume's name, are never linked. All methods
-    raise OSError, ShoalError and Stopped.
+    raise OSError, ShoalError and CopyStopped.
     """
 
     def __init__(
@@ -101,27 +101,27 @@ class Copy:
         self._pool.mkdir()
         self._links.mkdir()
         self._device = directory.stat().st_dev
-        self._has_reflinks = files.has_reflinks(directory)
+        self._has_reflinks = file_copy.has_reflinks(directory)
         # For each copy, the ctime of the original. While that stays the same, the copy is good.
         self._copied: dict[int, int] = {}
-        self._linked: dict[int, _Linked] = {}
+        self._linked: dict[int, _LinkedFile] = {}
         self._changed: set[int] = set()  # keys of linked files
         self._updated: set[int] = set()  # keys of the unsure copies that this pass has made
         self._is_first_pass = True
         self._cold_ns = COLD_NS
         self._budget = self._largest = COLD_BUDGET  # limits for the copies of cold files
         self._unchecked = 0  # bytes since the free space was read
-        self._in_use = InUse(0, set(), set())
+        self._in_use = FilesInUse(0, set(), set())
 
     @property
-    def has_links(self) -> bool:
+    def has_hard_links(self) -> bool:
         return bool(self._linked)
 
     @property
     def copied_ns(self) -> int:
         return self._in_use.at_ns
 
-    def plan(self, in_use: InUse) -> None:
+    def plan_hard_links(self, in_use: FilesInUse) -> None:
         """Decide which files are linked, and raise ShoalError if the copy would not fit."""
         self._in_use, needed, small, large, seen = in_use, 0, 0, 0, set()
         # Programs that keep no file open, such as those that store uploads, write each file once.
@@ -135,9 +135,9 @@ class Copy:
             self.files[volume] += 1
             self.oldest_ns[volume] = min(self.oldest_ns[volume], max(info.st_mtime_ns, 0))
             if info.st_nlink > 1:
-                if file_key(info) in seen:
+                if inode_key(info) in seen:
                     return
-                seen.add(file_key(info))
+                seen.add(inode_key(info))
             if not self._may_link(path, name, info):
                 needed += 0 if self._shares_blocks(info) else _taken(info)
             elif _taken(info) <= _SMALL:
@@ -146,14 +146,14 @@ class Copy:
                 large += _taken(info)
 
         for volume, source in self._sources.items():
-            for _ in walk(volume, source, count):
+            for _ in walk_volume(volume, source, count):
                 self._step(0)
         if small + large > self._budget:
             self._largest, large = _SMALL, 0
         needed += 0 if self._has_reflinks else min(small + large, self._budget)
-        self._need(needed, f"needs {size_text(needed)}")
+        self._need(needed, f"needs {format_size(needed)}")
 
-    def update(self, in_use: InUse) -> None:
+    def copy_changes(self, in_use: FilesInUse) -> None:
         """Make a pass. `in_use` must have been found just before.
 
         If nothing writes to the volumes during the last pass, the copy is exact.
@@ -161,21 +161,21 @@ class Copy:
         self._in_use, self._updated = in_use, set()
         with (self._directory / "listing").open("wb") as listing:
             for volume, source in self._sources.items():
-                for directory in walk(volume, source, self._visit):
+                for directory in walk_volume(volume, source, self._visit):
                     self._step(0)
                     pickle.dump(directory, listing)
         self._is_first_pass = False
 
-    def finish(self) -> None:
+    def build_tree(self) -> None:
         """Create `tree`, as the last pass has seen the volumes."""
         self.tree.mkdir()
-        build(self.tree, self._listing(), self._put, lambda: self._step(_BLOCK))
-        for directory in self._listing() if self.has_links else ():
+        build_tree(self.tree, self._listing(), self._put, lambda: self._step(_BLOCK))
+        for directory in self._listing() if self.has_hard_links else ():
             self._check_inode(directory)
         self._copied.clear()
         remove_tree(self._pool)
 
-    def changed(self) -> set[Path]:
+    def changed_files(self) -> set[Path]:
         """Return the paths of the linked files that have changed since the last pass."""
         for key, linked in self._linked.items():
             self._step(0)
@@ -195,10 +195,10 @@ class Copy:
 
     def _visit(self, parent: int, path: str, name: str, info: os.stat_result) -> int | None:
         self._step(0)
-        key = file_key(info)
+        key = inode_key(info)
         if key in self._linked and self._may_link(path, name, info):
             self._check_mtime(path, info, self._linked[key].ctime_ns)
-            self._linked[key] = _Linked.of(info)
+            self._linked[key] = _LinkedFile.of(info)
         elif self._copied.get(key) != info.st_ctime_ns or key in self._in_use.mapped:
             try:  # O_PATH, because the name may be a FIFO or a device by now
                 source = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
@@ -206,7 +206,7 @@ class Copy:
                 return None
             try:
                 info = os.fstat(source)
-                key = file_key(info)
+                key = inode_key(info)
                 if stat.S_ISDIR(info.st_mode):
                     return None
                 if self._is_first_pass and key in self._copied and info.st_nlink == 1:
@@ -226,7 +226,7 @@ class Copy:
         volume = path.partition("/")[0]
         if (last := self.true_mtimes.get(volume)) is None or not stat.S_ISREG(info.st_mode):
             return
-        known_ns = last.unlinked_ns if file_key(info) in self._linked else last.copied_ns
+        known_ns = last.unlinked_ns if inode_key(info) in self._linked else last.copied_ns
         if info.st_mtime_ns <= last.copied_ns and info.st_ctime_ns > (linked_ns or known_ns):
             del self.true_mtimes[volume]
 
@@ -240,7 +240,7 @@ class Copy:
 
     def _may_link(self, path: str, name: str, info: os.stat_result) -> bool:
         """Whether a file is cold. Its ctime does not tell, because each new link changes that."""
-        key, in_use = file_key(info), self._in_use
+        key, in_use = inode_key(info), self._in_use
         return (
             stat.S_ISREG(info.st_mode)
             and info.st_dev == self._device
@@ -252,7 +252,7 @@ class Copy:
 
     def _link(self, source: int, path: str, name: str, info: os.stat_result) -> bool:
         """Link the file if it is cold and the budget is used up. Return whether it is linked."""
-        key = file_key(info)
+        key = inode_key(info)
         if self._linked.pop(key, None) is not None:
             os.unlink(f"{self._links}/{key:x}")
         if key in self._copied or not self._may_link(path, name, info):
@@ -261,14 +261,14 @@ class Copy:
             self._budget -= _taken(info)
             return False
         try:  # only with a `dir_fd` does Python call linkat, which follows the path in /proc
-            os.link(files.fd_path(source), f"{self._links}/{key:x}", src_dir_fd=source)
+            os.link(file_copy.fd_path(source), f"{self._links}/{key:x}", src_dir_fd=source)
         except OSError:  # it is deleted, immutable, or below another mount point
             return False
-        self._linked[key] = _Linked.of(os.fstat(source))
+        self._linked[key] = _LinkedFile.of(os.fstat(source))
         return True
 
     def _copy(self, key: int, source: int, info: os.stat_result) -> None:
-        is_mapped = file_key(info) in self._in_use.mapped
+        is_mapped = inode_key(info) in self._in_use.mapped
         path, is_file = f"{self._pool}/{key:x}", stat.S_ISREG(info.st_mode)
         self._step(_BLOCK)
         self._copied[key] = _UNSURE
@@ -285,13 +285,15 @@ class Copy:
             target = os.open(path, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
             opened.callback(os.close, target)
             if is_file:
-                content = os.open(files.fd_path(source), os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC)
+                content = os.open(
+                    file_copy.fd_path(source), os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC
+                )
                 opened.callback(os.close, content)
-                files.copy_content(content, target, info.st_size, self._step)
-            attributes = files.read_attributes(source, info)
+                file_copy.copy_content(content, target, info.st_size, self._step)
+            attributes = file_copy.read_attributes(source, info)
             if is_mapped:  # with its old time, restic would take it for unchanged
                 attributes = attributes._replace(mtime_ns=time.time_ns())
-            files.write_attributes(target, attributes)
+            file_copy.write_attributes(target, attributes)
         # The first write through a newer mapping sets the ctime, so `mapped` misses no file.
         if not is_mapped and info.st_ctime_ns < self._in_use.at_ns - SETTLED_NS:
             self._copied[key] = info.st_ctime_ns
@@ -306,7 +308,9 @@ class Copy:
             self._changed.add(key)
         os.link(path, name, dst_dir_fd=directory, follow_symlinks=False)
         if linked is not None:  # the new link has changed the ctime
-            self._linked[key] = _Linked.of(os.lstat(path))._replace(attributes=linked.attributes)
+            self._linked[key] = _LinkedFile.of(os.lstat(path))._replace(
+                attributes=linked.attributes
+            )
 
     def _shares_blocks(self, info: os.stat_result) -> bool:
         return self._has_reflinks and info.st_dev == self._device
@@ -314,7 +318,7 @@ class Copy:
     def _step(self, size: int) -> None:
         """Raise if the work is to stop, or if `size` more bytes may not fit."""
         if self.stop.is_set():
-            raise Stopped
+            raise CopyStopped
         self._unchecked += size
         if self._unchecked >= _ROOM_STEP:
             self._unchecked = 0
@@ -322,12 +326,13 @@ class Copy:
 
     def _need(self, size: int, trouble: str) -> None:
         # Twice the reserve, so that the node stays clear of the state in which its disk is full.
-        room = read_room(self._directory)
-        if size > room.free - 2 * room.reserve or room.lacks_files:
+        room = read_disk_space(self._directory)
+        if size > room.free - 2 * room.reserved_bytes or room.is_low_on_inodes:
             has = (
                 f"only {room.free_files} more files fit"
-                if room.lacks_files
-                else f"{size_text(room.free)} are free, of which {size_text(2 * room.reserve)} "
+                if room.is_low_on_inodes
+                else f"{format_size(room.free)} are free, "
+                f"of which {format_size(2 * room.reserved_bytes)} "
                 "must stay free"
             )
             raise ShoalError(

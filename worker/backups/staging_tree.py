@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.errors import Invalid
-from worker.backups.staging_files import Attributes, read_attributes, write_attributes
-from worker.volumes.transfer.reader import DEPTH_MAX
+from worker.backups.file_copy import FileAttributes, read_attributes, write_attributes
+from worker.volumes.transfer.tree_reader import DEPTH_MAX
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _REPLACED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -26,12 +26,12 @@ Visit = Callable[[int, str, str, os.stat_result], int | None]
 
 class Directory(NamedTuple):
     path: str  # begins with the name of the volume
-    attributes: Attributes
+    attributes: FileAttributes
     files: dict[str, int]  # name -> key, for all entries that are no directories
     inode: int
 
 
-def walk(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
+def walk_volume(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
     """Yield each directory of a volume before those in it. Raises OSError and Invalid.
 
     What vanishes meanwhile is left out.
@@ -77,18 +77,18 @@ def _read(descriptor: int, path: str, subdirectories: list[str], visit: Visit) -
     return found
 
 
-def build(
+def build_tree(
     top: Path,
     directories: Iterable[Directory],
     put: Callable[[int, int, str], None],
     step: Callable[[], None],
 ) -> None:
-    """Create below `top` what `walk` has found. Raises OSError.
+    """Create below `top` what `walk_volume` has found. Raises OSError.
 
     `put` gets the key of a file, and the open directory and the name that it is to have. `step` is
     called before each directory.
     """
-    stack: list[tuple[int, Attributes]] = []
+    stack: list[tuple[int, FileAttributes]] = []
 
     def finish(depth: int) -> None:
         while len(stack) > depth:  # last, because each new entry changes the directory's time

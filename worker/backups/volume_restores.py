@@ -7,49 +7,55 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import files, stored
+from common.disk import files, state_files
 from common.errors import Conflict, Invalid, ShoalError
 from common.model.extension_labels import STACK
-from common.protocol.backups import TaskVolume
-from worker.backups.extraction import check_room, extract, room_for
+from common.protocol.backups import BackupVolume
+from worker.backups.extraction import check_disk_space, extract_snapshot, required_space
 from worker.backups.restic import Restic
-from worker.backups.scratch import scratch_directory
-from worker.volumes import incoming, path_replacement
-from worker.volumes.api_view import LOCAL, Volume
+from worker.backups.scratch_dirs import scratch_directory
+from worker.volumes import move_receiver, single_path_restore
+from worker.volumes.api_json import LOCAL, Volume
+from worker.volumes.cancellation_shield import run_uninterrupted
 from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
-from worker.volumes.uninterrupted import uninterrupted
-from worker.volumes.volume_checks import check_new
-from worker.volumes.volume_service import Volumes
+from worker.volumes.validation import check_new_volume
+from worker.volumes.volume_service import VolumeService
 
 
 @contextlib.asynccontextmanager
-async def restored(restic: Restic, wanted: Sequence[TaskVolume]) -> AsyncIterator[Path]:
+async def restore_to_scratch(restic: Restic, wanted: Sequence[BackupVolume]) -> AsyncIterator[Path]:
     """Yield a scratch directory that has the files of each volume in NAME/_data."""
     snapshots = {one.name: one.snapshot for one in wanted if one.snapshot is not None}
     if len(snapshots) != len(wanted):
         raise Invalid("each volume to restore needs one snapshot")
     for name in snapshots:
-        check_new(name, LOCAL, {})
+        check_new_volume(name, LOCAL, {})
     async with scratch_directory(restic.host.engine, "restore-") as scratch:
         paths = {one.name: one.path for one in wanted}
-        await check_room(restic, scratch, [s for name, s in snapshots.items() if not paths[name]])
+        await check_disk_space(
+            restic, scratch, [s for name, s in snapshots.items() if not paths[name]]
+        )
         for name, snapshot in snapshots.items():
             await run_in_thread_shielded((scratch / name).mkdir, 0o700)
-            await extract(restic, snapshot, scratch / name / DATA, paths[name])
+            await extract_snapshot(restic, snapshot, scratch / name / DATA, paths[name])
         yield scratch
 
 
-async def measure_restore(restic: Restic, wanted: Sequence[TaskVolume]) -> int:
+async def measure_restore_size(restic: Restic, wanted: Sequence[BackupVolume]) -> int:
     """Return the bytes that a restore needs. Raises ShoalError if a path cannot be restored."""
     volumes = restic.host.engine.volumes
     for one in (one for one in wanted if one.path):
         if not volumes.has(one.name):
             raise Conflict(f"volume {one.name} is not on this node; restore all of it")
-        await read_in_thread(path_replacement.check_parents, volumes.path(one.name), one.path)
-    return sum([await room_for(restic, one.snapshot, one.path) for one in wanted if one.snapshot])
+        await read_in_thread(
+            single_path_restore.check_parent_dirs, volumes.path(one.name), one.path
+        )
+    return sum(
+        [await required_space(restic, one.snapshot, one.path) for one in wanted if one.snapshot]
+    )
 
 
-async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:
+async def restore_volumes(restic: Restic, wanted: Sequence[BackupVolume]) -> None:
     """Create all volumes in `wanted`, or none."""
     volumes = restic.host.engine.volumes
     for volume in wanted:
@@ -57,34 +63,34 @@ async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:
             raise Conflict(f"a volume {volume.name} is on this node already; remove it first")
     ids = {volume.name: f"restore-{secrets.token_hex(8)}" for volume in wanted}
     try:
-        async with restored(restic, wanted) as scratch:
+        async with restore_to_scratch(restic, wanted) as scratch:
             await run_in_thread_shielded(files.sync_file_system, scratch)
             for volume in wanted:
                 id = ids[volume.name]
                 await run_in_thread_shielded(_offer, scratch, volume, volumes.root, id)
-                await volumes.place(volume.name, id)
+                await volumes.commit_incoming(volume.name, id)
     except BaseException:
-        await uninterrupted(_undo(volumes, ids))
+        await run_uninterrupted(_undo(volumes, ids))
         raise
 
 
-def _offer(scratch: Path, volume: TaskVolume, root: Path, id: str) -> None:
+def _offer(scratch: Path, volume: BackupVolume, root: Path, id: str) -> None:
     """Make the restored files look like the complete copy that a `volume move` has brought."""
     directory = scratch / volume.name
     if volume.path:
-        path_replacement.prepare(directory, volume.path)
+        single_path_restore.prepare(directory, volume.path)
     labels = {STACK: volume.stack} if volume.stack else {}
     record = Volume(name=volume.name, created_at=dt.datetime.now(dt.UTC), labels=labels)
     files.replace(directory / MOVED_BY, id.encode())
-    stored.create(directory / RECORD, stored.encode(record))
+    state_files.create(directory / RECORD, state_files.encode(record))
     files.sync_directory(directory)
     directory.rename(incoming_directory(root, id))
 
 
-async def _undo(volumes: Volumes, ids: dict[str, str]) -> None:
+async def _undo(volumes: VolumeService, ids: dict[str, str]) -> None:
     for name, id in ids.items():
         with contextlib.suppress(ShoalError, OSError):  # the first error says more
-            await run_in_thread_shielded(incoming.remove, volumes.root, id)
+            await run_in_thread_shielded(move_receiver.remove_received_copy, volumes.root, id)
             mark = volumes.root / name / MOVED_BY
             if volumes.has(name) and await run_in_thread_shielded(mark.read_text) == id:
                 await volumes.remove(name)

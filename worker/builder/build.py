@@ -15,34 +15,39 @@ from common.clock import Clock
 from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, NotSupported, ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
-from worker.builder import context as contexts
-from worker.builder import entitlements
+from worker.builder import build_context, entitlements
+from worker.builder.build_request import BuildRequest, Take, named_context_key
 from worker.builder.build_state import BuildState
-from worker.builder.built_in_arguments import is_built_in, read_built_in
-from worker.builder.cache import Cache
-from worker.builder.image_state import State, for_platform, of_image, scratch, with_path
-from worker.builder.request import Request, Take, context_name
-from worker.builder.run_mounts import Caches
-from worker.builder.stage import Result, StageBuilder
+from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
+from worker.builder.image_state import (
+    ImageState,
+    load_from_store,
+    scratch_image,
+    with_default_path,
+    with_platform,
+)
+from worker.builder.run_mounts import CacheMounts
+from worker.builder.stage_builder import StageBuilder, StageResult
 from worker.builder.stage_output import Report, StageOutput
-from worker.builder.workspace import Workspace
-from worker.dockerfile.build_args import PROXIES, Scope, pairs
+from worker.builder.step_cache import StepCache
+from worker.builder.temp_directory import BuildTempDir
+from worker.dockerfile.build_args import PROXIES, ArgScope, parse_env_lines
 from worker.dockerfile.instructions import Arg
 from worker.dockerfile.stages import (
     SCRATCH,
+    BuildPlan,
     Dockerfile,
-    Plan,
-    Planned,
-    find,
-    load,
-    plan,
+    PlannedStage,
+    duplicate_stage_warnings,
+    find_stage,
+    parse_dockerfile,
+    plan_build,
     plan_stage,
-    warnings,
 )
 from worker.engine.engine import Engine
-from worker.engine.filesystem.changes import open_image
+from worker.engine.filesystem.changes import open_image_root
 from worker.engine.filesystem.tar_pipe import run_in_thread
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.store import manifest
 
 
@@ -52,7 +57,7 @@ class Builder:
     def __init__(
         self,
         engine: Engine,
-        images: Images,
+        images: ImageService,
         clock: Clock,
         background: BackgroundTasks,
         running: Path,
@@ -68,13 +73,13 @@ class Builder:
         self._clock = clock
         self._background = background
         self._running = running
-        self._caches = Caches(mounts)
+        self._caches = CacheMounts(mounts)
 
-    def mounts_in_use(self) -> set[str]:
-        return self._caches.in_use()
+    def cache_mounts_in_use(self) -> set[str]:
+        return self._caches.names_in_use()
 
     async def build(
-        self, request: Request, chunks: AsyncIterator[bytes] | Path | None, report: Report
+        self, request: BuildRequest, chunks: AsyncIterator[bytes] | Path | None, report: Report
     ) -> str:
         """Build an image, and return its id.
 
@@ -86,15 +91,15 @@ class Builder:
         """
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_translate_file_errors())
-            await stack.enter_async_context(self._images.incoming.keeping_files())
+            await stack.enter_async_context(self._images.incoming.pause_gc())
             # Not in a thread, because a build that is cancelled now could not remove the directory.
-            workspace = Workspace(self._running)
+            workspace = BuildTempDir(self._running)
             stack.callback(self._remove, workspace)
-            built_in = read_built_in(request.arguments)
-            context = contexts.Context(workspace, request.ask, self._images.proxies)
+            built_in = parse_built_in_args(request.arguments)
+            context = build_context.BuildContext(workspace, request.ask, self._images.http_proxies)
             stack.callback(context.close)
             text = await _dockerfile_text(request, chunks, context, built_in.keep_git)
-            dockerfile = await run_in_thread(lambda: load(text))
+            dockerfile = await run_in_thread(lambda: parse_dockerfile(text))
             directories = await self._named_contexts(request, workspace, stack)
             plans = {
                 name: await run_in_thread(partial(_plan, request, dockerfile, name))
@@ -102,7 +107,7 @@ class Builder:
             }
             for note in request.notes:
                 await report({"stream": f"[Note] {note}\n"})
-            for warning in warnings(dockerfile):
+            for warning in duplicate_stage_warnings(dockerfile):
                 await report({"stream": f"[Warning] Dockerfile {warning}\n"})
             states = []
             for name, todo in plans.items():
@@ -133,28 +138,30 @@ class Builder:
             return await self._join(request, states, report)
 
     async def _named_contexts(
-        self, request: Request, workspace: Workspace, stack: contextlib.AsyncExitStack
-    ) -> dict[str, contexts.Context]:
+        self, request: BuildRequest, workspace: BuildTempDir, stack: contextlib.AsyncExitStack
+    ) -> dict[str, build_context.BuildContext]:
         """Return the directories of --build-context by name. They are closed with `stack`."""
         found = {}
         for name, source in request.directories.items():
             ask = None if isinstance(source, str) else source
-            found[name] = contexts.Context(workspace, ask, self._images.proxies)
+            found[name] = build_context.BuildContext(workspace, ask, self._images.http_proxies)
             stack.callback(found[name].close)
             if isinstance(source, str):
-                await found[name].take_remote(source, request.client)
+                await found[name].fetch_remote(source, request.client)
         return found
 
-    async def _cache(self, request: Request, created: dt.datetime | None, report: Report) -> Cache:
+    async def _cache(
+        self, request: BuildRequest, created: dt.datetime | None, report: Report
+    ) -> StepCache:
         sources = await self._sources(request, report)
         tenant = request.user
-        return Cache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
+        return StepCache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
 
-    def _remove(self, workspace: Workspace) -> None:
+    def _remove(self, workspace: BuildTempDir) -> None:
         """Remove the files of a build in the background."""
         self._background.start(run_in_thread_shielded(workspace.remove), "remove a build's files")
 
-    async def _sources(self, request: Request, report: Report) -> list[State]:
+    async def _sources(self, request: BuildRequest, report: Report) -> list[ImageState]:
         """Return the images of --cache-from.
 
         Missing images are pulled. Images that cannot be used are left out, with a warning to the
@@ -165,43 +172,43 @@ class Builder:
             try:
                 if request.tenant is None or not request.tenant.needs_registry(name):
                     with contextlib.suppress(NotFound):
-                        found.append(of_image(self._images, name))
+                        found.append(load_from_store(self._images, name))
                         continue
                 auth = await request.client.credentials(parse(name))
                 pulled = await self._images.pull(
                     name, auth, request.platform, user=request.user, for_build=True
                 )
-                found.append(of_image(self._images, pulled.id))
+                found.append(load_from_store(self._images, pulled.id))
             except ShoalError as error:
                 await report({"stream": f"[Warning] --cache-from {name} is left out: {error}\n"})
         return found
 
-    async def _finish(self, request: Request, state: State, report: Report) -> str:
-        with self._images.build_cache.protect(state.as_step):
+    async def _finish(self, request: BuildRequest, state: ImageState, report: Report) -> str:
+        with self._images.build_cache.pin_layers(state.as_cached_step):
             if request.take is not None:
                 await self._hand_out(state, request.take)
             if not request.keep:
                 return state.id
-            await self._images.keep(state.id, request.names)
+            await self._images.add_tags(state.id, request.names)
         await _tell_names(request, state.id, report)
         return state.id
 
-    async def _join(self, request: Request, states: list[State], report: Report) -> str:
+    async def _join(self, request: BuildRequest, states: list[ImageState], report: Report) -> str:
         """Give the same names to the images that were built for several platforms.
 
         Return the id of the image that suits this machine best.
         """
         for state in states:
-            with self._images.build_cache.protect(state.as_step):
-                await self._images.keep(state.id, ())
-        image = await self._images.join([state.id for state in states], request.names)
+            with self._images.build_cache.pin_layers(state.as_cached_step):
+                await self._images.add_tags(state.id, ())
+        image = await self._images.tag_multi_platform([state.id for state in states], request.names)
         await report({"aux": {"ID": image}})
         await _tell_names(request, image, report)
         return image
 
-    async def _hand_out(self, state: State, take: Take) -> None:
-        directories = self._images.directories(state.layers)
-        root = await run_in_thread(lambda: open_image(directories))
+    async def _hand_out(self, state: ImageState, take: Take) -> None:
+        directories = self._images.layer_directories(state.layers)
+        root = await run_in_thread(lambda: open_image_root(directories))
         try:
             await take(root)
         finally:
@@ -209,9 +216,9 @@ class Builder:
 
 
 async def _dockerfile_text(
-    request: Request,
+    request: BuildRequest,
     chunks: AsyncIterator[bytes] | Path | None,
-    context: contexts.Context,
+    context: build_context.BuildContext,
     keep_git: bool,
 ) -> str:
     """Return the text of the Dockerfile. If it is among the files of the context, get all files.
@@ -219,32 +226,34 @@ async def _dockerfile_text(
     Raises Invalid, NotSupported, Unavailable.
     """
     if request.remote:
-        root = await context.take_remote(request.remote, request.client, keep_git=keep_git)
+        root = await context.fetch_remote(request.remote, request.client, keep_git=keep_git)
     elif isinstance(chunks, Path):
-        root = context.take_directory(chunks)
+        root = context.use_directory(chunks)
     elif chunks is not None:
-        root = await context.take_all(chunks)
+        root = await context.unpack_archive(chunks)
     else:
         return request.text or ""
     # As in Docker, -f has no effect if the build context is a single Dockerfile.
-    name = contexts.DEFAULT if context.is_dockerfile else request.dockerfile
-    return await run_in_thread(partial(contexts.dockerfile, root, name))
+    name = build_context.DEFAULT if context.is_dockerfile else request.dockerfile
+    return await run_in_thread(partial(build_context.read_dockerfile, root, name))
 
 
-async def _warn_of_unused_arguments(request: Request, declared: set[str], report: Report) -> None:
+async def _warn_of_unused_arguments(
+    request: BuildRequest, declared: set[str], report: Report
+) -> None:
     unused = sorted(set(request.arguments) - declared - PROXIES)
-    if unused := [name for name in unused if not is_built_in(name)]:
+    if unused := [name for name in unused if not is_built_in_arg(name)]:
         text = f"[Warning] One or more build-args [{' '.join(unused)}] were not consumed\n"
         await report({"stream": text})
 
 
-async def _tell_names(request: Request, image: str, report: Report) -> None:
+async def _tell_names(request: BuildRequest, image: str, report: Report) -> None:
     await report({"stream": f"Successfully built {image[7:19]}\n"})
     for name in request.names:
-        await report({"stream": f"Successfully tagged {name.familiar}\n"})
+        await report({"stream": f"Successfully tagged {name.familiar_name}\n"})
 
 
-def _platforms(request: Request) -> list[str]:
+def _platforms(request: BuildRequest) -> list[str]:
     """Return the platforms in `--platform`; "" means the platform of this machine.
 
     Raises NotSupported.
@@ -258,7 +267,7 @@ def _platforms(request: Request) -> list[str]:
     return found
 
 
-def _steps(dockerfile: Dockerfile, todo: Plan) -> int:
+def _steps(dockerfile: Dockerfile, todo: BuildPlan) -> int:
     """Return the number of steps that the build's output shows."""
     return len(dockerfile.arguments) + sum(1 + len(p.stage.steps) for p in todo.stages)
 
@@ -269,17 +278,17 @@ class _Stages:
     Stages that do not depend on each other run at the same time.
     """
 
-    def __init__(self, shared: BuildState, todo: Plan, report: Report) -> None:
+    def __init__(self, shared: BuildState, todo: BuildPlan, report: Report) -> None:
         self._shared = shared
         self._plan = todo
         self._report = report
         directory = shared.workspace.directory
         self._outputs = {p.stage.number: StageOutput(report, directory) for p in todo.stages}
         self._done = {number: asyncio.Event() for number in self._outputs}
-        self._results: dict[int, Result] = {}
+        self._results: dict[int, StageResult] = {}
         self._failed = -1
 
-    async def build(self) -> State:
+    async def build(self) -> ImageState:
         """Build the stages, and return the last stage's image. Raises ShoalError, OSError.
 
         If one stage fails, the others are cancelled.
@@ -302,7 +311,7 @@ class _Stages:
         if state.is_empty:
             raise Invalid("No image was generated. Is your Dockerfile empty?")
         platform = self._shared.request.platform
-        result = for_platform(state, manifest.platform(platform)) if platform else state
+        result = with_platform(state, manifest.parse_platform(platform)) if platform else state
         if result.id != state.id:  # clients take the last id for the built image
             await self._report({"aux": {"ID": result.id}})
         return result
@@ -333,7 +342,7 @@ class _Stages:
             await output.start_printing()
             await self._done[number].wait()
 
-    async def _stage(self, planned: Planned, first: int) -> None:
+    async def _stage(self, planned: PlannedStage, first: int) -> None:
         number = planned.stage.number
         try:
             await self._build(planned, self._outputs[number], first)
@@ -341,7 +350,7 @@ class _Stages:
             self._failed = number if self._failed < 0 else self._failed
             raise
 
-    async def _build(self, planned: Planned, output: StageOutput, first: int) -> None:
+    async def _build(self, planned: PlannedStage, output: StageOutput, first: int) -> None:
         """Build a stage.
 
         `first`: the number of the stage's FROM in the output; 0 if the output of this stage has no
@@ -349,7 +358,7 @@ class _Stages:
         """
         number = planned.stage.number
         mark = f"Step {first}/{self._shared.steps} : " if first else ""
-        await output.say(f"{mark}{planned.stage.line.text}\n")
+        await output.write_text(f"{mark}{planned.stage.line.text}\n")
         result = partial(self._result, output)
         begin = await self._begin(planned, output)
         builder = StageBuilder(
@@ -358,7 +367,7 @@ class _Stages:
         self._results[number] = await builder.run()
         self._done[number].set()
 
-    async def _result(self, output: StageOutput, number: int) -> Result:
+    async def _result(self, output: StageOutput, number: int) -> StageResult:
         """Return the result of another stage, and wait for it if needed.
 
         A stage is not in the plan if only an ONBUILD instruction of a base image uses it. Such a
@@ -371,45 +380,45 @@ class _Stages:
         await self._done[number].wait()
         return self._results[number]
 
-    async def _begin(self, planned: Planned, output: StageOutput) -> Result:
+    async def _begin(self, planned: PlannedStage, output: StageOutput) -> StageResult:
         scope = self._plan.scope
         if planned.parent is not None:
             state, inherited = await self._result(output, planned.parent)
             # If a stage starts from another stage, the variables in that stage's image replace
             # build arguments of the same name.
-            names = pairs(state.settings.get("Env") or ())
-            return Result(state, inherited.replacing(names))
+            names = parse_env_lines(state.settings.get("Env") or ())
+            return StageResult(state, inherited.with_env_overrides(names))
         if planned.base == SCRATCH:
             wanted = planned.platform or self._shared.request.platform
-            return Result(scratch(manifest.platform(wanted)), scope)
-        base = await self._shared.image(planned.base, planned.platform, output)
-        return Result(with_path(base), scope)
+            return StageResult(scratch_image(manifest.parse_platform(wanted)), scope)
+        base = await self._shared.get_or_pull_image(planned.base, planned.platform, output)
+        return StageResult(with_default_path(base), scope)
 
 
-def _plan(request: Request, dockerfile: Dockerfile, platform: str) -> Plan:
+def _plan(request: BuildRequest, dockerfile: Dockerfile, platform: str) -> BuildPlan:
     """Return the checked plan for one platform. Raises Invalid, NotSupported."""
-    todo = plan(dockerfile, request.target, request.labels, _scope(request, platform))
+    todo = plan_build(dockerfile, request.target, request.labels, _scope(request, platform))
     _check_names(request, dockerfile, todo)
     for step in (step for planned in todo.stages for step in planned.stage.steps):
         try:
-            entitlements.check(request, step.do)
+            entitlements.check_granted(request, step.do)
         except Invalid as error:
             raise Invalid(f"{error} (Dockerfile line {step.line.number})") from None
     return todo
 
 
-def _check_names(request: Request, dockerfile: Dockerfile, todo: Plan) -> None:
+def _check_names(request: BuildRequest, dockerfile: Dockerfile, todo: BuildPlan) -> None:
     """Check that the names of `--build-context` can be used in this Dockerfile.
 
     Raises NotSupported.
     """
     for name in (*request.images, *request.directories):
-        if find(dockerfile, name, len(dockerfile.stages)) is not None:
+        if find_stage(dockerfile, name, len(dockerfile.stages)) is not None:
             raise NotSupported(
                 f"--build-context {name} is not supported: a stage has this name, too"
             )
     for planned in todo.stages:
-        if context_name(planned.base) in request.directories:
+        if named_context_key(planned.base) in request.directories:
             raise NotSupported(
                 f"FROM {planned.base} is not supported, because it is a directory: use COPY --from"
             )
@@ -428,10 +437,13 @@ def _translate_file_errors() -> Iterator[None]:
         ) from error
 
 
-def _scope(request: Request, target: str) -> Scope:
+def _scope(request: BuildRequest, target: str) -> ArgScope:
     """Return the request's build arguments, and those about platforms, such as TARGETARCH."""
     shared: dict[str, str] = {}
-    for prefix, platform in (("BUILD", manifest.platform()), ("TARGET", manifest.platform(target))):
+    for prefix, platform in (
+        ("BUILD", manifest.parse_platform()),
+        ("TARGET", manifest.parse_platform(target)),
+    ):
         shared |= {
             f"{prefix}PLATFORM": str(platform),
             f"{prefix}OS": platform.os,
@@ -439,4 +451,4 @@ def _scope(request: Request, target: str) -> Scope:
             f"{prefix}VARIANT": platform.variant,
         }
     shared |= {k: v for k, v in request.arguments.items() if k in shared and v is not None}
-    return Scope(given=request.arguments, shared=shared)
+    return ArgScope(given=request.arguments, shared=shared)

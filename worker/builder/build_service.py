@@ -19,17 +19,17 @@ from common.disk.disk_usage import disk_usage
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
-from worker.builder import disk_reserve
-from worker.builder.kept_contexts import Kept, KeptContexts, Key
+from worker.builder import free_space_guard
+from worker.builder.context_cache import CachedContext, ContextCache, Key
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
-from worker.images.image_service import Images
-from worker.images.store.build_cache import Step
+from worker.images.image_service import ImageService
+from worker.images.store.build_cache import CachedStep
 
 # At run time, the first build imports the builder. This saves memory on nodes that never build.
 if TYPE_CHECKING:
     from worker.builder.build import Builder
-    from worker.builder.request import Request
+    from worker.builder.build_request import BuildRequest
     from worker.builder.stage_output import Report
 
 # Docker's names for the results of steps, and for the directories of `RUN --mount=type=cache`.
@@ -43,7 +43,7 @@ _STEPS = 1000  # number of steps that the cache should have at most after a buil
 log = logging.getLogger(__name__)
 
 
-class Cached(msgspec.Struct, frozen=True, kw_only=True):
+class BuildCacheEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a step in the build cache, or the directory of a `RUN --mount=type=cache`.
 
     `size`: in bytes, including the layers of removed images that only the build cache still needs.
@@ -60,7 +60,7 @@ class Cached(msgspec.Struct, frozen=True, kw_only=True):
     uses: int = 0
     shared: bool = False
     in_use: bool = False
-    step: Step | None = None
+    step: CachedStep | None = None
 
     @property
     def is_dangling(self) -> bool:
@@ -77,18 +77,18 @@ def _cancel(building: asyncio.Task[str]) -> None:
         building.cancel()
 
 
-class Builds:
+class BuildService:
     """Runs builds, and lists and prunes the build cache.
 
     `directory` is for the files of running builds, and for cache mounts. No other code uses it.
     """
 
-    def __init__(self, engine: Engine, images: Images, clock: Clock, directory: Path) -> None:
+    def __init__(self, engine: Engine, images: ImageService, clock: Clock, directory: Path) -> None:
         self._engine = engine
         self._images = images
         self._clock = clock
         self._running, self._mounts = directory / "running", directory / "mounts"
-        self.contexts = KeptContexts(self._running, clock)
+        self.contexts = ContextCache(self._running, clock)
         self._background = BackgroundTasks()
         self._under_way: set[asyncio.Task[str]] = set()
         self._builder: Builder | None = None
@@ -135,7 +135,7 @@ class Builds:
         return bool(self._under_way)
 
     async def build(
-        self, request: "Request", chunks: AsyncIterator[bytes] | None, report: "Report"
+        self, request: "BuildRequest", chunks: AsyncIterator[bytes] | None, report: "Report"
     ) -> str:
         """Build an image, and return its id. See `Builder.build`."""
         work = self._build(request, chunks, report)
@@ -152,7 +152,7 @@ class Builds:
             await asyncio.wait((building,))
 
     async def _build(
-        self, request: "Request", chunks: AsyncIterator[bytes] | None, report: "Report"
+        self, request: "BuildRequest", chunks: AsyncIterator[bytes] | None, report: "Report"
     ) -> str:
         if self._builder is None:
             from worker.builder.build import Builder
@@ -167,7 +167,7 @@ class Builds:
             )
         state_dir = self._running.parent.parent  # each of its directories may be on another disk
         disks = (self._running, state_dir / "images", state_dir / "containers")
-        await disk_reserve.check(disks, self._free_cache, disk_reserve.HEADROOM)
+        await free_space_guard.check_free_space(disks, self._free_cache, free_space_guard.HEADROOM)
 
         async def build(builder: "Builder") -> str:
             if not request.kept_as or chunks is None:
@@ -178,7 +178,7 @@ class Builds:
 
         try:
             work = build(self._builder)
-            watch = disk_reserve.watch(disks, self._free_cache)
+            watch = free_space_guard.watch_free_space(disks, self._free_cache)
             async with race(work, watch, cancel_once=True, name="build") as (working, watching):
                 if not working.done():
                     watching.result()
@@ -195,8 +195,8 @@ class Builds:
             self._background.start(self._shrink(), "shrink the cache of builds")
 
     async def _free_cache(self, missing: int) -> None:
-        total = _CachedLayers(await self.cached(), self._images).total
-        await self.prune(lambda one: not one.shared, keep=max(total - missing, 0))
+        total = _CachedLayers(await self.cache_entries(), self._images).total
+        await self.prune_cache(lambda one: not one.shared, keep=max(total - missing, 0))
 
     async def _shrink(self) -> None:
         """Remove the least recently used steps from the build cache, until it has `_STEPS` steps.
@@ -209,20 +209,20 @@ class Builds:
         steps, used = self._images.build_cache, self._engine.references.used_images()
         unused = [step for step in steps if step.record.id not in used]
         for step in unused[: max(len(steps) - _STEPS, 0)]:
-            await steps.forget(step)
+            await steps.remove(step)
         now = self._clock.now().timestamp()
         if now - self._shrunk < _SHRINK_S:
             return
         self._shrunk = now
         total = (await read_in_thread(shutil.disk_usage, self._running)).total
-        await self.prune(lambda _: True, keep=total // _SHARE)
+        await self.prune_cache(lambda _: True, keep=total // _SHARE)
 
-    async def cached(self) -> list[Cached]:
+    async def cache_entries(self) -> list[BuildCacheEntry]:
         """Return all entries of the build cache, the least recently used entries first."""
         layers, used = self._images.layer_sizes(), self._engine.references.used_images()
         counted = layers.keys() | {step.layer for step in self._images.build_cache}
         found = [
-            Cached(
+            BuildCacheEntry(
                 key=step.key,
                 kind=REGULAR,
                 told=step.told,
@@ -240,23 +240,23 @@ class Builds:
         found += await read_in_thread(_contexts, dict(self.contexts.kept))
         return sorted(found, key=lambda one: one.used)
 
-    def _count_layers(self, step: Step, counted: set[str]) -> int:
+    def _count_layers(self, step: CachedStep, counted: set[str]) -> int:
         """Return the size in bytes of the step's layers that are not in `counted`, and add them."""
         left = {one.diff_id: one for one in step.record.layers if one.diff_id not in counted}
         counted.update(left)
         return sum(self._images.layer_size(one) + one.blob_size for one in left.values())
 
     def _busy_mounts(self) -> set[str]:
-        return self._builder.mounts_in_use() if self._builder is not None else set()
+        return self._builder.cache_mounts_in_use() if self._builder is not None else set()
 
-    def _directories(self, busy: set[str]) -> list[Cached]:
+    def _directories(self, busy: set[str]) -> list[BuildCacheEntry]:
         found = []
         for path in self._mounts.glob("mount-*"):
             with contextlib.suppress(
                 FileNotFoundError
             ):  # the directory was removed in the meantime
                 info = path.stat()
-                one = Cached(
+                one = BuildCacheEntry(
                     key=path.name,
                     kind=MOUNT,
                     told=f"cached mount {unquote(path.name.partition('-')[2])}",
@@ -268,14 +268,16 @@ class Builds:
                 found.append(one)
         return found
 
-    async def prune(self, wanted: Callable[[Cached], bool], keep: int = 0) -> tuple[list[str], int]:
+    async def prune_cache(
+        self, wanted: Callable[[BuildCacheEntry], bool], keep: int = 0
+    ) -> tuple[list[str], int]:
         """Remove cache entries, and return their keys and the number of freed bytes.
 
         Only entries that `wanted` selects are removed, and never entries in use. The least recently
         used entries are removed first, until the whole cache has at most `keep` bytes. If `keep` is
         0, all selected entries are removed.
         """
-        found = await self.cached()
+        found = await self.cache_entries()
         layers = _CachedLayers(found, self._images)
         gone, freed = list[str](), 0
         for one in found:
@@ -287,7 +289,7 @@ class Builds:
             if one.step is not None:
                 if one.step.record.id in self._engine.references.used_images():
                     continue
-                await self._images.build_cache.forget(one.step)
+                await self._images.build_cache.remove(one.step)
                 freed += layers.remove(one.step)
             elif one.kind == CONTEXT:
                 if not await self.contexts.discard(one.key):
@@ -300,7 +302,7 @@ class Builds:
                 freed += one.size
             gone.append(one.key)
         if gone:
-            await self._images.incoming.tidy()
+            await self._images.incoming.collect_garbage()
         return gone, freed
 
     async def _discard(self, mount: Path) -> None:
@@ -315,13 +317,15 @@ class Builds:
         await run_in_thread_shielded(remove_tree, gone)
 
 
-def _contexts(kept: dict[Key, Kept]) -> list[Cached]:
+def _contexts(kept: dict[Key, CachedContext]) -> list[BuildCacheEntry]:
     found = []
     for (_, name), (path, used) in kept.items():
         with contextlib.suppress(FileNotFoundError):  # a build has taken it
             told, size = f"build context of {name}", disk_usage(path)
             found.append(
-                Cached(key=path.name, kind=CONTEXT, told=told, size=size, created=used, used=used)
+                BuildCacheEntry(
+                    key=path.name, kind=CONTEXT, told=told, size=size, created=used, used=used
+                )
             )
     return found
 
@@ -329,7 +333,7 @@ def _contexts(kept: dict[Key, Kept]) -> list[Cached]:
 class _CachedLayers:
     """Calculates how many bytes become free when steps are removed from the build cache."""
 
-    def __init__(self, found: list[Cached], images: Images) -> None:
+    def __init__(self, found: list[BuildCacheEntry], images: ImageService) -> None:
         steps = [one.step for one in found if one.step is not None]
         layers = {layer.diff_id: layer for step in steps for layer in step.record.layers}
         self._users = Counter(layer.diff_id for step in steps for layer in step.record.layers)
@@ -343,7 +347,7 @@ class _CachedLayers:
         directories = sum(one.size for one in found if one.step is None)
         self.total = directories + sum(self._sizes[diff_id] for diff_id in layers)
 
-    def remove(self, step: Step) -> int:
+    def remove(self, step: CachedStep) -> int:
         """Record that `step` was removed, and return how many bytes this frees."""
         freed = 0
         for layer in step.record.layers:

@@ -11,17 +11,17 @@ from common.clock import Clock
 from common.docker.image_reference import is_digest, parse
 from common.errors import NotFound
 from worker.background_tasks import BackgroundTasks
-from worker.builder.built_in_arguments import BuiltIn
-from worker.builder.cache import Cache
-from worker.builder.context import Context
-from worker.builder.image_state import State, of_image
-from worker.builder.request import Request, context_name
-from worker.builder.run_mounts import Caches, RunMounts
+from worker.builder.build_context import BuildContext
+from worker.builder.build_request import BuildRequest, named_context_key
+from worker.builder.builtin_build_args import BuiltInArgs
+from worker.builder.image_state import ImageState, load_from_store
+from worker.builder.run_mounts import CacheMounts, RunMounts
 from worker.builder.stage_output import StageOutput
-from worker.builder.workspace import Workspace
-from worker.dockerfile.stages import Dockerfile, find
+from worker.builder.step_cache import StepCache
+from worker.builder.temp_directory import BuildTempDir
+from worker.dockerfile.stages import Dockerfile, find_stage
 from worker.engine.engine import Engine
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.store import manifest
 
 # maximum number of a pull's progress messages that wait for a slow client; others are dropped
@@ -36,66 +36,66 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     engine: Engine
-    images: Images
+    images: ImageService
     clock: Clock
     background: BackgroundTasks
-    request: Request
+    request: BuildRequest
     dockerfile: Dockerfile
     planned: frozenset[int]
     steps: int
-    cache: Cache
-    caches: Caches
-    workspace: Workspace
-    context: Context
-    directories: Mapping[str, Context]  # directories of --build-context, by name
-    built_in: BuiltIn = BuiltIn()
+    cache: StepCache
+    caches: CacheMounts
+    workspace: BuildTempDir
+    context: BuildContext
+    directories: Mapping[str, BuildContext]  # directories of --build-context, by name
+    built_in: BuiltInArgs = BuiltInArgs()
     # Images that the build already uses, by name and platform.
-    chosen: dict[tuple[str, str], State] = {}
+    chosen: dict[tuple[str, str], ImageState] = {}
     choosing: dict[tuple[str, str], asyncio.Lock] = {}  # locks for `chosen`
 
     @property
-    def escape(self) -> str:
+    def escape_char(self) -> str:
         return self.dockerfile.escape
 
     def stage_number(self, name: str, before: int) -> int | None:
         """Return the number of the stage `name` among the first `before` stages, or None."""
-        stage = find(self.dockerfile, name, before)
+        stage = find_stage(self.dockerfile, name, before)
         return stage.number if stage is not None else None
 
-    def mounts(self) -> RunMounts:
+    def new_run_mounts(self) -> RunMounts:
         """Return a new, empty list for the mounts of one RUN instruction."""
         directories = self.context.directories
         namespace, tenant = self.built_in.cache_namespace, self.request.tenant
         namespace = namespace if tenant is None else f"{tenant.id}/{namespace}"
         return RunMounts(self.workspace, self.caches, self.request.host, directories, namespace)
 
-    async def image(self, name: str, platform: str, output: StageOutput) -> State:
+    async def get_or_pull_image(self, name: str, platform: str, output: StageOutput) -> ImageState:
         """Return the image `name`, and pull it if needed.
 
         If several stages of a build use the same name and platform, they all get the same image.
         Raises NotFound, Forbidden, Unavailable, Invalid.
         """
-        name = self.request.images.get(context_name(name), name)
+        name = self.request.images.get(named_context_key(name), name)
         wanted = platform or self.request.platform
         async with self.choosing.setdefault((name, wanted), asyncio.Lock()):
             if (name, wanted) not in self.chosen:
                 self.chosen[name, wanted] = await self._image(name, wanted, output)
         return self.chosen[name, wanted]
 
-    async def _image(self, name: str, wanted: str, output: StageOutput) -> State:
+    async def _image(self, name: str, wanted: str, output: StageOutput) -> ImageState:
         tenant = self.request.tenant
         must_pull = tenant is not None and tenant.needs_registry(name)
         if is_digest(name):  # an id, which no registry knows
-            return of_image(self.images, name)
+            return load_from_store(self.images, name)
         if not (self.request.pull or must_pull):
             with contextlib.suppress(NotFound):
                 image = self.images.get(name)
                 own = manifest.Platform(
                     os=image.os, architecture=image.architecture, variant=image.variant
                 )
-                if not wanted or own.suits(manifest.platform(wanted)):
-                    return of_image(self.images, image.id)
-        return of_image(self.images, await self._pull(name, wanted, output))
+                if not wanted or own.matches(manifest.parse_platform(wanted)):
+                    return load_from_store(self.images, image.id)
+        return load_from_store(self.images, await self._pull(name, wanted, output))
 
     async def _pull(self, name: str, platform: str, output: StageOutput) -> str:
         reference = parse(name)
@@ -107,7 +107,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
 
         async def tell() -> None:
             while (item := await queue.get()) is not None:
-                await output.tell(item)
+                await output.write_message(item)
 
         telling = asyncio.get_running_loop().create_task(tell(), name="progress of a pull")
         try:

@@ -6,8 +6,8 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator
 
+from worker.builder.build_request import named_context_key
 from worker.builder.http_source import is_url
-from worker.builder.request import context_name
 from worker.dockerfile.instructions import Copy, Run
 
 # A function that returns the paths that a whole build reads in one context.
@@ -16,22 +16,22 @@ _WILD = re.compile(r"(?<!\\)[*?\[]")
 _EXPANDED = re.compile(r"[$'\"\\`]")
 
 
-def clean(path: str) -> str:
+def clean_path(path: str) -> str:
     """Return `path` relative to the root. As in Docker, `../` at the beginning has no effect."""
     return posixpath.normpath(f"/{path}").strip("/")
 
 
-def is_pattern(path: str) -> bool:
+def is_glob(path: str) -> bool:
     return _WILD.search(path) is not None
 
 
-def fixed_directory(pattern: str) -> str:
+def glob_base_directory(pattern: str) -> str:
     """Return the directory in which all matches of a clean pattern are; "" for the root."""
-    parts = itertools.takewhile(lambda part: not is_pattern(part), pattern.split("/")[:-1])
+    parts = itertools.takewhile(lambda part: not is_glob(part), pattern.split("/")[:-1])
     return "/".join(parts).replace("\\", "")
 
 
-def needed_paths(do: Copy) -> list[str]:
+def copy_source_paths(do: Copy) -> list[str]:
     """Return the paths that the client has to send for a COPY or ADD.
 
     With --parents, `**` matches any number of directory levels. Clients do not know this, and take
@@ -44,31 +44,33 @@ def needed_paths(do: Copy) -> list[str]:
     ]
 
 
-def used_paths(instructions: Iterable[object], context: str) -> Iterator[str]:
+def used_context_paths(instructions: Iterable[object], context: str) -> Iterator[str]:
     """Yield the paths that `instructions` read in the build context with this name; "": the main.
 
     The values of variables are not known yet, so the directory above a variable stands for it.
     """
     for do in instructions:
         paths = []
-        if isinstance(do, Copy) and context_name(do.stage) == context:
-            paths = needed_paths(do)
+        if isinstance(do, Copy) and named_context_key(do.stage) == context:
+            paths = copy_source_paths(do)
         elif isinstance(do, Run):
             binds = [one.options for one in do.mounts if one.kind == "bind"]
             paths = [
-                o.get("source", ".") for o in binds if context_name(o.get("from", "")) == context
+                o.get("source", ".")
+                for o in binds
+                if named_context_key(o.get("from", "")) == context
             ]
         for path in paths:
             known, *rest = _EXPANDED.split(path, maxsplit=1)
             yield _above(known) if rest else path
 
 
-def is_used_by_others(pattern: str, used: Iterable[str]) -> bool:
+def overlaps_other_paths(pattern: str, used: Iterable[str]) -> bool:
     """Whether another of the paths `used` is in or above the directory of `pattern`."""
-    names = fixed_directory(pattern).split("/")
+    names = glob_base_directory(pattern).split("/")
     return any(
         all(map(fnmatch.fnmatchcase, names, filter(None, path.split("/"))))
-        for path in map(clean, used)
+        for path in map(clean_path, used)
         if path != pattern
     )
 

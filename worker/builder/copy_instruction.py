@@ -19,45 +19,51 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from common.errors import Invalid
-from worker.builder.copy_sources import Source, entries
-from worker.builder.file_modes import mode_of_parents, read_mode
-from worker.builder.file_tree import Entry, open_file, opened
+from worker.builder.chmod_flag import parent_directory_mode, parse_chmod
+from worker.builder.copy_sources import CopySource, walk_source
+from worker.builder.file_tree import FileEntry, open_entry, open_file
 from worker.builder.layer_writer import LayerWriter, is_archive
 from worker.dockerfile.instructions import Copy
-from worker.engine.filesystem.tar_extractor import Owner, owner_of
+from worker.engine.filesystem.tar_extractor import FileOwner, resolve_owner
 from worker.engine.filesystem.tar_writer import tar_stream
 
 
-def write(path: Path, image: int, found: Sequence[Source], do: Copy, target: str, now: int) -> None:
+def write_copy_layer(
+    path: Path, image: int, found: Sequence[CopySource], do: Copy, target: str, now: int
+) -> None:
     """Write the layer of a COPY or ADD to the file `path`. Raises Invalid.
 
     `image`: file descriptor of the root directory of the unfinished image.
     """
-    owner = owner_for(image, do.owner) if do.owner else None
+    owner = resolve_chown(image, do.owner) if do.owner else None
     with path.open("wb") as out, tar_stream(out) as tar:
-        writer = LayerWriter(image, tar, now, owner, read_mode(do.mode))
+        writer = LayerWriter(image, tar, now, owner, parse_chmod(do.mode))
         several = len(found) + len(do.inline) > 1
         if found and not (do.inline or do.parents):
             _copy_time(writer, found[-1], do, target)
         for source in found:
-            writer.begin_source()
+            writer.reset_hard_links()
             _write_source(writer, source, do, target, several)
         for text in do.inline:
-            writer.add_text(text.content.encode(), *_place(writer, do, target, several, text.name))
+            writer.add_heredoc(
+                text.content.encode(), *_place(writer, do, target, several, text.name)
+            )
 
 
-def _copy_time(writer: LayerWriter, source: Source, do: Copy, target: str) -> None:
+def _copy_time(writer: LayerWriter, source: CopySource, do: Copy, target: str) -> None:
     """Give the directory `target` the modification time of `source`, if `source` is a directory."""
-    with opened(source.root, source.path) as top:
+    with open_entry(source.root, source.path) as top:
         if top.is_directory:
-            writer.directory(target, modified=top.info.st_mtime, mode=mode_of_parents(do.mode))
+            writer.ensure_directory(
+                target, modified=top.info.st_mtime, mode=parent_directory_mode(do.mode)
+            )
 
 
 def _place(writer: LayerWriter, do: Copy, target: str, several: bool, name: str) -> tuple[str, str]:
     """Create the directory for the copy of the file `name`. Return it and the copy's name."""
     if not _is_into(writer, do, target, several):
-        target, _, name = writer.resolved(target).rpartition("/")
-    return writer.directory(target, mode=mode_of_parents(do.mode)), name
+        target, _, name = writer.resolve_path(target).rpartition("/")
+    return writer.ensure_directory(target, mode=parent_directory_mode(do.mode)), name
 
 
 def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
@@ -75,48 +81,48 @@ def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
     return False
 
 
-def directories(path: Path, image: int, wanted: Sequence[str], owner: str, now: int) -> None:
+def write_mkdir_layer(path: Path, image: int, wanted: Sequence[str], owner: str, now: int) -> None:
     """Write a layer with the directories in `wanted` that are missing in the image."""
     with path.open("wb") as out, tar_stream(out) as tar:
         account = None
         with contextlib.suppress(Invalid):  # the user does not exist yet; a later RUN may create it
-            account = owner_for(image, owner) if owner else None
+            account = resolve_chown(image, owner) if owner else None
         writer = LayerWriter(image, tar, now, account, None)
         for directory in wanted:
             if not writer.is_directory(directory):
-                writer.directory(posixpath.normpath(f"/{directory}"))
+                writer.ensure_directory(posixpath.normpath(f"/{directory}"))
 
 
 def _write_source(
-    writer: LayerWriter, source: Source, do: Copy, target: str, several: bool
+    writer: LayerWriter, source: CopySource, do: Copy, target: str, several: bool
 ) -> None:
-    with opened(source.root, source.path) as top:
+    with open_entry(source.root, source.path) as top:
         places: dict[str, str] = {}  # where the source's directories are in the image
-        for entry in entries(source, top, do):
+        for entry in walk_source(source, top, do):
             above, _, name = entry.path.rpartition("/")
             if not top.is_directory:
                 if not (source.packed and _unpack(writer, top, target)):
-                    writer.add(top, *_place(writer, do, target, several, source.name))
+                    writer.add_file(top, *_place(writer, do, target, several, source.name))
             elif not entry.path:
-                places[""] = writer.directory(target, mode=mode_of_parents(do.mode))
+                places[""] = writer.ensure_directory(target, mode=parent_directory_mode(do.mode))
             elif entry.is_directory:
                 places[entry.path] = writer.add_directory(entry, places[above], name)
             else:
-                writer.add(entry, places[above], name)
+                writer.add_file(entry, places[above], name)
 
 
-def _unpack(writer: LayerWriter, entry: Entry, target: str) -> bool:
+def _unpack(writer: LayerWriter, entry: FileEntry, target: str) -> bool:
     """Unpack a file into `target` if it is an archive, and return whether it is."""
     if not stat.S_ISREG(entry.info.st_mode):  # opening a pipe would never end
         return False
     with open_file(entry.fd) as file:
         if not is_archive(file):
             return False
-        writer.add_archive(file, entry.info.st_size, writer.directory(target))
+        writer.unpack_archive(file, entry.info.st_size, writer.ensure_directory(target))
     return True
 
 
-def flags(do: Copy) -> str:
+def flags_cache_key(do: Copy) -> str:
     """Return the flags of a COPY or ADD that change the layer, as a text for the build cache."""
     given = {"chown": do.owner, "chmod": do.mode}
     named = "".join(f"--{name}={value} " for name, value in given.items() if value)
@@ -125,11 +131,11 @@ def flags(do: Copy) -> str:
     return f"{named}{'--parents ' * do.parents}{unpack}"
 
 
-def owner_for(image: int, text: str) -> Owner:
+def resolve_chown(image: int, text: str) -> FileOwner:
     """Return the owner for `--chown`. Raises Invalid.
 
     Names other than root are looked up in the image. A single number is the id of both the user
     and the group.
     """
     text = ":".join("0" if name == "root" else name for name in text.split(":"))
-    return owner_of(image, f"{text}:{text}" if text.isdecimal() else text)
+    return resolve_owner(image, f"{text}:{text}" if text.isdecimal() else text)

@@ -1,6 +1,7 @@
 """Selects the files of a COPY or ADD. Its functions block: call them in a thread.
 
-The cache key and the layer are both made from `entries`, so they cannot disagree about the files.
+The cache key and the layer are both made from `walk_source`, so they cannot disagree about the
+files.
 
 With --parents, the source is the directory before `/./`, or else the root. The rest of the path is
 a pattern that selects files in this directory, as --exclude deselects them.
@@ -12,16 +13,30 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from common.docker.dockerignore import DockerIgnore, deep_glob, glob
+from common.docker.dockerignore import DockerIgnore, compile_glob, compile_recursive_glob
 from common.errors import Invalid
-from worker.builder.context_paths import Used, clean, fixed_directory, is_pattern, is_used_by_others
-from worker.builder.file_tree import Entry, digest, exists, is_directory, matches, opened, walk
+from worker.builder.context_paths import (
+    Used,
+    clean_path,
+    glob_base_directory,
+    is_glob,
+    overlaps_other_paths,
+)
+from worker.builder.file_tree import (
+    FileEntry,
+    digest_entries,
+    exists,
+    glob_paths,
+    is_directory,
+    open_entry,
+    walk,
+)
 from worker.builder.http_source import is_url
-from worker.builder.image_state import digest_of
+from worker.builder.image_state import hash_strings
 from worker.dockerfile.instructions import Copy
 
 
-class Source(msgspec.Struct, frozen=True, kw_only=True):
+class CopySource(msgspec.Struct, frozen=True, kw_only=True):
     """A file or directory to copy: `path` under the directory with descriptor `root`.
 
     `only`: the pattern for the files to copy from a directory; "" for all. `packed`: whether to
@@ -39,9 +54,9 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         return posixpath.basename(self.path)
 
 
-def chosen(
-    root: int, do: Copy, downloads: Sequence[Source] = (), used: Used = lambda: ["."]
-) -> tuple[list[Source], str]:
+def select_sources(
+    root: int, do: Copy, downloads: Sequence[CopySource] = (), used: Used = lambda: ["."]
+) -> tuple[list[CopySource], str]:
     """Return the sources of a COPY or ADD, and a digest of them for the build cache.
 
     `root`: descriptor of the directory that has the files. `do`: the instruction, with its
@@ -49,7 +64,7 @@ def chosen(
     """
     if do.checksum and (do.inline or not all(map(is_url, do.sources))):
         raise Invalid("--checksum needs a URL as the source: check other files in a RUN")
-    found: list[Source] = []
+    found: list[CopySource] = []
     downloaded = iter(downloads)
     try:
         for text in do.sources:
@@ -59,25 +74,25 @@ def chosen(
         raise Invalid(str(error)) from error
 
 
-def _find(root: int, do: Copy, text: str, used: Used) -> list[Source]:
+def _find(root: int, do: Copy, text: str, used: Used) -> list[CopySource]:
     only = ""
     if do.parents:
         text, only = text.split("/./", 1) if "/./" in text else ("", text)
-    path, only = clean(text), clean(only)
-    if is_pattern(path):
-        paths = matches(root, path)
+    path, only = clean_path(text), clean_path(only)
+    if is_glob(path):
+        paths = glob_paths(root, path)
         if not paths:
             _check_optional(root, do, path, used)
     else:
         paths = [path.replace("\\", "")]
         if not is_directory(root, paths[0]) and only:
             raise _missing(do, paths[0])
-        named = clean(f"{path}/{only}").replace("\\", "")
-        if only and not is_pattern(only) and not exists(root, named):
+        named = clean_path(f"{path}/{only}").replace("\\", "")
+        if only and not is_glob(only) and not exists(root, named):
             raise _missing(do, named)
     packed = do.add and do.unpack is not False
     return [
-        Source(root=root, path=one, only=only, packed=packed)
+        CopySource(root=root, path=one, only=only, packed=packed)
         for one in paths
         if not only or is_directory(root, one)
     ]
@@ -88,10 +103,10 @@ def _check_optional(root: int, do: Copy, pattern: str, used: Used) -> None:
 
     BuildKit needs the pattern's directory, and has only those from which the build reads files.
     """
-    directory = fixed_directory(pattern)
+    directory = glob_base_directory(pattern)
     if not is_directory(root, directory):
         raise _missing(do, directory)
-    if directory and not is_used_by_others(pattern, used()):
+    if directory and not overlaps_other_paths(pattern, used()):
         raise Invalid(f"no file matches {pattern}: create the files first, or correct the pattern")
 
 
@@ -100,22 +115,24 @@ def _missing(do: Copy, path: str) -> Invalid:
     return Invalid(f"{where}stat {path}: file does not exist")
 
 
-def _digest(found: Sequence[Source], do: Copy) -> str:
+def _digest(found: Sequence[CopySource], do: Copy) -> str:
     """Return `file:DIGEST`, `dir:DIGEST` or `multi:DIGEST`. Raises Invalid, ValueError."""
     parts = []
     for source in found:
         try:
-            with opened(source.root, source.path) as top:
+            with open_entry(source.root, source.path) as top:
                 kind, name = ("dir", "") if top.is_directory else ("file", source.name)
-                total = source.revision or digest(entries(source, top, do), bool(do.stage))
+                total = source.revision or digest_entries(
+                    walk_source(source, top, do), bool(do.stage)
+                )
         except FileNotFoundError:
             raise _missing(do, source.path) from None
-        parts.append(f"{kind}:{digest_of(name, str(source.packed), total)}")
-    parts += [f"text:{digest_of(text.name, text.content)}" for text in do.inline]
-    return parts[0] if len(parts) == 1 else f"multi:{digest_of(*parts)}"
+        parts.append(f"{kind}:{hash_strings(name, str(source.packed), total)}")
+    parts += [f"text:{hash_strings(text.name, text.content)}" for text in do.inline]
+    return parts[0] if len(parts) == 1 else f"multi:{hash_strings(*parts)}"
 
 
-def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
+def walk_source(source: CopySource, top: FileEntry, do: Copy) -> Iterator[FileEntry]:
     """Yield what `do` copies of `source`, which is open as `top`: directories before their content.
 
     Raises Invalid, ValueError.
@@ -134,7 +151,7 @@ def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
     def may_lead_to_files(path: str) -> bool:
         return only.may_match_below(path) and (excluded.has_exceptions or path not in excluded)
 
-    parents: list[Entry] = []  # not selected themselves, and nothing in them is so far
+    parents: list[FileEntry] = []  # not selected themselves, and nothing in them is so far
     for entry in _candidates(source, top, may_lead_to_files):
         while parents and not entry.path.startswith(f"{parents[-1].path}/"):
             parents.pop()
@@ -146,14 +163,16 @@ def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
             parents.append(entry)
 
 
-def _candidates(source: Source, top: Entry, visit: Callable[[str], bool]) -> Iterator[Entry]:
+def _candidates(
+    source: CopySource, top: FileEntry, visit: Callable[[str], bool]
+) -> Iterator[FileEntry]:
     """Yield the entries under `top`. Links are followed in the directory that the pattern names."""
     with contextlib.ExitStack() as stack:
-        for name in filter(None, fixed_directory(source.only).split("/")):
-            path = clean(f"{top.path}/{name}")
+        for name in filter(None, glob_base_directory(source.only).split("/")):
+            path = clean_path(f"{top.path}/{name}")
             if not is_directory(source.root, f"{source.path}/{path}"):
                 return
-            top = stack.enter_context(opened(source.root, f"{source.path}/{path}"))
+            top = stack.enter_context(open_entry(source.root, f"{source.path}/{path}"))
             top = top._replace(path=path)
             yield top
         yield from (entry for entry in walk(top, visit) if entry is not top)
@@ -163,10 +182,10 @@ class _Pattern:
     """Selects paths, with everything below them. `**` is any number of directories."""
 
     def __init__(self, text: str) -> None:
-        self._whole = deep_glob(text) if text else None
+        self._whole = compile_recursive_glob(text) if text else None
         parts = text.split("/") if text else []
         deep = next((at for at, part in enumerate(parts) if "**" in part), len(parts))
-        self._first = [glob(part) for part in parts[:deep]]
+        self._first = [compile_glob(part) for part in parts[:deep]]
 
     def matches(self, path: str) -> bool:
         if self._whole is None:

@@ -4,11 +4,11 @@ Dockerfiles and base images often come from other people. The names are those of
 """
 
 from common.errors import Invalid
-from worker.builder.request import HOST_NETWORK, Request
+from worker.builder.build_request import HOST_NETWORK, BuildRequest
 from worker.dockerfile.instructions import Instruction, Run
 
 
-def check(request: Request, do: Instruction) -> None:
+def check_granted(request: BuildRequest, do: Instruction) -> None:
     """Raise Invalid if `do` needs an entitlement that `request` does not grant."""
     granted = HOST_NETWORK in request.allowed or request.host.network_mode == "host"
     if isinstance(do, Run) and do.network == "host" and not granted:

@@ -16,17 +16,22 @@ import stat
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from common.docker.dockerignore import glob
+from common.docker.dockerignore import compile_glob
 from common.errors import Invalid
-from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
-from worker.engine.filesystem.tar_writer import header
+from worker.engine.filesystem.rootfs import (
+    DIRECTORY,
+    open_in_root,
+    path_in_container,
+    reopen_path_fd,
+)
+from worker.engine.filesystem.tar_writer import build_tar_header
 
 _LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 _NOWHERE = (errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 _MAX_DEPTH = 400  # maximum depth of directories; each level needs descriptors and a function call
 
 
-class Entry(NamedTuple):
+class FileEntry(NamedTuple):
     """A file or directory to copy.
 
     `path` is relative to the copied directory; "" for this directory itself. `is_implied`: whether
@@ -43,14 +48,14 @@ class Entry(NamedTuple):
         return stat.S_ISDIR(self.info.st_mode)
 
 
-def matches(root: int, pattern: str) -> list[str]:
+def glob_paths(root: int, pattern: str) -> list[str]:
     """Return the paths that match a pattern, by the rules of Go's `filepath.Match`.
 
     Raises ValueError.
     """
     found = [""]
     for part in filter(None, pattern.split("/")):
-        fits = glob(part)
+        fits = compile_glob(part)
         found = [
             f"{directory}/{name}".lstrip("/")
             for directory in found
@@ -63,7 +68,7 @@ def matches(root: int, pattern: str) -> list[str]:
 def is_directory(root: int, path: str) -> bool:
     """Whether `path` is a directory, or a link to one."""
     try:
-        with opened(root, path) as found:
+        with open_entry(root, path) as found:
             return found.is_directory
     except FileNotFoundError:
         return False
@@ -77,7 +82,7 @@ def exists(root: int, path: str) -> bool:
 
 def _names(root: int, directory: str) -> list[str]:
     try:
-        fd = open_inside(root, directory or "/", DIRECTORY)
+        fd = open_in_root(root, directory or "/", DIRECTORY)
     except OSError:  # not a directory
         return []
     try:
@@ -87,29 +92,29 @@ def _names(root: int, directory: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def opened(root: int, path: str) -> Iterator[Entry]:
+def open_entry(root: int, path: str) -> Iterator[FileEntry]:
     """Open a path under `root`. Symbolic links cannot lead out of `root`.
 
     Raises FileNotFoundError, also if a part of the path is a file, or if links form a circle.
     """
     try:
-        fd = open_inside(root, path.strip("/") or "/", os.O_PATH)
+        fd = open_in_root(root, path.strip("/") or "/", os.O_PATH)
     except OSError as error:
         if error.errno in _NOWHERE:
             raise FileNotFoundError(errno.ENOENT, f"{path} does not exist") from error
         raise
     try:
-        yield Entry("", fd, os.fstat(fd))
+        yield FileEntry("", fd, os.fstat(fd))
     finally:
         os.close(fd)
 
 
-def inner_path(root: int, fd: int) -> str:
+def path_in_root(root: int, fd: int) -> str:
     """Return the path of an open file relative to `root`, without links; "" for `root` itself."""
-    return true_path(fd).removeprefix(true_path(root).rstrip("/")).strip("/")
+    return path_in_container(fd).removeprefix(path_in_container(root).rstrip("/")).strip("/")
 
 
-def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[Entry]:
+def walk(top: FileEntry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[FileEntry]:
     """Yield `top` and everything under it, directories before their content.
 
     Whiteouts are left out, and so are the paths that `visit` refuses, with their content. The
@@ -120,7 +125,7 @@ def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterat
         yield from _below(top, visit, 0)
 
 
-def _below(directory: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[Entry]:
+def _below(directory: FileEntry, visit: Callable[[str], bool], depth: int) -> Iterator[FileEntry]:
     if depth > _MAX_DEPTH:
         raise Invalid(f"{directory.path[:80]}… is more than {_MAX_DEPTH} directories deep")
     listing = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=directory.fd)
@@ -131,7 +136,7 @@ def _below(directory: Entry, visit: Callable[[str], bool], depth: int) -> Iterat
                 continue
             fd = os.open(name, _LOOK, dir_fd=listing)
             try:
-                entry = Entry(path, fd, os.fstat(fd))
+                entry = FileEntry(path, fd, os.fstat(fd))
                 if _is_whiteout(entry.info):
                     continue
                 yield entry
@@ -151,7 +156,7 @@ def _is_whiteout(info: os.stat_result) -> bool:
     return stat.S_ISCHR(info.st_mode) and info.st_rdev == 0
 
 
-def digest(entries: Iterator[Entry], with_owner: bool) -> str:
+def digest_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
     """Return a digest of the names, attributes and contents of files.
 
     The times of the files do not count, so that a new git checkout has the same digest.
@@ -159,7 +164,7 @@ def digest(entries: Iterator[Entry], with_owner: bool) -> str:
     inodes: dict[tuple[int, int], str] = {}
     total = hashlib.sha256()
     for entry in entries:
-        member = header(entry.fd, entry.info, entry.path)
+        member = build_tar_header(entry.fd, entry.info, entry.path)
         if member is None:
             continue
         owner = (member.uid, member.gid) if with_owner else ()
@@ -192,7 +197,7 @@ def read_file(root: int, path: str, limit: int) -> bytes:
 
     Raises FileNotFoundError, or Invalid if it is not a regular file or larger than `limit` bytes.
     """
-    with opened(root, path) as entry:
+    with open_entry(root, path) as entry:
         if not stat.S_ISREG(entry.info.st_mode):
             raise Invalid(f"{path} is not a file")
         if entry.info.st_size > limit:
@@ -203,4 +208,4 @@ def read_file(root: int, path: str, limit: int) -> bytes:
 
 def open_file(fd: int) -> io.FileIO:
     """Open a regular file for reading. `fd` may have been opened with O_PATH."""
-    return io.FileIO(reopen(fd, os.O_RDONLY | os.O_NOATIME))
+    return io.FileIO(reopen_path_fd(fd, os.O_RDONLY | os.O_NOATIME))

@@ -12,12 +12,12 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.config import Proxies
-from common.docker import docker_values
+from common.config import ProxyConfig
+from common.docker import value_syntax
 from common.errors import Invalid, NotSupported, Unavailable
-from common.wire.proxies import variables
-from worker.builder.remote_logins import git_login
-from worker.builder.request import BuildSession
+from common.wire.http_proxies import proxy_environment
+from worker.builder.build_request import BuildSession
+from worker.builder.source_auth_headers import git_auth_header
 
 TOKEN = "GIT_AUTH_TOKEN"  # name of the client's secret with a token for private repositories
 _GIT = re.compile(r"(?:git://|github\.com/)\S+|https?://[^?#\s]+\.git(?:[?#]\S*)?")
@@ -25,7 +25,7 @@ _LOGIN = re.compile(r"^(https?://)[^/]*@([^/]*/)")
 _GITHUB = "https://github.com/"
 _KEEP_TAG = "--refmap=+refs/tags/*:refs/tags/*"  # for `git describe` in a RUN
 _SSH = ("ssh://", "git@")
-_NO_PROXIES = Proxies()
+_NO_PROXIES = ProxyConfig()
 _SILENT_S = 60
 _COMMIT = re.compile(r"[0-9a-fA-F]{7,64}")
 _YES_OR_NO = ("keep-git-dir", "submodules")
@@ -35,7 +35,7 @@ _QUERIES = ("ref", "tag", "branch", "subdir", "checksum", "commit", *_YES_OR_NO)
 _ONLY_ALL = re.compile(r"shallow|remote ref|not our ref|unadvertised")
 
 
-class Repository(msgspec.Struct, frozen=True):
+class GitSource(msgspec.Struct, frozen=True):
     """The address of a git repository, and what a build needs from it.
 
     `ref`: a branch, tag or commit; "" for the default branch. `directory`: the needed directory; ""
@@ -50,7 +50,7 @@ class Repository(msgspec.Struct, frozen=True):
     keep_git: bool = False
     submodules: bool = True
 
-    def with_flags(self, checksum: str, keep_git: bool) -> "Repository":
+    def with_add_flags(self, checksum: str, keep_git: bool) -> "GitSource":
         """Return the address with the values of ADD's flags --checksum and --keep-git-dir.
 
         Raises Invalid.
@@ -67,7 +67,7 @@ class Repository(msgspec.Struct, frozen=True):
         )
 
 
-def repository(text: str) -> Repository | None:
+def parse_git_url(text: str) -> GitSource | None:
     """Parse a repository's address: URL#REF:DIRECTORY or URL?ref=REF&subdir=DIRECTORY.
 
     Return None for other addresses. Raises Invalid, and NotSupported for SSH.
@@ -82,13 +82,13 @@ def repository(text: str) -> Repository | None:
     address, _, part = text.partition("#")
     url, _, query = address.partition("?")
     ref, _, directory = part.partition(":")
-    found = _queried(Repository(url if "://" in url else f"https://{url}", ref, directory), query)
+    found = _queried(GitSource(url if "://" in url else f"https://{url}", ref, directory), query)
     if found.ref.startswith("-"):
         raise Invalid(f"{found.ref[:200]!r} is not a branch, tag or commit")
     return found
 
 
-def _queried(plain: Repository, query: str) -> Repository:
+def _queried(plain: GitSource, query: str) -> GitSource:
     """Return `plain` with the options in `query`, the part of the address after the question mark.
 
     Raises Invalid.
@@ -102,7 +102,7 @@ def _queried(plain: Repository, query: str) -> Repository:
             raise Invalid(f"query {name!r} in {plain.url[:200]} has multiple values")
         if name not in _YES_OR_NO and not value:
             raise Invalid(f"query {name!r} in {plain.url[:200]} has no value")
-        if name in _YES_OR_NO and value and docker_values.boolean(value) is None:
+        if name in _YES_OR_NO and value and value_syntax.parse_bool(value) is None:
             raise Invalid(f"invalid {name} value: {value[:80]!r}: use true or false")
         given[name] = value
     refs = [plain.ref, given.get("ref", "")]
@@ -111,14 +111,14 @@ def _queried(plain: Repository, query: str) -> Repository:
         for name, kind in (("tag", "refs/tags/"), ("branch", "refs/heads/"))
         if name in given
     ]
-    return Repository(
+    return GitSource(
         plain.url,
         _only(refs, "ref"),
         _only([plain.directory, given.get("subdir", "")], "subdir"),
         given.get("checksum", ""),
-        docker_values.boolean(given.get("keep-git-dir", "false")) is not False,
-        docker_values.boolean(given.get("submodules", "true")) is not False,
-    ).with_flags("", keep_git=False)
+        value_syntax.parse_bool(given.get("keep-git-dir", "false")) is not False,
+        value_syntax.parse_bool(given.get("submodules", "true")) is not False,
+    ).with_add_flags("", keep_git=False)
 
 
 def _only(values: list[str], what: str) -> str:
@@ -140,13 +140,13 @@ def _check_commit(checksum: str) -> None:
 
 
 async def check_out(
-    wanted: Repository, into: Path, client: BuildSession, proxies: Proxies = _NO_PROXIES
+    wanted: GitSource, into: Path, client: BuildSession, proxies: ProxyConfig = _NO_PROXIES
 ) -> Path:
     """Check a repository out into the empty directory `into`, and return the wanted directory.
 
     Raises Invalid, Unavailable.
     """
-    git = _Git(into, await environment(wanted, client) | variables(proxies))
+    git = _Git(into, await git_environment(wanted, client) | proxy_environment(proxies))
     await git.run("init", "--quiet")
     await git.run("remote", "add", "origin", _LOGIN.sub(r"\1\2", wanted.url))
     ref = wanted.ref or "HEAD"
@@ -170,7 +170,7 @@ async def check_out(
     return await run_in_thread_shielded(_part, into, wanted.directory, wanted.keep_git)
 
 
-def revision(wanted: Repository, directory: Path) -> str:
+def read_revision(wanted: GitSource, directory: Path) -> str:
     """Return a text that identifies a checkout with .git, or else "". This blocks.
 
     The files cannot identify it, because those in .git differ with each checkout.
@@ -179,7 +179,7 @@ def revision(wanted: Repository, directory: Path) -> str:
     return f"{wanted!r} {head.read_text()}" if head.is_file() else ""
 
 
-async def environment(wanted: Repository, client: BuildSession) -> dict[str, str]:
+async def git_environment(wanted: GitSource, client: BuildSession) -> dict[str, str]:
     """Return the environment variables for git.
 
     They contain credentials for the repository if the client has any. With these variables, git
@@ -201,7 +201,7 @@ async def environment(wanted: Repository, client: BuildSession) -> dict[str, str
     config = {}  # not in the command line or in .git, where others could read the credentials
     if found := _LOGIN.match(wanted.url):
         config[f"url.{found[0]}.insteadOf"] = found[1] + found[2]
-    if login := await git_login(wanted.url, client):
+    if login := await git_auth_header(wanted.url, client):
         # As in BuildKit, a token for GitHub is also for private submodules there.
         scope = _GITHUB if wanted.url.startswith(_GITHUB) else wanted.url
         config[f"http.{scope}.extraHeader"] = f"Authorization: {login}"

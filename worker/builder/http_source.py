@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.crypto.tls import public_client_context
-from common.errors import Invalid, Unavailable, describe
-from common.wire.proxies import proxy_for
-from worker.builder.git_source import repository
-from worker.images.store.content_store import full_disk
+from common.errors import Invalid, Unavailable, describe_error
+from common.wire.http_proxies import proxy_for
+from worker.builder.git_source import parse_git_url
+from worker.images.store.content_store import translate_disk_full
 
 if TYPE_CHECKING:
     import aiohttp
     from yarl import URL
 
-_NO_PROXIES = Proxies()
+_NO_PROXIES = ProxyConfig()
 _SILENT_S = 60.0  # maximum time in seconds without new data
 _MAX_REDIRECTS = 10
 _CHUNK = 1024 * 1024
@@ -33,12 +33,12 @@ def is_url(text: str) -> bool:
     return text.startswith(_ELSEWHERE)
 
 
-def is_remote(text: str) -> bool:
+def is_remote_context(text: str) -> bool:
     """Whether `text` is an address from which to download a build context.
 
     Raises Invalid, NotSupported.
     """
-    return repository(text) is not None or text.startswith(("http://", "https://"))
+    return parse_git_url(text) is not None or text.startswith(("http://", "https://"))
 
 
 async def download(
@@ -46,7 +46,7 @@ async def download(
     directory: Path,
     checksum: str,
     target: str,
-    proxies: Proxies = _NO_PROXIES,
+    proxies: ProxyConfig = _NO_PROXIES,
     login: str = "",
 ) -> str:
     """Download a file into `directory`, and return its name.
@@ -65,7 +65,7 @@ async def download(
         name = "__unnamed__"
     path, total = directory / name, hashlib.sha256()
     async with _answer(url, proxies, login) as answer:
-        with full_disk(directory), path.open("wb") as out:
+        with translate_disk_full(directory), path.open("wb") as out:
             async for chunk in answer.content.iter_chunked(_CHUNK):
                 total.update(chunk)
                 await run_in_thread_shielded(out.write, chunk)
@@ -78,7 +78,7 @@ async def download(
     return name
 
 
-async def content(url: str, proxies: Proxies = _NO_PROXIES) -> AsyncGenerator[bytes, None]:
+async def stream_url(url: str, proxies: ProxyConfig = _NO_PROXIES) -> AsyncGenerator[bytes, None]:
     """Yield the content at a URL. Raises Invalid, Unavailable."""
     async with _answer(url, proxies) as answer:
         async for chunk in answer.content.iter_chunked(_CHUNK):
@@ -87,7 +87,7 @@ async def content(url: str, proxies: Proxies = _NO_PROXIES) -> AsyncGenerator[by
 
 @contextlib.asynccontextmanager
 async def _answer(
-    url: str, proxies: Proxies, login: str = ""
+    url: str, proxies: ProxyConfig, login: str = ""
 ) -> "AsyncIterator[aiohttp.ClientResponse]":
     import aiohttp  # imported on first use, to save memory
 
@@ -116,7 +116,7 @@ async def _answer(
                 elif not place.user:
                     place = place.with_user(old.user).with_password(old.password)
     except (aiohttp.ClientError, TimeoutError) as error:
-        raise Unavailable(f"cannot download {url}: {describe(error)}") from error
+        raise Unavailable(f"cannot download {url}: {describe_error(error)}") from error
     raise Unavailable(f"cannot download {url}: more than {_MAX_REDIRECTS} redirects")
 
 

@@ -12,11 +12,10 @@ import msgspec
 
 from common.errors import Invalid
 from worker.engine.config.container_settings import DEFAULT_PATH
-from worker.images.image_service import Images
-from worker.images.store.build_cache import Step
-from worker.images.store.index import Layer, Record
-from worker.images.store.manifest import MAX_LAYERS, Platform
-from worker.images.store.manifest import platform as this_platform
+from worker.images.image_service import ImageService
+from worker.images.store.build_cache import CachedStep
+from worker.images.store.index import ImageRecord, Layer
+from worker.images.store.manifest import MAX_LAYERS, Platform, parse_platform
 
 Config = dict[str, Any]
 _WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")
@@ -26,11 +25,11 @@ _STEP = "shoal.step"  # field in an image's history that identifies the build st
 _OF_OTHERS = ("container", "container_config", "id", "parent", "docker_version")
 
 
-def encoded(config: Config) -> bytes:
+def encode_config(config: Config) -> bytes:
     return json.dumps(config).encode()
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True, dict=True):
+class ImageState(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """An unfinished image during a build. `raw`: its configuration as JSON."""
 
     raw: bytes
@@ -47,8 +46,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return f"sha256:{hashlib.sha256(self.raw).hexdigest()}"
 
     @property
-    def record(self) -> Record:
-        return Record(id=self.id, layers=self.layers, size=self.size)
+    def store_record(self) -> ImageRecord:
+        return ImageRecord(id=self.id, layers=self.layers, size=self.size)
 
     @property
     def settings(self) -> Config:
@@ -63,48 +62,50 @@ class State(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return not (self.layers or self.config.get("history") or self.settings.get("Labels"))
 
     @property
-    def as_step(self) -> Step:
-        """Return the image as a step for `BuildCache.protect`.
+    def as_cached_step(self) -> CachedStep:
+        """Return the image as a step for `BuildCache.pin_layers`.
 
         While the step is protected, the image store does not delete the image's layers.
         """
         text = self.raw.decode()
-        return Step(key="", record=self.record, config=text, told="", created=0.0, used=0.0)
+        return CachedStep(
+            key="", record=self.store_record, config=text, told="", created=0.0, used=0.0
+        )
 
 
-def of_image(images: Images, ref: str) -> State:
+def load_from_store(images: ImageService, ref: str) -> ImageState:
     """Return the image `ref` from this node's image store. Raises NotFound, Invalid."""
     image = images.get(ref)
-    record = images.record(image.id)
-    return State(raw=image.raw, layers=record.layers, size=record.size)
+    record = images.get_record(image.id)
+    return ImageState(raw=image.raw, layers=record.layers, size=record.size)
 
 
-def scratch(platform: Platform) -> State:
+def scratch_image(platform: Platform) -> ImageState:
     """Return an empty image."""
     named = {name: value for name, value in msgspec.to_builtins(platform).items() if value}
     settings = {"Env": [DEFAULT_PATH], "WorkingDir": "/"}
     config = {**named, "config": settings, "rootfs": {"type": "layers", "diff_ids": []}}
-    return State(raw=encoded(config))
+    return ImageState(raw=encode_config(config))
 
 
-def for_platform(state: State, platform: Platform) -> State:
+def with_platform(state: ImageState, platform: Platform) -> ImageState:
     """Return `state` as an image for `platform`, whatever the platform of its base image."""
     named = {name: value for name, value in msgspec.to_builtins(platform).items() if value}
     if all(state.config.get(name) == value for name, value in named.items()):
         return state
     kept = {name: value for name, value in state.config.items() if name != "variant"}
-    return msgspec.structs.replace(state, raw=encoded({**kept, **named}))
+    return msgspec.structs.replace(state, raw=encode_config({**kept, **named}))
 
 
-def foreign_platform(state: State) -> str:
+def non_native_platform(state: ImageState) -> str:
     """Return the platform of `state` if this machine cannot run it, or else ""."""
     config = state.config
     names = {name: config.get(name) or "" for name in ("os", "architecture", "variant")}
     own = Platform(**names)
-    return "" if own.rank(this_platform()) is not None else str(own)
+    return "" if own.match_rank(parse_platform()) is not None else str(own)
 
 
-def with_path(base: State) -> State:
+def with_default_path(base: ImageState) -> ImageState:
     """Return `base` with a default PATH if it has none, except for Windows.
 
     Without this, `ENV PATH=/opt/bin:$PATH` would remove the usual directories from the PATH.
@@ -113,11 +114,11 @@ def with_path(base: State) -> State:
     if base.config.get("os") == "windows" or any(line.startswith("PATH=") for line in found):
         return base
     settings = {**base.settings, "Env": [*found, DEFAULT_PATH]}
-    return msgspec.structs.replace(base, raw=encoded({**base.config, "config": settings}))
+    return msgspec.structs.replace(base, raw=encode_config({**base.config, "config": settings}))
 
 
-def after(
-    before: State,
+def append_step(
+    before: ImageState,
     settings: Config,
     told: str,
     created: str,
@@ -125,7 +126,7 @@ def after(
     size: int = 0,
     author: str = "",
     shown: str | None = None,
-) -> State:
+) -> ImageState:
     """Return the image after one more step, with new settings, layer and line of history.
 
     `before` is the image before the step. `told` describes the step to the build cache. `shown` is
@@ -150,10 +151,10 @@ def after(
     if author:
         config["author"] = author
     layers = (*before.layers, layer) if layer else before.layers
-    return State(raw=encoded(config), layers=layers, size=before.size + size)
+    return ImageState(raw=encode_config(config), layers=layers, size=before.size + size)
 
 
-def key(before: State, told: str, depends: Sequence[object] | None = None) -> str:
+def step_cache_key(before: ImageState, told: str, depends: Sequence[object] | None = None) -> str:
     """Return the key in the build cache for the result of a step.
 
     `before` is the image before the step, and `told` describes the step.
@@ -164,12 +165,12 @@ def key(before: State, told: str, depends: Sequence[object] | None = None) -> st
     """
     rules = _rules(told)
     if depends is None:
-        return digest_of(before.id, told, *rules)
+        return hash_strings(before.id, told, *rules)
     earlier = [] if rules else _commands_without_layer(before)  # they cannot affect a COPY
-    return digest_of(*_layers(before), json.dumps(depends), told, *rules, *earlier)
+    return hash_strings(*_layers(before), json.dumps(depends), told, *rules, *earlier)
 
 
-def _commands_without_layer(state: State) -> list[str]:
+def _commands_without_layer(state: ImageState) -> list[str]:
     """Return the id and time of each RUN in the history that changed no file of the image.
 
     Later commands still depend on such a RUN: it may have compiled into a cache mount, or the user
@@ -189,28 +190,30 @@ def _rules(told: str) -> list[str]:
 
 def _step_id(told: str) -> str:
     """Return the id of a step in an image's history. Like a key, it changes with the rules."""
-    return digest_of(told, *_rules(told))
+    return hash_strings(told, *_rules(told))
 
 
-def _history(state: State, created: str = "") -> list[dict[str, Any]]:
+def _history(state: ImageState, created: str = "") -> list[dict[str, Any]]:
     """Return the history of an image. If it has none, create one with a line for each layer."""
     return state.config.get("history") or [{"created": created} for _ in _layers(state)]
 
 
-def digest_of(*parts: str) -> str:
+def hash_strings(*parts: str) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
 
-def moment(now: dt.datetime) -> str:
+def format_timestamp(now: dt.datetime) -> str:
     return now.astimezone(dt.UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-def _layers(state: State) -> list[str]:
+def _layers(state: ImageState) -> list[str]:
     """Return the diff ids of the layers. Empty images may have no such list."""
     return state.config["rootfs"].get("diff_ids") or []
 
 
-def next_step(source: State, before: State, told: str) -> tuple[str, Layer | None] | None:
+def find_step_in_history(
+    source: ImageState, before: ImageState, told: str
+) -> tuple[str, Layer | None] | None:
     """Look for the next build step in the history of `source`, an image of `--cache-from`.
 
     `before` is the image before the step, and `told` describes the step. Return the step's creation
@@ -238,4 +241,4 @@ def _step_of(line: dict[str, Any]) -> str:
     If the line has no such id, because another builder or Shoal 0.1 wrote it, use a digest of its
     text.
     """
-    return line.get(_STEP) or digest_of(line.get("created_by") or "")
+    return line.get(_STEP) or hash_strings(line.get("created_by") or "")

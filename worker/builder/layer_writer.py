@@ -13,12 +13,18 @@ import tarfile
 from typing import IO
 
 from common.errors import Invalid
-from worker.builder.file_modes import Change
-from worker.builder.file_tree import Entry, inner_path, open_file, opened
-from worker.engine.filesystem.tar_extractor import Owner
-from worker.engine.filesystem.tar_writer import FixedLengthReader, header
-from worker.images.tar.tar_output import TarOutput
-from worker.images.tar.tar_reader import ChunkReader, decompressed, members, most_bytes, tar_of
+from worker.builder.chmod_flag import Change
+from worker.builder.file_tree import FileEntry, open_entry, open_file, path_in_root
+from worker.engine.filesystem.tar_extractor import FileOwner
+from worker.engine.filesystem.tar_writer import FixedLengthReader, build_tar_header
+from worker.images.tar.fast_tar_writer import FastTarWriter
+from worker.images.tar.tar_reader import (
+    ChunkReader,
+    decompress_stream,
+    iter_members,
+    max_unpacked_bytes,
+    open_tar,
+)
 from worker.images.tar.unpack import MAX_DEPTH, WHITEOUT
 
 _XATTR = "SCHILY.xattr."
@@ -31,9 +37,9 @@ class LayerWriter:
     def __init__(
         self,
         image: int,
-        out: TarOutput,
+        out: FastTarWriter,
         now: int,
-        owner: Owner | None,
+        owner: FileOwner | None,
         mode: Change | None,
     ) -> None:
         """Prepare a layer. `image` is the descriptor of the image's root directory.
@@ -57,27 +63,27 @@ class LayerWriter:
         self._links: dict[tuple[int, int], str] = {}
         self._inodes: dict[str, tuple[int, int]] = {}
 
-    def begin_source(self) -> None:
+    def reset_hard_links(self) -> None:
         """As in Docker, hard links connect only files that come from the same source."""
         self._links.clear()
         self._inodes.clear()
 
     def is_directory(self, path: str) -> bool:
         """Whether the image or this layer has a directory at `path`, or a link to a directory."""
-        path = self.resolved(path)
+        path = self.resolve_path(path)
         return path in self._directories or self._is_true_directory(path)
 
-    def resolved(self, path: str) -> str:
+    def resolve_path(self, path: str) -> str:
         """Return where `path` leads, even if nothing is there yet. Raises Invalid."""
         return self._inside("", path, follow_last=True)
 
-    def directory(self, path: str, modified: float | None = None, mode: int = 0o755) -> str:
+    def ensure_directory(self, path: str, modified: float | None = None, mode: int = 0o755) -> str:
         """Return the real path of the directory `path`, and create what is missing with `mode`.
 
         With `modified`, the directory gets this time, unless it is in the layer already. Raises
         Invalid if `path` leads to a file of the image or the layer.
         """
-        path = self.resolved(path)
+        path = self.resolve_path(path)
         for above in itertools.accumulate(path.split("/"), posixpath.join):
             if above not in self._directories:
                 member = self._from_image(above) or self._new_directory(above, mode)
@@ -86,7 +92,7 @@ class LayerWriter:
                 self._append(member, None)
         return path
 
-    def add_directory(self, entry: Entry, directory: str, name: str) -> str:
+    def add_directory(self, entry: FileEntry, directory: str, name: str) -> str:
         """Add a directory with the attributes of `entry`, and return its real path. Raises Invalid.
 
         `directory` is a path that the method `directory` has returned.
@@ -94,14 +100,14 @@ class LayerWriter:
         path = f"{directory}/{name}".lstrip("/")
         if path in self._files:
             raise Invalid(f"cannot copy to non-directory: /{path}")
-        path = self.resolved(path)
-        self.directory(posixpath.dirname(path))
+        path = self.resolve_path(path)
+        self.ensure_directory(posixpath.dirname(path))
         is_new = path not in self._directories and self._from_image(path) is None
         if not path or (entry.is_implied and not is_new):
-            return self.directory(path)
+            return self.ensure_directory(path)
         if is_new:
             self._new.add(path)
-        member = header(entry.fd, entry.info, path)
+        member = build_tar_header(entry.fd, entry.info, path)
         assert member is not None
         member.mode = self._mode_of(member)
         self._write(member, None)
@@ -113,7 +119,7 @@ class LayerWriter:
         if target is not None or directory in self._new:
             return target or ""
         try:
-            with opened(self._image, directory) as found:
+            with open_entry(self._image, directory) as found:
                 return os.readlink(name, dir_fd=found.fd)
         except OSError:
             return ""
@@ -126,10 +132,10 @@ class LayerWriter:
         if posixpath.dirname(path) in self._new:
             return None
         try:
-            with opened(self._image, path) as found:
+            with open_entry(self._image, path) as found:
                 if not found.is_directory:
                     raise Invalid(f"cannot copy to non-directory: /{path}")
-                return header(found.fd, found.info, path)
+                return build_tar_header(found.fd, found.info, path)
         except FileNotFoundError:
             return None
 
@@ -147,13 +153,13 @@ class LayerWriter:
     def _mode_of(self, member: tarfile.TarInfo) -> int:
         return self._mode(member.mode, member.isdir()) if self._mode else member.mode
 
-    def add(self, entry: Entry, directory: str, name: str) -> None:
+    def add_file(self, entry: FileEntry, directory: str, name: str) -> None:
         """Add a file to the layer. Raises Invalid.
 
         `directory` is a path that the method `directory` has returned.
         """
         path = f"{directory}/{name}".lstrip("/")
-        member = header(entry.fd, entry.info, path)
+        member = build_tar_header(entry.fd, entry.info, path)
         if member is None:
             return  # a socket, which layers cannot contain
         if not member.issym():
@@ -172,7 +178,7 @@ class LayerWriter:
         if entry.info.st_nlink > 1:
             self._links[inode], self._inodes[path] = path, inode
 
-    def add_text(self, text: bytes, directory: str, name: str) -> None:
+    def add_heredoc(self, text: bytes, directory: str, name: str) -> None:
         """Add a file whose content is a text in the Dockerfile. Raises Invalid."""
         self._check_no_directory(directory, name)
         member = tarfile.TarInfo(f"{directory}/{name}".lstrip("/"))
@@ -181,16 +187,16 @@ class LayerWriter:
         member.mode = self._mode_of(member)
         self._write(member, io.BytesIO(text))
 
-    def add_archive(self, source: IO[bytes], size: int, directory: str) -> None:
+    def unpack_archive(self, source: IO[bytes], size: int, directory: str) -> None:
         """Unpack an archive of `size` bytes into `directory` in the layer. Raises Invalid.
 
         As in Docker, files below a symbolic link go to its target, and existing directories get the
         attributes of those in the archive.
         """
-        left = most_bytes(size)
+        left = max_unpacked_bytes(size)
         try:
-            with tar_of(source) as archive:
-                for member in members(archive):
+            with open_tar(source) as archive:
+                for member in iter_members(archive):
                     left -= member.size
                     if left < 0:
                         raise Invalid(
@@ -219,7 +225,7 @@ class LayerWriter:
         if member.islnk():
             made.linkname = self._inside(top, _clean(member.linkname), follow_last=False)
         directory, _, name = path.rpartition("/")
-        self.directory(directory)
+        self.ensure_directory(directory)
         if member.isdir():
             if not self._is_true_directory(path):
                 self._new.add(path)
@@ -268,8 +274,8 @@ class LayerWriter:
 
     def _is_true_directory(self, path: str) -> bool:
         try:
-            with opened(self._image, path) as found:
-                return found.is_directory and inner_path(self._image, found.fd) == path
+            with open_entry(self._image, path) as found:
+                return found.is_directory and path_in_root(self._image, found.fd) == path
         except OSError:
             return False
 
@@ -305,7 +311,7 @@ def is_archive(source: IO[bytes]) -> bool:
     and does not copy it as an ordinary file.
     """
     try:
-        first = ChunkReader(decompressed(source)).read(tarfile.BLOCKSIZE)
+        first = ChunkReader(decompress_stream(source)).read(tarfile.BLOCKSIZE)
         tarfile.TarInfo.frombuf(first, "utf-8", "surrogateescape")
     except (tarfile.TarError, Invalid):
         return False

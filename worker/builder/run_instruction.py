@@ -11,13 +11,13 @@ import msgspec
 from common.errors import Invalid, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from worker.background_tasks import BackgroundTasks
-from worker.builder.image_state import State
-from worker.builder.run_secrets import Secrets
+from worker.builder.image_state import ImageState
+from worker.builder.run_secrets import RunSecrets
 from worker.dockerfile.image_config import command_line
 from worker.dockerfile.instructions import Run
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 
 Say = Callable[[str], Awaitable[None]]
 # Codes for red text and normal text; as in Docker's classic builder, stderr is red.
@@ -49,7 +49,7 @@ def full_command(run: Run, settings: dict[str, object]) -> list[str]:
     return command_line(msgspec.structs.replace(run.command, words=(text,)), settings)
 
 
-def script_of(run: Run, line: Sequence[str]) -> str:
+def heredoc_script(run: Run, line: Sequence[str]) -> str:
     """Return the here-document of a RUN if it is a script that begins with `#!`, or else "".
 
     `line` is the result of `full_command`.
@@ -58,15 +58,15 @@ def script_of(run: Run, line: Sequence[str]) -> str:
 
 
 @contextlib.asynccontextmanager
-async def container(
+async def temporary_container(
     engine: Engine,
-    images: Images,
+    images: ImageService,
     background: BackgroundTasks,
-    state: State,
+    state: ImageState,
     words: Sequence[str],
     arguments: Mapping[str, str],
     host: HostConfig,
-    secrets: Secrets,
+    secrets: RunSecrets,
     hostname: str = "",
 ) -> AsyncIterator[str]:
     """Create a container of the unfinished image for the command `words`, and yield its id.
@@ -75,7 +75,7 @@ async def container(
     in it, so that their files become part of the layer.
     """
     settings, variables = state.settings, {**arguments, **secrets.variables}
-    plain = State(raw=json.dumps({**state.config, "config": {}}).encode(), layers=state.layers)
+    plain = ImageState(raw=json.dumps({**state.config, "config": {}}).encode(), layers=state.layers)
     body = ContainerCreate(
         image=plain.id,
         hostname=hostname,
@@ -86,20 +86,20 @@ async def container(
         working_dir=settings.get("WorkingDir") or "",
         host_config=msgspec.structs.replace(host, log_config=LogConfig(type="none")),
     )
-    with images.build_cache.protect(plain.as_step):
+    with images.build_cache.pin_layers(plain.as_cached_step):
         making = asyncio.get_running_loop().create_task(_make(engine, body, secrets))
         try:
             await asyncio.shield(making)
             yield making.result()
         finally:
-            await background.finish(_discard(engine, making), "remove a container of a build")
+            await background.run_shielded(_discard(engine, making), "remove a container of a build")
 
 
-async def _make(engine: Engine, body: ContainerCreate, secrets: Secrets) -> str:
+async def _make(engine: Engine, body: ContainerCreate, secrets: RunSecrets) -> str:
     ref = await engine.create(body, owner=BUILD, files=secrets.files)
     try:
         if secrets.files:
-            await engine.fill(ref, secrets.contents)
+            await engine.write_tmpfs_files(ref, secrets.contents)
     except BaseException:
         await engine.remove(ref, force=True, volumes=True)
         raise
@@ -113,7 +113,7 @@ async def _discard(engine: Engine, making: "asyncio.Task[str]") -> None:
         await engine.remove(making.result(), force=True, volumes=True)
 
 
-async def execute(engine: Engine, ref: str, say: Say, foreign: str = "") -> None:
+async def run_container(engine: Engine, ref: str, say: Say, foreign: str = "") -> None:
     """Run a container until its end, and pass its output to `say`.
 
     `foreign`: the platform of the image, if this machine needs an emulator for it. Raises

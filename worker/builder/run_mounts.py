@@ -18,10 +18,10 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
 from common.model.container import HostConfig
 from common.model.mounts import Mount as Bound
-from worker.builder.file_tree import digest, inner_path, opened, walk
-from worker.builder.workspace import Workspace
+from worker.builder.file_tree import digest_entries, open_entry, path_in_root, walk
+from worker.builder.temp_directory import BuildTempDir
 from worker.dockerfile.instructions import Run
-from worker.dockerfile.run_mount import Mount, complete
+from worker.dockerfile.run_mount import Mount, resolve_mount_options
 from worker.engine.filesystem import tar_extractor, tar_writer
 from worker.engine.filesystem.tar_pipe import run_in_thread
 
@@ -68,7 +68,7 @@ class _DirectoryUsers:
                 self._left.set()
 
 
-class Caches:
+class CacheMounts:
     """The directories for `RUN --mount=type=cache`, which later builds use, too."""
 
     def __init__(self, directory: Path) -> None:
@@ -76,7 +76,7 @@ class Caches:
         self._users: WeakValueDictionary[str, _DirectoryUsers] = WeakValueDictionary()
         self._making = asyncio.Lock()
 
-    async def enter(
+    async def acquire(
         self,
         mount: Mount,
         stack: contextlib.AsyncExitStack,
@@ -89,7 +89,7 @@ class Caches:
         new directory.
         """
         options = mount.options
-        name = directory_name(mount)
+        name = cache_directory_name(mount)
         users = self._users.setdefault(name, _DirectoryUsers())
         # Keep a reference to `users` in `stack`. As long as `users` exists, the directory counts as
         # in use.
@@ -99,7 +99,7 @@ class Caches:
             await run_in_thread_shielded(_make, self._directory / name, options, content)
         return self._directory / name
 
-    def in_use(self) -> set[str]:
+    def names_in_use(self) -> set[str]:
         """Return the names of the directories that are in use."""
         return set(self._users)
 
@@ -108,7 +108,7 @@ def _is_locked(mount: Mount) -> bool:
     return mount.options.get("sharing", "shared") != "shared"
 
 
-def directory_name(mount: Mount) -> str:
+def cache_directory_name(mount: Mount) -> str:
     """Return a readable name for the directory of a cache mount, at most `_LONGEST` long.
 
     As in BuildKit, mounts with the same id but another owner or mode have separate directories.
@@ -156,13 +156,13 @@ class RunMounts:
 
     def __init__(
         self,
-        workspace: Workspace,
-        caches: Caches,
+        workspace: BuildTempDir,
+        caches: CacheMounts,
         host: HostConfig,
         directories: Mapping[int, Path],
         namespace: str = "",
     ) -> None:
-        """Create an empty list of mounts; `read` fills it.
+        """Create an empty list of mounts; `resolve_mounts` fills it.
 
         `directories`: the paths of the build context's directories, by descriptor. `namespace`:
         only builds with the same value share the directories of cache mounts.
@@ -179,7 +179,7 @@ class RunMounts:
         self.agents: list[Mount] = []
         self.told = ""
 
-    async def read(
+    async def resolve_mounts(
         self, do: Run, root: Root, fill: Callable[[str], str], directory: Callable[[str], str]
     ) -> None:
         """Read the mounts and the network mode of the RUN `do`. Raises Invalid.
@@ -192,7 +192,7 @@ class RunMounts:
             self.told += f" # --network={do.network}"
         for given in do.mounts:
             try:
-                mount = await run_in_thread(partial(complete, given, fill, directory))
+                mount = await run_in_thread(partial(resolve_mount_options, given, fill, directory))
             except ValueError as error:
                 raise Invalid(str(error)) from error
             source, fd = mount.options.get("source", "/"), -1
@@ -213,7 +213,9 @@ class RunMounts:
                 self._mounts.append((mount, fd, source))
             self.told += f" # --mount=type={mount.kind},{what}"
 
-    async def host(self, stack: contextlib.AsyncExitStack, script: str = "") -> HostConfig:
+    async def prepare_host_config(
+        self, stack: contextlib.AsyncExitStack, script: str = ""
+    ) -> HostConfig:
         """Return the container's settings with its mounts.
 
         The mounts can be used until `stack` is closed. `script`: the text of an executable file,
@@ -225,7 +227,7 @@ class RunMounts:
         # shared mount of a directory, it takes the locked one first. Otherwise, two RUNs could wait
         # for each other forever.
         for mount, fd, source in sorted(
-            last.values(), key=lambda one: (directory_name(one[0]), not _is_locked(one[0]))
+            last.values(), key=lambda one: (cache_directory_name(one[0]), not _is_locked(one[0]))
         ):
             target, read_only = mount.options["target"], mount.is_read_only
             if mount.kind == "tmpfs":
@@ -235,12 +237,12 @@ class RunMounts:
                 continue
             if mount.kind == "cache":
                 content = partial(self._copied, fd, source) if fd >= 0 else None
-                path = await self._caches.enter(mount, stack, content)
+                path = await self._caches.acquire(mount, stack, content)
             else:
                 path = await run_in_thread(partial(self._place, fd, source, not read_only))
             bound.append(Bound(type="bind", source=str(path), target=target, read_only=read_only))
         if script:
-            path = await run_in_thread_shielded(self._workspace.file, script)
+            path = await run_in_thread_shielded(self._workspace.create_script, script)
             bound.append(Bound(type="bind", source=str(path), target=SCRIPT, read_only=True))
         return msgspec.structs.replace(self._host, mounts=tuple(bound), tmpfs=memory)
 
@@ -251,15 +253,15 @@ class RunMounts:
         files are copied first.
         """
         if root in self._directories and not writable:
-            with opened(root, source) as found:
-                return self._directories[root] / inner_path(root, found.fd)
+            with open_entry(root, source) as found:
+                return self._directories[root] / path_in_root(root, found.fd)
         return self._copied(root, source)
 
     def _copied(self, root: int, source: str) -> Path:
         # The copy of a link would lead to files of this machine when it is mounted.
-        with opened(root, source) as found:
-            source = inner_path(root, found.fd)
-        directory = self._workspace.new()
+        with open_entry(root, source) as found:
+            source = path_in_root(root, found.fd)
+        directory = self._workspace.create_directory()
         with (directory / "packed").open("w+b") as file:
             tar_writer.pack(root, source, file, frozenset())
             file.seek(0)
@@ -267,12 +269,14 @@ class RunMounts:
             target = os.open(directory / "files", os.O_RDONLY | os.O_DIRECTORY)
             tar_extractor.unpack(target, "/", file, False, None)
         (directory / "packed").unlink()
-        return directory / "files" / tar_writer.base_name(tar_writer.plain(source)).strip("/")
+        return (
+            directory / "files" / tar_writer.base_name(tar_writer.normalize_path(source)).strip("/")
+        )
 
 
 def _digest(root: int, source: str) -> str:
     try:
-        with opened(root, source) as top:
-            return digest(walk(top), with_owner=True)
+        with open_entry(root, source) as top:
+            return digest_entries(walk(top), with_owner=True)
     except FileNotFoundError:
         raise Invalid(f"RUN --mount: the source {source} does not exist") from None

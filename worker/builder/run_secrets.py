@@ -8,20 +8,20 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from common.errors import Invalid
-from worker.builder.request import BuildSession
+from worker.builder.build_request import BuildSession
 from worker.dockerfile.run_mount import Mount
-from worker.engine.model.container import InMemoryFile
+from worker.engine.model.container import TmpfsFile
 
 
-class Secrets(NamedTuple):
+class RunSecrets(NamedTuple):
     """The secrets of one command: files, their contents, and variables."""
 
-    files: tuple[InMemoryFile, ...] = ()
+    files: tuple[TmpfsFile, ...] = ()
     contents: tuple[bytes, ...] = ()
     variables: dict[str, str] = {}  # noqa: RUF012  never changed
 
 
-async def ask(mounts: Iterable[Mount], client: BuildSession) -> Secrets:
+async def fetch_secrets(mounts: Iterable[Mount], client: BuildSession) -> RunSecrets:
     """Get the secrets for `mounts` from the client.
 
     Raises Invalid if a required secret is missing, or if its content cannot be the value of an
@@ -38,7 +38,7 @@ async def ask(mounts: Iterable[Mount], client: BuildSession) -> Secrets:
         if data is not None and "target" in options:
             files.append(_point(options))
             contents.append(data)
-    return Secrets(tuple(files), tuple(contents), variables)
+    return RunSecrets(tuple(files), tuple(contents), variables)
 
 
 def _text(data: bytes, id: str) -> str:
@@ -49,7 +49,7 @@ def _text(data: bytes, id: str) -> str:
     raise Invalid(f"secret {id}: its value is not a text; mount it as a file, with target=PATH")
 
 
-def _point(options: dict[str, str]) -> InMemoryFile:
+def _point(options: dict[str, str]) -> TmpfsFile:
     uid, gid = int(options.get("uid") or "0"), int(options.get("gid") or "0")
     mode = int(options.get("mode") or "0400", 8)
-    return InMemoryFile(options["target"], uid, gid, mode & 0o777)
+    return TmpfsFile(options["target"], uid, gid, mode & 0o777)

@@ -11,13 +11,13 @@ import msgspec
 from common.errors import Invalid, ShoalError
 from common.model.container import HostConfig
 from common.model.mounts import Mount as Bound
-from worker.builder.request import BuildSession
+from worker.builder.build_request import BuildSession
 from worker.dockerfile.run_mount import Mount
 
 _TARGET = "/run/buildkit/ssh_agent"
 
 
-class SshAgents:
+class SshAgentSockets:
     """The SSH agent sockets of one command. `variables` has SSH_AUTH_SOCK for the first of them."""
 
     def __init__(self, client: BuildSession, directory: Path) -> None:
@@ -26,7 +26,7 @@ class SshAgents:
         self._directory = directory
         self.variables: dict[str, str] = {}
 
-    async def with_sockets(
+    async def with_socket_mounts(
         self, mounts: Sequence[Mount], host: HostConfig, stack: contextlib.AsyncExitStack
     ) -> HostConfig:
         """Return the container settings `host` with an SSH agent's socket for each of `mounts`.
@@ -39,7 +39,7 @@ class SshAgents:
         for number, mount in enumerate(mounts):
             options = mount.options
             id = options.get("id") or "default"
-            if not await self._client.has_agent(id):
+            if not await self._client.has_ssh_agent(id):
                 if options.get("required", "false") != "false":
                     raise Invalid(f"no SSH agent {id!r} is given: build with --ssh {id}")
                 continue
@@ -81,6 +81,6 @@ class SshAgents:
         try:
             # After an error, the program sees a closed connection.
             with contextlib.suppress(ShoalError, ConnectionError):
-                await self._client.talk_to_agent(id, reader, writer)
+                await self._client.forward_ssh_agent(id, reader, writer)
         finally:
             writer.close()

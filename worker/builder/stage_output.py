@@ -20,10 +20,10 @@ class StageOutput:
         self._lock = asyncio.Lock()
         self._is_printing = False
 
-    async def say(self, text: str) -> None:
-        await self.tell({"stream": text})
+    async def write_text(self, text: str) -> None:
+        await self.write_message({"stream": text})
 
-    async def tell(self, item: dict[str, Any]) -> None:
+    async def write_message(self, item: dict[str, Any]) -> None:
         async with self._lock:
             if self._is_printing:
                 await self._report(item)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from worker.dockerfile.shell_lexer import Budget, Variables
+from worker.dockerfile.shell_lexer import ExpansionBudget, Variables
 
 PROXIES = frozenset(
     name
@@ -16,7 +16,7 @@ PROXIES = frozenset(
 )
 
 
-class Scope(msgspec.Struct, frozen=True, kw_only=True):
+class ArgScope(msgspec.Struct, frozen=True, kw_only=True):
     """The build arguments at one place of a Dockerfile.
 
     - `given`: the values of `--build-arg`. Except for proxies, instructions can use them only after
@@ -33,29 +33,29 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
     shared: Mapping[str, str] = {}
     declared: Mapping[str, str | None] = {}
     replaced: frozenset[str] = frozenset()
-    budget: Budget = msgspec.field(default_factory=Budget)
+    budget: ExpansionBudget = msgspec.field(default_factory=ExpansionBudget)
 
-    def declaring(self, pairs: Iterable[tuple[str, str | None]]) -> "Scope":
+    def with_args(self, pairs: Iterable[tuple[str, str | None]]) -> "ArgScope":
         """Return the scope after an ARG with these names and defaults."""
         found, new = dict(self.declared), set()
         for name, default in pairs:
-            if (value := self.value(name, default)) is None:
+            if (value := self.resolve_value(name, default)) is None:
                 found.setdefault(name, None)  # as in BuildKit, an earlier value stays
             else:
                 found[name] = value
                 new.add(name)
         return msgspec.structs.replace(self, declared=found, replaced=self.replaced - new)
 
-    def value(self, name: str, default: str | None) -> str | None:
+    def resolve_value(self, name: str, default: str | None) -> str | None:
         """Return the value that an ARG with this name and default gets."""
         values = self.given.get(name), default, self.shared.get(name)
         return next((value for value in values if value is not None), None)
 
-    def replacing(self, names: Iterable[str]) -> "Scope":
+    def with_env_overrides(self, names: Iterable[str]) -> "ArgScope":
         """Return the scope after an ENV that sets `names`, or a FROM whose image sets them."""
         return msgspec.structs.replace(self, replaced=self.replaced | set(names))
 
-    def sharing(self) -> "Scope":
+    def for_new_stage(self) -> "ArgScope":
         """Return the scope in which a stage begins, unless it starts from another stage.
 
         It knows the ARGs before the first FROM.
@@ -64,7 +64,7 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, shared={**self.shared, **known}, declared={})
 
     @property
-    def arguments(self) -> dict[str, str]:
+    def effective_args(self) -> dict[str, str]:
         """Return the declared arguments that have a value and were not replaced by a later ENV."""
         return {
             name: value
@@ -77,9 +77,11 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
 
         If an ARG and an ENV have the same name, the last one with a value counts.
         """
-        return Variables({**self._proxies, **pairs(environment), **self.arguments}, self.budget)
+        return Variables(
+            {**self._proxies, **parse_env_lines(environment), **self.effective_args}, self.budget
+        )
 
-    def for_commands(self) -> dict[str, str]:
+    def run_environment(self) -> dict[str, str]:
         """Return the variables that a RUN gets in addition to the image's environment.
 
         Programs read proxy variables in lower case or in capitals, so both are set.
@@ -89,7 +91,7 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
             for name, value in self._proxies.items()
             for each in (name.upper(), name.lower())
         }
-        return {**self.arguments, **proxies}
+        return {**self.effective_args, **proxies}
 
     @property
     def _proxies(self) -> dict[str, str]:
@@ -97,6 +99,6 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
         return {name: value for name in sorted(PROXIES) if (value := self.given.get(name))}
 
 
-def pairs(environment: Iterable[str]) -> dict[str, str]:
+def parse_env_lines(environment: Iterable[str]) -> dict[str, str]:
     """Return `NAME=VALUE` lines as a dictionary."""
     return {name: value for name, _, value in (line.partition("=") for line in environment)}

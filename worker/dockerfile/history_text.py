@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from worker.dockerfile.image_config import Config, ports
+from worker.dockerfile.image_config import Config, parse_exposed_ports
 from worker.dockerfile.instructions import Copy
 
 _HEALTH_FIELDS = ("Interval", "Timeout", "StartPeriod", "StartInterval")
@@ -11,7 +11,7 @@ _UNITS = (("h", 3600 * 10**9), ("m", 60 * 10**9))
 _SECOND = 10**9
 
 
-def of_settings(name: str, told: str, after: Config) -> str:
+def format_config_step(name: str, told: str, after: Config) -> str:
     """Return the history's text for an instruction that changes image settings; "" for ONBUILD.
 
     `told`: the description of the instruction for the build cache. `after`: the image's settings
@@ -20,26 +20,26 @@ def of_settings(name: str, told: str, after: Config) -> str:
     if name == "ONBUILD":
         return ""
     if name == "EXPOSE":
-        found = [port for word in told.split()[1:] for port in ports(word)]
+        found = [port for word in told.split()[1:] for port in parse_exposed_ports(word)]
         return f"EXPOSE [{' '.join(found)}]"
     if name == "HEALTHCHECK":
         return f"HEALTHCHECK {_health(after['Healthcheck'])}"
     return told
 
 
-def of_arguments(names: Iterable[str], declared: Mapping[str, str | None]) -> str:
+def format_arg(names: Iterable[str], declared: Mapping[str, str | None]) -> str:
     """Return the history's text for an ARG that declares `names`."""
     values = ((name, declared[name]) for name in names)
     return " ".join(["ARG", *(n if value is None else f"{n}={value}" for n, value in values)])
 
 
-def of_command(words: Sequence[str], arguments: Mapping[str, str]) -> str:
+def format_run(words: Sequence[str], arguments: Mapping[str, str]) -> str:
     """Return the history's text for a RUN with the command `words` and these build arguments."""
     shown = [f"|{len(arguments)}", *(f"{name}={value}" for name, value in arguments.items())]
     return " ".join(["RUN", *(shown if arguments else ()), *words, "# buildkit"])
 
 
-def of_copy(do: Copy) -> str:
+def format_copy(do: Copy) -> str:
     """Return the history's text for a COPY or ADD whose variables are filled in."""
     flags = ["--parents"] * do.parents
     given = (("chown", do.owner), ("chmod", do.mode))
@@ -51,11 +51,13 @@ def of_copy(do: Copy) -> str:
 
 def _health(check: Mapping[str, Any]) -> str:
     """Return a health check's settings as text, in the form in which Go prints a struct."""
-    times = " ".join(f"{field}:{duration(check.get(field, 0))}" for field in _HEALTH_FIELDS)
+    times = " ".join(
+        f"{field}:{format_go_duration(check.get(field, 0))}" for field in _HEALTH_FIELDS
+    )
     return f"{{Test:[{' '.join(check['Test'])}] {times} Retries:{check.get('Retries', 0)}}}"
 
 
-def duration(nanoseconds: int) -> str:
+def format_go_duration(nanoseconds: int) -> str:
     """Return a duration as Go prints it: 1m30s, 1.5s, 20ms."""
     if 0 < nanoseconds < _SECOND:
         return f"{_decimal(nanoseconds / 10**6)}ms"

@@ -22,7 +22,7 @@ from worker.dockerfile.instructions import (
     Text,
     Words,
 )
-from worker.dockerfile.stages import Step
+from worker.dockerfile.stages import BuildStep
 
 Config = dict[str, Any]
 DEFAULT_SHELL = ("/bin/sh", "-c")
@@ -34,8 +34,12 @@ _PORTS = re.compile(
 )
 
 
-def applied(
-    config: Config, step: Step, variables: Mapping[str, str], escape: str, own_command: bool = False
+def apply_instruction(
+    config: Config,
+    step: BuildStep,
+    variables: Mapping[str, str],
+    escape: str,
+    own_command: bool = False,
 ) -> tuple[Config, str]:
     """Return the image's settings after `step`, and the step's description for the build cache.
 
@@ -81,7 +85,7 @@ def command_line(command: Command, config: Config) -> list[str]:
     return list(command.words)
 
 
-def directory(config: Config, text: str) -> str:
+def absolute_path(config: Config, text: str) -> str:
     """Return `text` as an absolute path in the image.
 
     `text` may be relative to the image's working directory.
@@ -98,11 +102,11 @@ def _single(after: Config, name: str, text: str, fill: Any) -> str:
         return text
     value: str = fill(text)
     if name == "WORKDIR":
-        value = after["WorkingDir"] = directory(after, value)
+        value = after["WorkingDir"] = absolute_path(after, value)
     elif name == "USER":
         after["User"] = value
     else:
-        signals.number(value)
+        signals.parse_signal(value)
         after["StopSignal"] = value
     return value
 
@@ -118,8 +122,8 @@ def _several(
             word for text in given for word in shell_lexer.expand_words(text, variables, escape)
         ]
         known = after["ExposedPorts"] = after.get("ExposedPorts") or {}
-        budget = shell_lexer.budget_of(variables)
-        for each in map(ports, found):
+        budget = shell_lexer.expansion_budget(variables)
+        for each in map(parse_exposed_ports, found):
             budget.spend(sum(map(len, each[1:])))
             known.update({port: {} for port in each})
         return " ".join(found)
@@ -130,7 +134,7 @@ def _several(
     return f"[{' '.join(found)}]"
 
 
-def ports(text: str) -> list[str]:
+def parse_exposed_ports(text: str) -> list[str]:
     """Return the ports in `text`, each in a form such as `80/tcp`. Raises ValueError.
 
     `text` contains a port or a range of ports, such as `80`, `53/udp` or `8000-8010`.

@@ -10,11 +10,11 @@ from typing import TypeVar
 
 import msgspec
 
-from common.docker import docker_values
+from common.docker import value_syntax
 from common.errors import Invalid, NotSupported
 from worker.dockerfile import shell_lexer
-from worker.dockerfile.parser import Heredoc, Line, failure
-from worker.dockerfile.run_mount import Mount, read_mount
+from worker.dockerfile.parser import Heredoc, InstructionLine, syntax_error
+from worker.dockerfile.run_mount import Mount, parse_mount
 
 Pairs = tuple[tuple[str, str], ...]
 _STAGE_NAME = re.compile(r"[a-z][a-z0-9-_.]*\Z")
@@ -116,7 +116,7 @@ class _Flags:
     The methods that read a flag also remove it. So the flags that are left at the end are unknown.
     """
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: InstructionLine) -> None:
         self._given: dict[str, list[str | None]] = {}
         for flag in line.flags:
             name, equals, value = flag.partition("=")
@@ -150,17 +150,17 @@ class _Flags:
             raise ValueError(f"unknown flag: --{next(iter(self._given))}")
 
 
-def parse(line: Line, escape: str) -> Instruction:
+def parse_instruction(line: InstructionLine, escape: str) -> Instruction:
     """Return the instruction on a line. Raises Invalid or NotSupported with the line's number."""
     reader = _READERS.get(line.name)
     if reader is None:
-        raise failure(line.number, f"unknown instruction: {line.name}")
+        raise syntax_error(line.number, f"unknown instruction: {line.name}")
     flags = _Flags(line)
     try:
         found = reader(line, flags, escape)
         flags.none_left()
     except ValueError as error:
-        raise failure(line.number, error) from error
+        raise syntax_error(line.number, error) from error
     except NotSupported as error:
         raise NotSupported(f"dockerfile line {line.number}: {error}") from error
     return found
@@ -201,9 +201,9 @@ def _fields(text: str) -> list[str]:
     return [word for word in re.split(r"[\t\v\f\r ]+", text) if word]
 
 
-def _pairs(line: Line, escape: str) -> Pairs:
+def _pairs(line: InstructionLine, escape: str) -> Pairs:
     """Return the pairs of `KEY=VALUE …`, or of the old form `KEY VALUE`. Raises ValueError."""
-    found = shell_lexer.split(line.rest, escape)
+    found = shell_lexer.split_words(line.rest, escape)
     if not found:
         raise ValueError(f"{line.name} requires at least one argument")
     if "=" not in found[0]:
@@ -221,7 +221,7 @@ def _pairs(line: Line, escape: str) -> Pairs:
     return tuple((key, value) for key, _, value in (word.partition("=") for word in found))
 
 
-def _from(line: Line, flags: _Flags, escape: str) -> From:
+def _from(line: InstructionLine, flags: _Flags, escape: str) -> From:
     given = _fields(line.rest)
     if len(given) == 3 and given[1].lower() == "as":
         if not _STAGE_NAME.match(given[2].lower()):
@@ -235,8 +235,8 @@ def _from(line: Line, flags: _Flags, escape: str) -> From:
     return From(given[0], platform=flags.text("platform"))
 
 
-def _arg(line: Line, flags: _Flags, escape: str) -> Arg:
-    found = shell_lexer.split(line.rest, escape)
+def _arg(line: InstructionLine, flags: _Flags, escape: str) -> Arg:
+    found = shell_lexer.split_words(line.rest, escape)
     if not found:
         raise ValueError("ARG requires at least one argument")
     pairs: list[tuple[str, str | None]] = []
@@ -248,7 +248,7 @@ def _arg(line: Line, flags: _Flags, escape: str) -> Arg:
     return Arg(tuple(pairs))
 
 
-def _run(line: Line, flags: _Flags, escape: str) -> Run:
+def _run(line: InstructionLine, flags: _Flags, escape: str) -> Run:
     command = _command(line.rest)
     if not command.words:
         raise ValueError("RUN requires at least one argument")
@@ -258,11 +258,11 @@ def _run(line: Line, flags: _Flags, escape: str) -> Run:
     security = flags.text("security")
     if security not in ("", "sandbox"):
         raise NotSupported(f"RUN --security={security} is not supported")
-    mounts = tuple(read_mount(text) for text in flags.many("mount"))
+    mounts = tuple(parse_mount(text) for text in flags.many("mount"))
     return Run(command, mounts, network, line.heredocs)
 
 
-def _copy(line: Line, flags: _Flags, escape: str) -> Copy:
+def _copy(line: InstructionLine, flags: _Flags, escape: str) -> Copy:
     given = _list(line.rest)
     if len(given) < 2:
         raise ValueError(
@@ -297,13 +297,13 @@ def _copy(line: Line, flags: _Flags, escape: str) -> Copy:
     )
 
 
-def _text(line: Line, flags: _Flags, escape: str) -> Text:
+def _text(line: InstructionLine, flags: _Flags, escape: str) -> Text:
     if not line.rest:
         raise ValueError(f"{line.name} requires exactly one argument")
     return Text(line.rest)
 
 
-def _onbuild(line: Line, flags: _Flags, escape: str) -> Text:
+def _onbuild(line: InstructionLine, flags: _Flags, escape: str) -> Text:
     if not line.rest:
         raise ValueError("ONBUILD requires at least one argument")
     trigger = line.rest.split()[0].upper()
@@ -316,7 +316,7 @@ def _onbuild(line: Line, flags: _Flags, escape: str) -> Text:
     return Text(line.rest + "".join(f"\n{doc.text}{doc.name}" for doc in line.heredocs))
 
 
-def _words(line: Line, flags: _Flags, escape: str) -> Words:
+def _words(line: InstructionLine, flags: _Flags, escape: str) -> Words:
     found = _list(line.rest)
     if not found:
         raise ValueError(f"{line.name} requires at least one argument")
@@ -325,7 +325,7 @@ def _words(line: Line, flags: _Flags, escape: str) -> Words:
     return Words(found)
 
 
-def _shell(line: Line, flags: _Flags, escape: str) -> Words:
+def _shell(line: InstructionLine, flags: _Flags, escape: str) -> Words:
     found = _json(line.rest)
     if found is None:
         raise ValueError("SHELL requires the arguments to be in JSON form")
@@ -334,13 +334,13 @@ def _shell(line: Line, flags: _Flags, escape: str) -> Words:
     return Words(found)
 
 
-def _start(line: Line, flags: _Flags, escape: str) -> Start:
+def _start(line: InstructionLine, flags: _Flags, escape: str) -> Start:
     if line.name == "CMD" and not line.rest:
         return Start(Command(("",), shell=True))
     return Start(_command(line.rest))
 
 
-def _health(line: Line, flags: _Flags, escape: str) -> Health:
+def _health(line: InstructionLine, flags: _Flags, escape: str) -> Health:
     kind, rest = [*line.rest.split(None, 1), "", ""][:2]
     if not kind:
         raise ValueError("HEALTHCHECK requires at least one argument")
@@ -370,7 +370,7 @@ def _duration(flag: str, text: str) -> int:
     if text in ("", "0"):
         return 0
     try:
-        total = docker_values.duration(text)
+        total = value_syntax.parse_duration(text)
     except Invalid:
         raise ValueError(
             f'time: invalid duration "{text[:80]}" for --{flag}: write 30s or 1m30s'
@@ -382,7 +382,7 @@ def _duration(flag: str, text: str) -> int:
     return total
 
 
-_READERS: dict[str, Callable[[Line, _Flags, str], Instruction]] = {
+_READERS: dict[str, Callable[[InstructionLine, _Flags, str], Instruction]] = {
     "ADD": _copy,
     "ARG": _arg,
     "CMD": _start,

@@ -41,7 +41,7 @@ class Heredoc(msgspec.Struct, frozen=True, kw_only=True):
         return re.sub(r"^\t+", "", self.text, flags=re.MULTILINE) if self.chomp else self.text
 
 
-class Line(msgspec.Struct, frozen=True, kw_only=True):
+class InstructionLine(msgspec.Struct, frozen=True, kw_only=True):
     """An instruction. `number`: the number of its first line in the Dockerfile, counted from 1."""
 
     number: int
@@ -52,40 +52,40 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     heredocs: tuple[Heredoc, ...] = ()
 
 
-class Lines(msgspec.Struct, frozen=True, kw_only=True):
-    lines: tuple[Line, ...]
+class InstructionLines(msgspec.Struct, frozen=True, kw_only=True):
+    lines: tuple[InstructionLine, ...]
     escape: str = "\\"
 
 
-def failure(number: int, why: object) -> Invalid:
+def syntax_error(number: int, why: object) -> Invalid:
     """Return an error with the line's number and the reason `why`, in Docker's words."""
     return Invalid(
         f"dockerfile parse error on line {number}: {why}", reason=Reason.DOCKERFILE_SYNTAX
     )
 
 
-def read(text: str) -> Lines:
+def split_instructions(text: str) -> InstructionLines:
     """Split the text of a Dockerfile into instructions. Raises Invalid."""
     lines = _physical(text)
     source = iter(enumerate(lines, 1))
     escape = _directives(lines)
-    found: list[Line] = []
+    found: list[InstructionLine] = []
     for number, first in source:
         if _skipped(first):
             continue
         joined = _joined(first.strip("\r").lstrip(), source, escape)
         if joined.strip():
             if len(found) == MAX_INSTRUCTIONS:
-                raise failure(
+                raise syntax_error(
                     number, f"a Dockerfile can have at most {MAX_INSTRUCTIONS} instructions"
                 )
             found.append(_line(number, joined, source, escape))
     if not found:
         raise Invalid("file with no instructions")
-    return Lines(lines=tuple(found), escape=escape)
+    return InstructionLines(lines=tuple(found), escape=escape)
 
 
-def decoded(name: str, data: bytes) -> str:
+def decode_utf8(name: str, data: bytes) -> str:
     """Return the text of the file `name`. Raises Invalid if it is not UTF-8."""
     try:
         return data.decode()
@@ -110,15 +110,15 @@ def _physical(text: str) -> list[str]:
     return text.split("\n")
 
 
-def read_one(text: str, escape: str = "\\") -> Line:
+def parse_single_line(text: str, escape: str = "\\") -> InstructionLine:
     """Read a text that is a single instruction, such as an ONBUILD trigger. Raises Invalid."""
-    found = read(text)
+    found = split_instructions(text)
     if len(found.lines) != 1:
         raise Invalid(f"{text[:80]!r} must be a single instruction")
     return found.lines[0]
 
 
-def check_syntax(image: str) -> None:
+def check_syntax_directive(image: str) -> None:
     """Raise ValueError if the image in a `# syntax=` line is not Docker's own."""
     if not _FRONTEND.match(image):
         raise ValueError(
@@ -139,14 +139,14 @@ def _directives(lines: Iterable[str]) -> str:
             break
         name = match[1].lower()
         if name in seen:
-            raise failure(number, f"only one {name} parser directive can be used")
+            raise syntax_error(number, f"only one {name} parser directive can be used")
         if name == "escape" and match[2] not in ("\\", "`"):
-            raise failure(number, f"invalid escape token {match[2]!r} does not match ` or \\")
+            raise syntax_error(number, f"invalid escape token {match[2]!r} does not match ` or \\")
         if name == "syntax":
             try:
-                check_syntax(match[2].split()[0])
+                check_syntax_directive(match[2].split()[0])
             except ValueError as error:
-                raise failure(number, error) from error
+                raise syntax_error(number, error) from error
         seen[name] = match[2]
     return seen.get("escape", "\\")
 
@@ -180,18 +180,20 @@ def _continued(line: str, escape: str) -> tuple[str, bool]:
     return line, False
 
 
-def _line(number: int, text: str, source: Iterator[tuple[int, str]], escape: str) -> Line:
+def _line(
+    number: int, text: str, source: Iterator[tuple[int, str]], escape: str
+) -> InstructionLine:
     match = re.match(r"(\S+)\s*(.*)", text.strip(), re.DOTALL)
     assert match is not None
     name, (flags, rest) = match[1].upper(), _flags(match[2], escape)
     inner = rest.partition(" ")[0].upper() if name == "ONBUILD" else name
-    words = shell_lexer.split(rest, escape) if inner in _WITH_HEREDOCS else []
+    words = shell_lexer.split_words(rest, escape) if inner in _WITH_HEREDOCS else []
     heredocs = _heredocs(number, _as_for_shell(words) if inner == "RUN" else words, source)
     # Remove carriage returns from scripts. A shell would take them for a part of the last word in
     # each line.
     if inner == "RUN":
         heredocs = (_with_plain_ends(document) for document in heredocs)
-    return Line(
+    return InstructionLine(
         number=number,
         name=name,
         flags=flags,
@@ -207,7 +209,7 @@ def _flags(rest: str, escape: str) -> tuple[tuple[str, ...], str]:
     The flags have no quotes, and no dashes at the beginning.
     """
     flags, end = [], 0
-    for word, place in shell_lexer.words(rest, escape):
+    for word, place in shell_lexer.iter_words(rest, escape):
         if not word.startswith("--"):
             break
         end = place
@@ -247,5 +249,5 @@ def _heredocs(
                 break
             text.append(f"{line}\n")
         else:
-            raise failure(number, "unterminated heredoc")
+            raise syntax_error(number, "unterminated heredoc")
         yield Heredoc(name=name, text="".join(text), expand=name == match[2], chomp=chomp)

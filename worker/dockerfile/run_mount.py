@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from common.docker import docker_values
+from common.docker import value_syntax
 from common.errors import Invalid
 
 _ALIASES = {
@@ -37,14 +37,17 @@ class Mount(msgspec.Struct, frozen=True, tag=True):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the RUN cannot write to the mount. Only for mounts that `complete` returned."""
+        """Whether the RUN cannot write to the mount.
+
+        Only for mounts that `resolve_mount_options` returned.
+        """
         return self.options["readonly"] == "true"
 
 
-def read_mount(text: str) -> Mount:
+def parse_mount(text: str) -> Mount:
     """Parse the value of one `--mount`. Raises ValueError.
 
-    Variables are kept; `complete` replaces them by their values.
+    Variables are kept; `resolve_mount_options` replaces them by their values.
     """
     options = {}
     for item in text.split(","):
@@ -63,7 +66,7 @@ def read_mount(text: str) -> Mount:
     if kind == "cache" and "source" in options and "from" not in options:
         raise ValueError("invalid mount of type 'cache': source needs the option from, too")
     found = Mount(kind, options)
-    complete(found, lambda value: "" if "$" in value else value, _anywhere)
+    resolve_mount_options(found, lambda value: "" if "$" in value else value, _anywhere)
     return found
 
 
@@ -89,7 +92,9 @@ def _secret(options: dict[str, str]) -> dict[str, str]:
     return {"id": id, **file, **options}
 
 
-def complete(mount: Mount, fill: Callable[[str], str], directory: Callable[[str], str]) -> Mount:
+def resolve_mount_options(
+    mount: Mount, fill: Callable[[str], str], directory: Callable[[str], str]
+) -> Mount:
     """Return `mount` with the final values of its options, and with defaults for missing options.
 
     `fill` replaces the variables in a text by their values. `directory` makes a path absolute.
@@ -98,7 +103,7 @@ def complete(mount: Mount, fill: Callable[[str], str], directory: Callable[[str]
     given = {name: fill(text) for name, text in mount.options.items()}
     found = dict(given)
     for name in _ALONE & set(given):
-        if (value := docker_values.boolean(given[name] or "false")) is None:
+        if (value := value_syntax.parse_bool(given[name] or "false")) is None:
             raise ValueError(f"invalid value for {name}: {given[name]!r}: use true or false")
         found[name] = str(value).lower()
     for name, base in (("mode", 8), ("uid", 10), ("gid", 10)):
@@ -140,6 +145,6 @@ def _below_2_32(text: str, base: int) -> bool:
 def _size(text: str) -> str:
     """Return a size such as `10MB` in bytes; "" for "". Raises ValueError."""
     try:
-        return str(docker_values.size(text)) if text else ""
+        return str(value_syntax.parse_size(text)) if text else ""
     except Invalid as error:
         raise ValueError(f"invalid value for size: {error}") from error

@@ -21,7 +21,7 @@ _ORDINARY = re.compile(r"[^$'\"\\`/}]+")
 
 
 @dataclasses.dataclass(slots=True)
-class Budget:
+class ExpansionBudget:
     """How much a build's texts can still grow. Each `ARG A=$A$A` would double them."""
 
     left: int = MAX_ADDED
@@ -39,21 +39,21 @@ class Budget:
 class Variables(dict[str, str]):
     """The values of variables by name, with the budget of their build."""
 
-    def __init__(self, values: Mapping[str, str], budget: Budget) -> None:
+    def __init__(self, values: Mapping[str, str], budget: ExpansionBudget) -> None:
         super().__init__(values)
         self.budget = budget
 
 
-def budget_of(variables: Mapping[str, str]) -> Budget:
-    return variables.budget if isinstance(variables, Variables) else Budget()
+def expansion_budget(variables: Mapping[str, str]) -> ExpansionBudget:
+    return variables.budget if isinstance(variables, Variables) else ExpansionBudget()
 
 
-def split(text: str, escape: str) -> list[str]:
+def split_words(text: str, escape: str) -> list[str]:
     """Return the words of `text`, with their quotes and escapes."""
-    return [word for word, _ in words(text, escape)]
+    return [word for word, _ in iter_words(text, escape)]
 
 
-def words(text: str, escape: str) -> Iterator[tuple[str, int]]:
+def iter_words(text: str, escape: str) -> Iterator[tuple[str, int]]:
     """Yield each word of `text`, with its quotes and escapes, and the position of its end."""
     word, quote, position = "", "", 0
     while position < len(text):
@@ -105,7 +105,7 @@ def expand_words(text: str, variables: Mapping[str, str], escape: str) -> list[s
     return ["".join(parts) for parts in found]
 
 
-def expand_document(text: str, variables: Mapping[str, str], escape: str) -> str:
+def expand_heredoc(text: str, variables: Mapping[str, str], escape: str) -> str:
     """Return a here-document with its variables replaced by their values. Quotes are kept.
 
     As in BuildKit, and unlike in a shell, `escape` is removed before any character. Raises
@@ -127,7 +127,7 @@ class _Reader:
         self._quotes = quotes  # whether quotes have a meaning
         self._at = 0
         self._variables = variables
-        self._budget = budget_of(variables)
+        self._budget = expansion_budget(variables)
         self._escape = escape
         self._depth = 0
 

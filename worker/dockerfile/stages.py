@@ -6,15 +6,23 @@ import msgspec
 
 from common.errors import Invalid
 from worker.dockerfile import shell_lexer
-from worker.dockerfile.build_args import Scope
-from worker.dockerfile.instructions import Arg, Copy, From, Instruction, Label, Run, parse
-from worker.dockerfile.parser import Line, failure, read
+from worker.dockerfile.build_args import ArgScope
+from worker.dockerfile.instructions import (
+    Arg,
+    Copy,
+    From,
+    Instruction,
+    Label,
+    Run,
+    parse_instruction,
+)
+from worker.dockerfile.parser import InstructionLine, split_instructions, syntax_error
 
 SCRATCH = "scratch"  # the image name in `FROM scratch`, which means an empty image
 
 
-class Step(msgspec.Struct, frozen=True):
-    line: Line
+class BuildStep(msgspec.Struct, frozen=True):
+    line: InstructionLine
     do: Instruction
 
 
@@ -22,20 +30,20 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
     """A stage: the instructions from one FROM to the next. `number` counts from 0."""
 
     number: int
-    line: Line
+    line: InstructionLine
     start: From
-    steps: tuple[Step, ...] = ()
+    steps: tuple[BuildStep, ...] = ()
 
 
 class Dockerfile(msgspec.Struct, frozen=True, kw_only=True):
     """A Dockerfile. `arguments`: the ARGs before the first stage."""
 
-    arguments: tuple[Step, ...]
+    arguments: tuple[BuildStep, ...]
     stages: tuple[Stage, ...]
     escape: str
 
 
-class Planned(msgspec.Struct, frozen=True, kw_only=True):
+class PlannedStage(msgspec.Struct, frozen=True, kw_only=True):
     """A stage to build.
 
     The stage starts from the stage with the number `parent`, or, if this is None, from the image
@@ -49,21 +57,21 @@ class Planned(msgspec.Struct, frozen=True, kw_only=True):
     needs: frozenset[int] = frozenset()
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class BuildPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The stages to build, in the order of the Dockerfile. The last stage gives the image."""
 
-    stages: tuple[Planned, ...]
-    scope: Scope  # the build arguments at the start of a stage that starts from an image
+    stages: tuple[PlannedStage, ...]
+    scope: ArgScope  # the build arguments at the start of a stage that starts from an image
 
 
-def load(text: str) -> Dockerfile:
+def parse_dockerfile(text: str) -> Dockerfile:
     """Read a Dockerfile, and check its instructions. Raises Invalid, NotSupported."""
-    found = read(text)
-    arguments: list[Step] = []
+    found = split_instructions(text)
+    arguments: list[BuildStep] = []
     stages: list[Stage] = []
-    steps: list[list[Step]] = []  # the steps of each stage
+    steps: list[list[BuildStep]] = []  # the steps of each stage
     for line in found.lines:
-        step = Step(line, parse(line, found.escape))
+        step = BuildStep(line, parse_instruction(line, found.escape))
         if isinstance(step.do, From):
             stages.append(Stage(number=len(stages), line=line, start=step.do))
             steps.append([])
@@ -72,7 +80,7 @@ def load(text: str) -> Dockerfile:
         elif isinstance(step.do, Arg):
             arguments.append(step)
         else:
-            raise failure(line.number, "no build stage in current context")
+            raise syntax_error(line.number, "no build stage in current context")
     if not stages:
         raise Invalid("the Dockerfile has no FROM: begin with the image to build on")
     whole = (
@@ -82,7 +90,7 @@ def load(text: str) -> Dockerfile:
     return Dockerfile(arguments=tuple(arguments), stages=tuple(whole), escape=found.escape)
 
 
-def warnings(dockerfile: Dockerfile) -> Iterator[str]:
+def duplicate_stage_warnings(dockerfile: Dockerfile) -> Iterator[str]:
     """Yield a warning for each stage that has the same name as an earlier stage."""
     seen = dict[str, int]()
     for stage in dockerfile.stages:
@@ -95,7 +103,7 @@ def warnings(dockerfile: Dockerfile) -> Iterator[str]:
         seen[name] = line
 
 
-def find(dockerfile: Dockerfile, name: str, before: int) -> Stage | None:
+def find_stage(dockerfile: Dockerfile, name: str, before: int) -> Stage | None:
     """Return the last of the first `before` stages that has the name or number `name`, or None."""
     for stage in reversed(dockerfile.stages[:before]):
         if name.lower() == stage.start.name or name == str(stage.number):
@@ -103,14 +111,16 @@ def find(dockerfile: Dockerfile, name: str, before: int) -> Stage | None:
     return None
 
 
-def plan(dockerfile: Dockerfile, target: str, labels: Mapping[str, str], scope: Scope) -> Plan:
+def plan_build(
+    dockerfile: Dockerfile, target: str, labels: Mapping[str, str], scope: ArgScope
+) -> BuildPlan:
     """Return the plan for the stage `target`; "" means the last stage. Raises Invalid."""
     every = len(dockerfile.stages)
-    last = find(dockerfile, target, every) if target else dockerfile.stages[-1]
+    last = find_stage(dockerfile, target, every) if target else dockerfile.stages[-1]
     if last is None:
         raise Invalid(f'target stage "{target}" could not be found')
-    scope = _with_arguments(dockerfile, scope).sharing()
-    found: dict[int, Planned] = {}
+    scope = _with_arguments(dockerfile, scope).for_new_stage()
+    found: dict[int, PlannedStage] = {}
     waiting = [last.number]
     while waiting:
         number = waiting.pop()
@@ -120,21 +130,21 @@ def plan(dockerfile: Dockerfile, target: str, labels: Mapping[str, str], scope: 
     if labels:
         labelled = _labelled(found[last.number].stage, labels)
         found[last.number] = msgspec.structs.replace(found[last.number], stage=labelled)
-    return Plan(stages=tuple(found[number] for number in sorted(found)), scope=scope)
+    return BuildPlan(stages=tuple(found[number] for number in sorted(found)), scope=scope)
 
 
-def _with_arguments(dockerfile: Dockerfile, scope: Scope) -> Scope:
+def _with_arguments(dockerfile: Dockerfile, scope: ArgScope) -> ArgScope:
     """Return the scope after the ARGs before the first FROM. Each can use the earlier ones."""
-    variables = shell_lexer.Variables({**scope.shared, **scope.arguments}, scope.budget)
+    variables = shell_lexer.Variables({**scope.shared, **scope.effective_args}, scope.budget)
     pairs: list[tuple[str, str | None]] = []
     for step in dockerfile.arguments:
-        pairs += defaults(step, scope, variables, dockerfile.escape)
-    return scope.declaring(pairs)
+        pairs += arg_defaults(step, scope, variables, dockerfile.escape)
+    return scope.with_args(pairs)
 
 
-def defaults(
-    step: Step,
-    scope: Scope,
+def arg_defaults(
+    step: BuildStep,
+    scope: ArgScope,
     variables: shell_lexer.Variables,
     escape: str,
 ) -> list[tuple[str, str | None]]:
@@ -146,15 +156,15 @@ def defaults(
     pairs = []
     for name, default in step.do.pairs:
         if default and scope.given.get(name) is None:
-            default = expanded(step.line, default, variables, escape)
+            default = expand_variables(step.line, default, variables, escape)
         pairs.append((name, default))
-        if (value := scope.value(name, default)) is not None:
+        if (value := scope.resolve_value(name, default)) is not None:
             variables[name] = value
     return pairs
 
 
-def expanded(
-    line: Line,
+def expand_variables(
+    line: InstructionLine,
     text: str,
     variables: Mapping[str, str],
     escape: str,
@@ -167,10 +177,10 @@ def expanded(
     try:
         return expand(text, variables, escape)
     except ValueError as error:
-        raise failure(line.number, f'failed to process "{text[:500]}": {error}') from error
+        raise syntax_error(line.number, f'failed to process "{text[:500]}": {error}') from error
 
 
-def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: Scope) -> Planned:
+def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: ArgScope) -> PlannedStage:
     """Return `stage` with its base, and with the numbers of the stages that it needs.
 
     Raises Invalid with the line's number.
@@ -178,30 +188,30 @@ def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: Scope) -> Planned:
 
     def filled(text: str) -> str:
         variables = shell_lexer.Variables(scope.shared if "$" in text else {}, scope.budget)
-        return expanded(stage.line, text, variables, dockerfile.escape)
+        return expand_variables(stage.line, text, variables, dockerfile.escape)
 
     base = filled(stage.start.base)
     if not base:
-        raise failure(stage.line.number, f"base name ({stage.start.base}) should not be blank")
+        raise syntax_error(stage.line.number, f"base name ({stage.start.base}) should not be blank")
     before = reversed(dockerfile.stages[: stage.number])
     parent = next((other for other in before if other.start.name == base.lower()), None)
     needs = {parent.number} if parent is not None else set()
     for step in stage.steps:
         for name in _sources(step.do):
             if name in (stage.start.name, str(stage.number)):
-                raise failure(
+                raise syntax_error(
                     step.line.number,
                     f"invalid from flag value {name}: refers to current build stage",
                 )
-            other = find(dockerfile, name, stage.number)
-            if other is None and find(dockerfile, name, len(dockerfile.stages)) is not None:
-                raise failure(
+            other = find_stage(dockerfile, name, stage.number)
+            if other is None and find_stage(dockerfile, name, len(dockerfile.stages)) is not None:
+                raise syntax_error(
                     step.line.number,
                     f'stage "{name}" needs to be defined before the current stage: move it up, or '
                     f"write {name}:latest for the image",
                 )
             needs |= {other.number} if other is not None else set()
-    return Planned(
+    return PlannedStage(
         stage=stage,
         base="" if parent is not None else base,
         parent=parent.number if parent is not None else None,
@@ -222,8 +232,8 @@ def _sources(do: Instruction) -> list[str]:
 def _labelled(stage: Stage, labels: Mapping[str, str]) -> Stage:
     """Return `stage` with the labels of the build request as its last steps."""
     more = [
-        Step(
-            Line(number=stage.line.number, name="LABEL", text=f"LABEL {name}={value}"),
+        BuildStep(
+            InstructionLine(number=stage.line.number, name="LABEL", text=f"LABEL {name}={value}"),
             Label(((name, value),), plain=True),
         )
         for name, value in sorted(labels.items())

@@ -37,7 +37,7 @@ def _bpf(what: str, command: int, attributes: bytes | _Buffer) -> int:
     return result
 
 
-def load(kind: int, code: bytes, attach: int = 0) -> int:
+def load_program(kind: int, code: bytes, attach: int = 0) -> int:
     """Load an eBPF program into the kernel, and return its descriptor.
 
     `kind`: the program's type. `attach`: the hook, for types with several hooks.
@@ -49,7 +49,7 @@ def load(kind: int, code: bytes, attach: int = 0) -> int:
     return _bpf("load an eBPF program", _PROG_LOAD, attributes)
 
 
-def attach(program: int, cgroup: int, hook: int) -> None:
+def attach_program(program: int, cgroup: int, hook: int) -> None:
     """Attach an eBPF program to a cgroup for as long as the cgroup exists. Safe to repeat.
 
     Programs that other processes have attached stay attached.
@@ -65,7 +65,7 @@ def attach(program: int, cgroup: int, hook: int) -> None:
         _bpf("attach an eBPF program", _PROG_ATTACH, attributes)
 
 
-def link(program: int, cgroup: int, hook: int) -> int:
+def create_link(program: int, cgroup: int, hook: int) -> int:
     """Attach an eBPF program to a cgroup until the returned descriptor is closed.
 
     Programs that other processes have attached stay attached.
@@ -73,12 +73,12 @@ def link(program: int, cgroup: int, hook: int) -> int:
     return _bpf("link an eBPF program", _LINK_CREATE, struct.pack("4I", program, cgroup, hook, 0))
 
 
-def relink(link: int, program: int) -> None:
-    """Replace the eBPF program that the function `link` has attached."""
+def update_link(link: int, program: int) -> None:
+    """Replace the eBPF program that `create_link` has attached."""
     _bpf("replace an eBPF program", _LINK_UPDATE, struct.pack("4I", link, program, 0, 0))
 
 
-def socket_storage(words: int) -> int:
+def create_socket_storage(words: int) -> int:
     """Create a map that stores a value for each socket, and return its descriptor.
 
     A value consists of `words` numbers of 32 bits, and is deleted with its socket. The kernel also

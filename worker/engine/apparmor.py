@@ -9,7 +9,7 @@ import subprocess
 import threading
 from pathlib import Path
 
-from common import programs
+from common import subprocesses
 from common.errors import Invalid, NotSupported
 from common.model.container import HostConfig
 from worker.engine.config import container_settings
@@ -63,7 +63,7 @@ class AppArmor:
     def __init__(self, sys: Path = Path("/sys"), policies: Path = Path("/etc/apparmor.d")) -> None:
         self._abi = policies / _ABI
         self._profiles = sys / "kernel/security/apparmor/profiles"
-        # Until `load` has loaded the profile, containers run without it.
+        # Until `load_default_profile` has loaded the profile, containers run without it.
         self._default = UNCONFINED
         self._restoring = threading.Lock()
         switch = sys / "module/apparmor/parameters/enabled"
@@ -72,7 +72,7 @@ class AppArmor:
         except OSError:
             self.enabled = False
 
-    def load(self) -> None:
+    def load_default_profile(self) -> None:
         """Load the profile for containers into the kernel. It replaces an earlier version.
 
         Does nothing if the kernel has no AppArmor. This function blocks: call it in a thread.
@@ -99,7 +99,7 @@ class AppArmor:
             )
         self._default = DEFAULT if is_loaded else UNCONFINED
 
-    def restore(self) -> None:
+    def reload_if_missing(self) -> None:
         """Load the profile again if the kernel has lost it, as after `aa-remove-unknown`.
 
         No process can start with a missing profile. This function blocks: call it in a thread.
@@ -116,14 +116,14 @@ class AppArmor:
         command = ["apparmor_parser", "--replace", "--skip-cache"]
         text = f"abi <{_ABI}>,\n{_TEXT}" if self._abi.exists() else _TEXT
         try:
-            done = programs.run_text(command, _LOAD_S, text)
+            done = subprocesses.run_text(command, _LOAD_S, text)
         except (OSError, subprocess.TimeoutExpired) as error:
             return str(error)
         return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
 
-    def check(self, host: HostConfig) -> None:
+    def check_profile(self, host: HostConfig) -> None:
         """Check the AppArmor profile that is set in `host`. Raises NotSupported, Invalid."""
-        name = container_settings.security(host.security_opt or ()).apparmor
+        name = container_settings.parse_security_options(host.security_opt or ()).apparmor
         if name in ("", UNCONFINED, DEFAULT) and (self.enabled or name != DEFAULT):
             return
         if not self.enabled:
@@ -147,12 +147,12 @@ class AppArmor:
         except OSError:
             return None
 
-    def profile(self, host: HostConfig, privileged: bool = False) -> str:
+    def select_profile(self, host: HostConfig, privileged: bool = False) -> str:
         """Return the profile for a process of a container, or "" if the kernel has no AppArmor.
 
         `privileged`: whether the process is started by a privileged exec.
         """
         if not self.enabled:
             return ""
-        named = container_settings.security(host.security_opt or ()).apparmor
+        named = container_settings.parse_security_options(host.security_opt or ()).apparmor
         return named or (UNCONFINED if host.privileged or privileged else self._default)

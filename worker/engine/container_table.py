@@ -10,12 +10,12 @@ import msgspec
 from common import random_names
 from common.errors import Conflict, Invalid, NotFound
 from worker.engine.config import container_settings
-from worker.engine.model.container import Container, ContainerRecord, State
+from worker.engine.model.container import Container, ContainerRecord, ContainerState
 
 _log = logging.getLogger(__name__)
 
 
-class Names:
+class NameRegistry:
     """The names of containers. A name is already reserved while its container is being created."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -26,13 +26,15 @@ class Names:
         """Return the id of the container with this name, or ""."""
         return self._ids.get(name, "")
 
-    def take(self, name: str, container_id: str) -> str:
+    def reserve(self, name: str, container_id: str) -> str:
         """Reserve `name` for a container, and return it. If it is empty, choose a random name.
 
         Raises Conflict, Invalid.
         """
         chosen = (
-            container_settings.check_name(name) if name else random_names.new(self._rng, self._ids)
+            container_settings.check_name(name)
+            if name
+            else random_names.generate(self._rng, self._ids)
         )
         holder = self._ids.get(chosen, container_id)
         if holder != container_id:
@@ -44,7 +46,7 @@ class Names:
         self._ids[chosen] = container_id
         return chosen
 
-    def free(self, name: str, container_id: str) -> None:
+    def release(self, name: str, container_id: str) -> None:
         if self._ids.get(name) == container_id:
             del self._ids[name]
 
@@ -53,7 +55,7 @@ class ContainerTable:
     """All containers that have been created, and not removed yet."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.names = Names(rng)
+        self.names = NameRegistry(rng)
         self._by_id: dict[str, Container] = {}
 
     def __iter__(self) -> Iterator[Container]:
@@ -65,10 +67,10 @@ class ContainerTable:
 
     def remove(self, container: Container) -> None:
         del self._by_id[container.id]
-        self.names.free(container.name, container.id)
+        self.names.release(container.name, container.id)
         container.removed = True
 
-    def adopt(self, record: ContainerRecord, state: State) -> Container:
+    def add_restored(self, record: ContainerRecord, state: ContainerState) -> Container:
         """Add a container of an earlier daemon.
 
         After disk damage, its name can be invalid, or taken by another container. In this case, it
@@ -76,7 +78,7 @@ class ContainerTable:
         """
         for name in (record.name, f"{record.name}-{record.id[:12]}", record.id):
             with contextlib.suppress(Conflict, Invalid):
-                self.names.take(name, record.id)
+                self.names.reserve(name, record.id)
                 break
         if name != record.name:
             _log.warning(
@@ -105,10 +107,10 @@ class ContainerTable:
     def get(self, container_id: str) -> Container | None:
         return self._by_id.get(container_id)
 
-    def by_age(self) -> list[Container]:
+    def oldest_first(self) -> list[Container]:
         """Return all containers, oldest first."""
         return sorted(self, key=lambda container: container.record.created_at)
 
     def running(self) -> list[Container]:
         """Return the running, paused and restarting containers, oldest first."""
-        return [c for c in self.by_age() if c.live or c.state == "restarting"]
+        return [c for c in self.oldest_first() if c.has_process or c.state == "restarting"]

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from worker.engine.model.container import Container
-from worker.engine.stats import network_counters
-from worker.runtime.cgroups import Hierarchy, Usage
+from worker.engine.stats_and_top import network_counters
+from worker.runtime.cgroups import CgroupUsage, Hierarchy
 
 
 class ContainerUsage(NamedTuple):
@@ -18,7 +18,7 @@ class ContainerUsage(NamedTuple):
     name: str
     task: str  # id of the container's task; "" for containers without a task
     labels: Mapping[str, str]
-    usage: Usage
+    usage: CgroupUsage
     oom_kills: int
     received_bytes: int | None
     sent_bytes: int | None
@@ -38,7 +38,9 @@ class RunningContainer(NamedTuple):
     cgroup: str
 
 
-def measure(running: Iterable[RunningContainer], hierarchy: Hierarchy) -> list[ContainerUsage]:
+def measure_usage(
+    running: Iterable[RunningContainer], hierarchy: Hierarchy
+) -> list[ContainerUsage]:
     """Return the usage of the containers `running`. Those that have just ended are left out.
 
     This function blocks: call it in a thread.
@@ -55,7 +57,7 @@ def measure(running: Iterable[RunningContainer], hierarchy: Hierarchy) -> list[C
             ContainerUsage(
                 id=container.id,
                 name=container.name,
-                task=container.task,
+                task=container.task_id,
                 labels=container.config.labels or {},
                 usage=usage,
                 oom_kills=oom_kills,

@@ -26,47 +26,47 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.host import architecture
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.container import ContainerCreate, EndpointConfig, HostConfig
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
 from worker.engine import inspect, userns_probe
-from worker.engine.bundle import Bundles
-from worker.engine.config import cpuset, device_requests, devices, oom, userns_remap
-from worker.engine.config.runtimes import Runtimes
-from worker.engine.config.update import ContainerUpdate
+from worker.engine.config import cpuset, device_requests, devices, oom_messages, userns_remap
+from worker.engine.config.container_update import ContainerUpdate
+from worker.engine.config.oci_runtimes import OciRuntimes
+from worker.engine.container_create import ContainerCreator
+from worker.engine.container_removal import ContainerRemover
 from worker.engine.container_table import ContainerTable
-from worker.engine.create import Creation
 from worker.engine.events import EventBus
-from worker.engine.exec import Execs
-from worker.engine.filesystem.archive import Files
-from worker.engine.filesystem.tmpfs_files import MemoryFiles
-from worker.engine.health import CheckCounts, Monitors
+from worker.engine.exec import ExecManager
+from worker.engine.filesystem.container_files import ContainerFiles
+from worker.engine.filesystem.tmpfs_files import TmpfsFiles
+from worker.engine.health import HealthCheckCounts, HealthMonitors
+from worker.engine.image_volume_users import ImageVolumeUsers
 from worker.engine.lifecycle import Lifecycle
-from worker.engine.logs import options as log_options
-from worker.engine.logs.forwarding import Forwarding
-from worker.engine.logs.logs import Logs
+from worker.engine.live_restore import ContainerRestorer
+from worker.engine.logs import driver_options
+from worker.engine.logs.container_logs import ContainerLogs
+from worker.engine.logs.forwarder_manager import LogForwarders
+from worker.engine.logs_and_attach import ContainerStreams
 from worker.engine.model.container import (
     Container,
-    InMemoryFile,
     Predicate,
-    volumes_of,
+    TmpfsFile,
+    mounted_volume_names,
 )
-from worker.engine.model.container_store import Disk
-from worker.engine.model.interfaces import Images, Networks
-from worker.engine.network_connections import Connections
-from worker.engine.references import References
-from worker.engine.removal import Removal
+from worker.engine.model.container_store import ContainerStore
+from worker.engine.model.protocols import Images, Networks
+from worker.engine.network_connections import NetworkConnections
+from worker.engine.oci_bundle import BundleBuilder
 from worker.engine.resource_limits import ResourceLimits
-from worker.engine.restore import Recovery
-from worker.engine.statistics import Statistics
-from worker.engine.streams import Streams
+from worker.engine.stats_collector import StatsCollector
 from worker.network.model import Attachment, HostPort
 from worker.runtime import capabilities, cgroups, userns
 from worker.runtime.shim_client import ShimClient
-from worker.volumes.disk_errors import disk_errors
+from worker.volumes.disk_errors import translate_disk_errors
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.volume_service import Volumes
+from worker.volumes.volume_service import VolumeService
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ class Engine:
         clock: Clock,
         rng: random.Random,
     ) -> None:
-        if text := architecture.problem():
+        if text := architecture.unsupported_reason():
             raise Invalid(text)
         self._resources = generic_resources.parse(config.node_generic_resources)
         self._access = config.resource_access
@@ -98,16 +98,16 @@ class Engine:
             self._hierarchy = cgroups.detect(str(config.cgroup_root))
         except OSError as error:
             raise Invalid(f"cgroup_root: {error.strerror}") from error
-        self._clock, ids = clock, Ids(rng)
+        self._clock, ids = clock, IdGenerator(rng)
         self._containers = ContainerTable(rng)
         self._background = background = BackgroundTasks()
-        self._disk = disk = Disk(config.state_dir / "containers")
-        self._memory = MemoryFiles(config.run_dir / "files")
+        self._disk = disk = ContainerStore(config.state_dir / "containers")
+        self._memory = TmpfsFiles(config.run_dir / "files")
         self.events = events = EventBus(clock)
-        self.runtimes = Runtimes(
+        self.runtimes = OciRuntimes(
             configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
         )
-        self._users = userns_remap.load(config.userns_remap)
+        self._users = userns_remap.load_mapping(config.userns_remap)
         self._shim = ShimClient(
             run_dir=config.run_dir,
             containers=disk.root,
@@ -117,7 +117,7 @@ class Engine:
             open_files=config.container_open_files,
         )
         ours = (config.state_dir, config.run_dir)
-        self.volumes = Volumes(
+        self.volumes = VolumeService(
             root=config.state_dir / "volumes",
             clock=clock,
             ids=ids,
@@ -132,7 +132,7 @@ class Engine:
 
     def _init_lifecycle(self, config: DaemonConfig, images: Images, networks: Networks) -> None:
         """Create the parts that start, pause and stop containers."""
-        self._bundles = Bundles(
+        self._bundles = BundleBuilder(
             config=config,
             containers=self._containers,
             disk=self._disk,
@@ -153,18 +153,18 @@ class Engine:
             networks=networks,
             volumes=self.volumes,
             bundles=self._bundles,
-            auto_remove=lambda one: self._removal.remove_after_end(one),
+            auto_remove=lambda one: self._removal.auto_remove(one),
         )
         self._lifecycle.on_started, self._lifecycle.on_ended = self._on_started, self._on_ended
         self.freezer = self._lifecycle.freezer
 
     def _init_creation(
-        self, config: DaemonConfig, images: Images, networks: Networks, ids: Ids
+        self, config: DaemonConfig, images: Images, networks: Networks, ids: IdGenerator
     ) -> None:
         """Create the parts that check and store the settings of new and changed containers."""
-        available = capabilities.own()
-        if not self._bundles.device_filter:
-            available &= ~capabilities.mask(["CAP_MKNOD"])
+        available = capabilities.permitted_mask()
+        if not self._bundles.can_filter_devices:
+            available &= ~capabilities.to_bitmask(["CAP_MKNOD"])
         self.limits = ResourceLimits(
             disk=self._disk,
             hierarchy=self._hierarchy,
@@ -172,11 +172,11 @@ class Engine:
             available=available,
             bundles=self._bundles,
         )
-        self._connections = Connections(
+        self._connections = NetworkConnections(
             containers=self._containers, disk=self._disk, networks=networks
         )
-        self._creation = Creation(
-            default_log=log_options.default(config),
+        self._creation = ContainerCreator(
+            default_log=driver_options.default_log_config(config),
             state_dir=config.state_dir,
             clock=self._clock,
             ids=ids,
@@ -189,44 +189,46 @@ class Engine:
             available=available,
             connections=self._connections,
         )
-        self.references: References = References(
+        self.references: ImageVolumeUsers = ImageVolumeUsers(
             containers=self._containers, images=images, creation=self._creation
         )
 
-    def _init_access(self, config: DaemonConfig, images: Images, ids: Ids) -> None:
+    def _init_access(self, config: DaemonConfig, images: Images, ids: IdGenerator) -> None:
         """Create the parts that look into containers: statistics, files, exec, health and logs."""
-        self.statistics = Statistics(
+        self.statistics = StatsCollector(
             clock=self._clock,
             containers=self._containers,
             hierarchy=self._hierarchy,
             bundles=self._bundles,
         )
-        self.files = Files(
+        self.files = ContainerFiles(
             find=self.find,
             disk=self._disk,
             images=images,
             volumes=self.volumes,
             id_mapping=self._bundles.id_mapping,
         )
-        self.execs = Execs(
+        self.execs = ExecManager(
             ids=ids,
             shim=self._shim,
             events=self.events,
             freezer=self.freezer,
             bundles=self._bundles,
         )
-        self._monitors = Monitors(
+        self._monitors = HealthMonitors(
             execs=self.execs,
             clock=self._clock,
             background=self._background,
-            publish=self.events.publish_for,
+            publish=self.events.publish_container_event,
             wait_for_backup=self.freezer.wait_for_backup,
         )
-        self._logs = Logs(directory=self._disk.directory, clock=self._clock, follow=self._follow)
-        self.streams = Streams(
+        self._logs = ContainerLogs(
+            directory=self._disk.directory, clock=self._clock, follow=self._follow
+        )
+        self.streams = ContainerStreams(
             containers=self._containers, shim=self._shim, events=self.events, logs=self._logs
         )
-        self._forwarding = Forwarding(
+        self._forwarding = LogForwarders(
             directory=self._disk.directory,
             logs=self._logs,
             background=self._background,
@@ -235,7 +237,7 @@ class Engine:
 
     def _init_cleanup(self, networks: Networks) -> None:
         """Create the parts that recover containers after a crash, and remove them."""
-        self._recovery = Recovery(
+        self._recovery = ContainerRestorer(
             containers=self._containers,
             background=self._background,
             disk=self._disk,
@@ -245,7 +247,7 @@ class Engine:
             monitors=self._monitors,
             logs=self._logs,
         )
-        self._removal: Removal = Removal(
+        self._removal: ContainerRemover = ContainerRemover(
             containers=self._containers,
             disk=self._disk,
             memory=self._memory,
@@ -277,48 +279,56 @@ class Engine:
         Raises Unavailable if the shim does not answer, Invalid if `userns_remap` does not work
         here, and OSError.
         """
-        await run_in_thread_shielded(self._bundles.apparmor.load)
+        await run_in_thread_shielded(self._bundles.apparmor.load_default_profile)
         if self._users.ranges[0]:
             await run_in_process(
-                userns_probe.check, str(self._disk.root.parent), *self._users.ranges
+                userns_probe.check_idmapped_overlay,
+                str(self._disk.root.parent),
+                *self._users.ranges,
             )
         # A crash during an update may have left this cgroup.
         trial = f"{self._bundles.parent}/{devices.TRIAL}"
         await run_in_thread_shielded(self._hierarchy.remove, trial)
-        for record, state in await run_in_thread_shielded(self._disk.load):
-            self._containers.adopt(record, state)
-        running = [one for one in self._containers if one.live and one.pid]
-        await run_in_thread_shielded(self._bundles.adopt_cgroups, running)
+        for record, state in await run_in_thread_shielded(self._disk.load_all):
+            self._containers.add_restored(record, state)
+        running = [one for one in self._containers if one.has_process and one.pid]
+        await run_in_thread_shielded(self._bundles.load_cgroup_paths, running)
         await self.volumes.open()
-        ended = await self._recovery.at_start()
-        await run_in_thread_shielded(self._memory.keep, {c.id for c in self._containers})
-        await self.volumes.adopt(
-            {c.id: volumes_of(c.record.mounts) for c in self._containers if c.live}
+        ended = await self._recovery.restore_at_startup()
+        await run_in_thread_shielded(
+            self._memory.remove_all_except, {c.id for c in self._containers}
+        )
+        await self.volumes.restore_holders(
+            {c.id: mounted_volume_names(c.record.mounts) for c in self._containers if c.has_process}
         )
         for container in self._containers:
             if container.state != "created":
-                self._forwarding.begin(container)
+                self._forwarding.start(container)
         for container in ended:
-            await self._removal.remove_after_end(container)
+            await self._removal.auto_remove(container)
 
     @property
-    def longest_stop_s(self) -> float:
-        """The longest time in seconds that `halt` waits for a container before it kills it.
+    def max_stop_timeout_s(self) -> float:
+        """The longest time in seconds that `stop_for_shutdown` waits before it kills a container.
 
         Infinity if one of the running containers must never be killed.
         """
-        return max((self._lifecycle.grace_s(c) for c in self.list() if c.live), default=0.0)
+        return max(
+            (self._lifecycle.stop_timeout_s(c) for c in self.list() if c.has_process), default=0.0
+        )
 
-    async def halt(self) -> None:
+    async def stop_for_shutdown(self) -> None:
         """Stop all containers, because the machine shuts down."""
-        await asyncio.gather(*(self._lifecycle.halt(c) for c in self.list() if c.live))
+        await asyncio.gather(
+            *(self._lifecycle.stop_for_shutdown(c) for c in self.list() if c.has_process)
+        )
 
     async def close(self) -> None:
         """Close all connections and end background work. The containers continue to run."""
         self._closing = True
         await self._background.close()
         await self._shim.close()
-        await run_in_thread_shielded(self._hierarchy.discard_empty, self._bundles.parent)
+        await run_in_thread_shielded(self._hierarchy.remove_unused_parent, self._bundles.parent)
 
     @property
     def shim_pid(self) -> int:
@@ -332,7 +342,7 @@ class Engine:
 
         The oldest container comes first.
         """
-        return self._containers.by_age() if all else self._containers.running()
+        return self._containers.oldest_first() if all else self._containers.running()
 
     def find(self, ref: str) -> Container:
         """Return the container `ref`. Raises NotFound, or Conflict if several containers match."""
@@ -341,11 +351,13 @@ class Engine:
     def inspect(self, ref: str) -> dict[str, Any]:
         """Return the container in the JSON format of `docker inspect`."""
         container = self.find(ref)
-        shown = inspect.inspect(
+        shown = inspect.inspect_container(
             container, self._disk.directory(container.id), self.runtimes.default
         )
         self._name_networks(shown)
-        return shown | {"AppArmorProfile": self._bundles.apparmor.profile(container.host_config)}
+        return shown | {
+            "AppArmorProfile": self._bundles.apparmor.select_profile(container.host_config)
+        }
 
     @property
     def has_apparmor(self) -> bool:
@@ -354,7 +366,7 @@ class Engine:
 
     def summary(self, container: Container) -> dict[str, Any]:
         """Return the container's entry in the list of `GET /containers/json`."""
-        shown = inspect.summary(container, self._clock.now())
+        shown = inspect.container_summary(container, self._clock.now())
         self._name_networks(shown)
         return shown
 
@@ -377,12 +389,13 @@ class Engine:
         attachments: tuple[Attachment, ...] | None = None,
         host_ports: tuple[HostPort, ...] = (),
         owner: str = "",
-        files: tuple[InMemoryFile, ...] = (),
+        files: tuple[TmpfsFile, ...] = (),
     ) -> str:
         """Create a container, and return its id.
 
         `attachments`: the networks for a task's container. For other containers, the request
-        contains the networks. `files`: in-memory files, which `fill` must write before the start.
+        contains the networks. `files`: in-memory files, which `write_tmpfs_files` must write
+        before the start.
 
         Raises NotFound if the image is missing, and other ShoalErrors.
         """
@@ -395,8 +408,8 @@ class Engine:
         Raises ShoalError if the disk refuses a change, for example because it is full. The text
         begins with "cannot", followed by `action`.
         """
-        with disk_errors(action):
-            return await self._background.finish(work, action)
+        with translate_disk_errors(action):
+            return await self._background.run_shielded(work, action)
 
     async def _create(
         self,
@@ -405,38 +418,38 @@ class Engine:
         attachments: tuple[Attachment, ...] | None,
         host_ports: tuple[HostPort, ...],
         owner: str,
-        files: tuple[InMemoryFile, ...],
+        files: tuple[TmpfsFile, ...],
     ) -> str:
         if body.host_config.device_requests:
-            body = device_requests.granted(body, self._resources, self._access)
-        self._bundles.apparmor.check(body.host_config)
-        host = await self.limits.possible(body.host_config)
+            body = device_requests.apply_device_requests(body, self._resources, self._access)
+        self._bundles.apparmor.check_profile(body.host_config)
+        host = await self.limits.drop_unsupported(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         container = await self._creation.create(body, name, attachments, host_ports, owner, files)
         self._containers.add(container)
-        self.events.publish_for(container, "create")
+        self.events.publish_container_event(container, "create")
         return container.id
 
-    async def fill(self, ref: str, contents: Sequence[bytes]) -> None:
+    async def write_tmpfs_files(self, ref: str, contents: Sequence[bytes]) -> None:
         """Write `contents` into the in-memory files that `create` got, in the same order."""
         container = self.find(ref)
         async with container.lock:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
-            points = self._bundles.files_of(container)
+            points = self._bundles.tmpfs_files(container)
             await run_in_thread_shielded(self._memory.write, container.id, points, contents)
 
-    def host_owner(self, host: HostConfig, uid: int, gid: int) -> tuple[int, int]:
+    def host_uid_gid(self, host: HostConfig, uid: int, gid: int) -> tuple[int, int]:
         """Return the ids of a container's user as the machine sees them. Raises OSError."""
         mapping = self._users.mapping(host)
-        return userns.host_id(mapping.uids, uid), userns.host_id(mapping.gids, gid)
+        return userns.to_host_id(mapping.uids, uid), userns.to_host_id(mapping.gids, gid)
 
-    async def try_start(self, ref: str, unfilled: Collection[str] = ()) -> None:
+    async def dry_run_start(self, ref: str, unfilled: Collection[str] = ()) -> None:
         """Raise ShoalError if the start of a task's container would fail. Run nothing in it.
 
         The mounts at the paths in `unfilled` get their files only at the start.
         """
-        await self._lifecycle.try_start(self.find(ref), self.list(all=True), list(unfilled))
+        await self._lifecycle.dry_run_start(self.find(ref), self.list(all=True), list(unfilled))
 
     async def start(self, ref: str) -> None:
         """Start a container, and return when its process runs. If it runs already, do nothing.
@@ -472,9 +485,9 @@ class Engine:
     ) -> None:
         """Stop the container and start it again, even if the caller disconnects meanwhile."""
         container = self.find(ref)
-        self._lifecycle.check_undamaged(container)
+        self._lifecycle.check_not_corrupt(container)
         work = self._restart(container, timeout_s, signal)
-        await self._background.finish(work, f"restart {container.name}")
+        await self._background.run_shielded(work, f"restart {container.name}")
 
     async def _restart(
         self, container: Container, timeout_s: float | None, signal: str | None
@@ -488,8 +501,8 @@ class Engine:
             container.wake_waiters()
             # Wake the clients that follow the log. They wait for the new start, which may have
             # failed.
-            self._logs.grown(container.id)
-        self.events.publish_for(container, "restart")
+            self._logs.on_new_output(container.id)
+        self.events.publish_container_event(container, "restart")
 
     async def wait_until_restarted(self, ref: str) -> Container:
         """Return the container. If a restart has stopped it, first wait until it runs again.
@@ -498,7 +511,7 @@ class Engine:
         see a stopped container and give up.
         """
         container = self.find(ref)
-        await container.until(lambda one: one.live or not one.restarted_by_user)
+        await container.wait_until(lambda one: one.has_process or not one.restarted_by_user)
         return container
 
     async def pause(self, ref: str) -> None:
@@ -509,14 +522,14 @@ class Engine:
 
     async def update(self, ref: str, changes: ContainerUpdate) -> None:
         """Change a container's limits and restart policy. This is also possible while it runs."""
-        cpuset.check(changes)
+        cpuset.check_available(changes)
         container = self.find(ref)
-        self._lifecycle.check_undamaged(container)
-        changes = await self.limits.possible(changes)
+        self._lifecycle.check_not_corrupt(container)
+        changes = await self.limits.drop_unsupported(changes)
         await self._finish(self.limits.update(container, changes), f"update {container.name}")
 
     @contextlib.asynccontextmanager
-    async def frozen(self, ref: str) -> AsyncIterator[None]:
+    async def keep_paused(self, ref: str) -> AsyncIterator[None]:
         """Pause a running container within this context, so that its files do not change.
 
         If the container does not run, or a user has paused it, its state stays as it is. A second
@@ -540,9 +553,11 @@ class Engine:
                 now = self._containers.get(container.id)
                 if is_paused_here and now is not None and now.state == "paused":
                     try:
-                        await self._background.finish(self.freezer.unpause(container), "unpause")
+                        await self._background.run_shielded(
+                            self.freezer.unpause(container), "unpause"
+                        )
                     except ShoalError:
-                        self.freezer.thaw_later(container)
+                        self.freezer.retry_thaw(container)
                         raise
 
     async def rename(self, ref: str, name: str) -> None:
@@ -550,8 +565,8 @@ class Engine:
         container = self.find(ref)
         old = container.name
         await self._finish(self._creation.rename(container, name), f"rename {old}")
-        await self._connections.renamed(container)
-        self.events.publish_for(container, "rename", {"oldName": f"/{old}"})
+        await self._connections.on_rename(container)
+        self.events.publish_container_event(container, "rename", {"oldName": f"/{old}"})
 
     async def connect(self, ref: str, network: str, point: EndpointConfig) -> None:
         """Connect a container to a network. This is also possible while it runs."""
@@ -582,9 +597,9 @@ class Engine:
         the others, a corrupt container is only killed, and stays in the list with its files.
         """
         container = self.find(ref)
-        if container.damaged and not by_user:
+        if container.is_corrupt and not by_user:
             await self._finish(
-                self._removal.kill_damaged(container, force), f"kill {container.name}"
+                self._removal.kill_corrupt(container, force), f"kill {container.name}"
             )
             return
         if force:
@@ -604,7 +619,7 @@ class Engine:
         seen, code = container.exits, container.exit_code
 
         def is_stopped(c: Container) -> bool:
-            return not (c.live or c.state == "restarting")
+            return not (c.has_process or c.state == "restarting")
 
         def reached(c: Container) -> bool:
             nonlocal code
@@ -613,20 +628,20 @@ class Engine:
                 code = c.exit_code
             return c.removed if condition == "removed" else ended
 
-        await container.until(reached)
+        await container.wait_until(reached)
         # After a start that failed for a temporary reason, another one may be planned by now.
         while not (container.exits > seen or container.removed or is_stopped(container)):
-            await container.until(reached)
+            await container.wait_until(reached)
         return code
 
     async def wait_for(self, ref: str, predicate: Predicate) -> Container:
         """Wait until `predicate` is true, even for a moment only, or the container is removed."""
         container = self.find(ref)
-        await container.until(lambda c: c.removed or predicate(c))
+        await container.wait_until(lambda c: c.removed or predicate(c))
         return container
 
     @property
-    def health_checks(self) -> CheckCounts:
+    def health_check_counts(self) -> HealthCheckCounts:
         """How many health checks have ended and how many have failed since this daemon started."""
         return self._monitors.counts
 
@@ -635,43 +650,45 @@ class Engine:
     def _on_event(self, event: dict[str, Any]) -> None:
         container_id = event["container"]
         if event["event"] == "container":
-            self._recovery.found(event)
+            self._recovery.on_container_listed(event)
             return
         if event["event"] == "log":
-            self._logs.grown(container_id)
+            self._logs.on_new_output(container_id)
             return
         container = self._containers.get(container_id)
         if container is None:
             return
         if event["event"] == "exit":
-            self._recovery.ended(container_id)
-            self._lifecycle.ended(container, event)
+            self._recovery.on_exit(container_id)
+            self._lifecycle.on_exit(container, event)
         elif event["event"] == "exec":
-            self.execs.on_end(event["exec"], event["code"])
+            self.execs.on_exit(event["exec"], event["code"])
         elif event["event"] == "oom":
-            self.events.publish_for(container, "oom", oom.attributes(event))
+            self.events.publish_container_event(
+                container, "oom", oom_messages.event_attributes(event)
+            )
 
     async def _follow(self, container: Container, on: bool) -> None:
         if not container.removed and not self._closing:
-            # If the shim is lost, `Recovery` repeats this request to the next one.
+            # If the shim is lost, `ContainerRestorer` repeats this request to the next one.
             with contextlib.suppress(Unavailable):
                 await self._shim.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
-        self._monitors.begin(container)
-        self._forwarding.begin(container)
+        self._monitors.start(container)
+        self._forwarding.start(container)
         # If a client already followed the log before this start, tell the shim.
-        if container.id in self._logs.followed():
-            work = self._logs.follow_again(container)
+        if container.id in self._logs.followed_containers():
+            work = self._logs.resume_following(container)
             self._background.start(work, f"follow {container.name}")
 
     def _on_ended(self, container: Container) -> None:
-        self._monitors.end(container)
-        self.execs.container_ended(container)
-        self._logs.grown(container.id)
+        self._monitors.stop(container)
+        self.execs.on_container_exit(container)
+        self._logs.on_new_output(container.id)
 
     def _on_shim_lost(self) -> None:
         if not self._closing:
-            self._background.start(self._recovery.after_loss(), "shim recovery")
+            self._background.start(self._recovery.restore_after_shim_crash(), "shim recovery")
             for entry in self.execs.running():
                 self._background.start(self.execs.watch_orphan(entry), f"exec {entry.id[:12]}")

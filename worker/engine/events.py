@@ -30,7 +30,7 @@ class EventBus:
         self.published = 0
 
     @property
-    def subscribers(self) -> int:
+    def subscriber_count(self) -> int:
         """The number of clients that currently follow the events."""
         return len(self._subscribers)
 
@@ -42,7 +42,7 @@ class EventBus:
             kind, action, {"ID": actor_id, "Attributes": dict(attributes or {})}, "local"
         )
 
-    def publish_for(
+    def publish_container_event(
         self, container: Container, action: str, extra: dict[str, str] | None = None
     ) -> None:
         """Publish an event of a container, with its name, image and labels."""
@@ -89,7 +89,7 @@ class EventBus:
         self._subscribers.add(queue)
         try:
             for event in past:
-                if passes(event, filters or {}) and not 0 < until_ns < event["timeNano"]:
+                if matches_filters(event, filters or {}) and not 0 < until_ns < event["timeNano"]:
                     yield event
             while True:
                 # A timeout around the yield would cancel the caller.
@@ -97,7 +97,7 @@ class EventBus:
                     news = await queue.get()
                 if news is None or 0 < until_ns < news["timeNano"]:
                     return
-                if passes(news, filters or {}):
+                if matches_filters(news, filters or {}):
                     yield news
         except TimeoutError:
             return
@@ -110,7 +110,7 @@ class EventBus:
         return max(until_ns / 1e9 - self._clock.now().timestamp(), 0.0)
 
 
-def passes(event: Event, filters: Filters) -> bool:
+def matches_filters(event: Event, filters: Filters) -> bool:
     """Whether an event matches all filters.
 
     For the filter `label`, all values must match. For each other filter, one value is enough.

@@ -10,15 +10,15 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, NotFound
-from common.fd_ready import ready
-from common.ids import Ids
+from common.fd_ready import wait_fd_ready
+from common.ids import IdGenerator
 from common.model.base import Model
-from worker.engine.bundle import Bundles
 from worker.engine.config import container_settings, oci_spec
 from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container
-from worker.engine.stdio import Pipes
+from worker.engine.oci_bundle import BundleBuilder
+from worker.engine.stdio import ExecStdio
 from worker.runtime import state_file, syscalls
 from worker.runtime.shim_client import ShimClient, ShimError
 
@@ -63,13 +63,19 @@ class Exec:
         self.pid = 0
         self.exit_code: int | None = None
         self.running = False
-        self.pipes: Pipes | None = None
+        self.pipes: ExecStdio | None = None
         self.ended = asyncio.Event()
 
 
-class Execs:
+class ExecManager:
     def __init__(
-        self, *, ids: Ids, shim: ShimClient, events: EventBus, freezer: Freezer, bundles: Bundles
+        self,
+        *,
+        ids: IdGenerator,
+        shim: ShimClient,
+        events: EventBus,
+        freezer: Freezer,
+        bundles: BundleBuilder,
     ) -> None:
         self._ids = ids
         self._shim = shim
@@ -91,7 +97,7 @@ class Execs:
         if not config.cmd:
             raise Invalid("No exec command specified")
         self._drop_old()
-        entry = Exec(self._ids.hex(64), container, config)
+        entry = Exec(self._ids.new_hex(64), container, config)
         self._execs[entry.id] = entry
         if visible:
             container.exec_ids.append(entry.id)
@@ -112,7 +118,9 @@ class Execs:
         """Wait until the process `exec_id` has ended and its exit code is known."""
         await self.find(exec_id).ended.wait()
 
-    async def start(self, exec_id: str, tty: bool = False, detach: bool = False) -> Pipes | None:
+    async def start(
+        self, exec_id: str, tty: bool = False, detach: bool = False
+    ) -> ExecStdio | None:
         """Start the process. Return its stdio, or None with `detach`.
 
         Raises NotFound, Conflict, Unavailable, and Invalid if the command cannot be executed.
@@ -139,7 +147,7 @@ class Execs:
             self._failed(entry, _NOT_STARTED)
             raise
         if entry.ended.is_set():
-            entry.pipes.ended()
+            entry.pipes.on_exit()
         if detach and entry.pipes is not None:
             await entry.pipes.close()
             return None
@@ -150,7 +158,7 @@ class Execs:
         entry.ended.set()
         _unlist(entry)
 
-    async def _start_pipes(self, entry: Exec, detach: bool) -> Pipes:
+    async def _start_pipes(self, entry: Exec, detach: bool) -> ExecStdio:
         config = entry.config
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         theirs, ours, outputs = [], [], {}
@@ -178,9 +186,9 @@ class Execs:
         finally:
             for fd in (null, *theirs):
                 os.close(fd)
-        return Pipes(outputs, stdin)
+        return ExecStdio(outputs, stdin)
 
-    async def _start_terminal(self, entry: Exec) -> Pipes:
+    async def _start_terminal(self, entry: Exec) -> ExecStdio:
         """Start the process on a terminal, and return the terminal.
 
         The shim opens a terminal in the container's own /dev/pts, and sends back the master end.
@@ -191,49 +199,53 @@ class Execs:
                 await self._ask(entry, (theirs.fileno(),))
             _, fds, _, _ = socket.recv_fds(ours, 16, 1)
         master = fds[0]
-        return Pipes({master: 1}, master if entry.config.attach_stdin else -1)
+        return ExecStdio({master: 1}, master if entry.config.attach_stdin else -1)
 
     async def _ask(self, entry: Exec, fds: tuple[int, ...]) -> None:
         container, config = entry.container, entry.config
         process = self._process(entry)
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
-        seccomp = await read_in_thread(self._bundles.seccomp, container, config.privileged)
+        seccomp = await read_in_thread(
+            self._bundles.seccomp_filter_path, container, config.privileged
+        )
         if self._bundles.apparmor.enabled:
-            await read_in_thread(self._bundles.apparmor.restore)
+            await read_in_thread(self._bundles.apparmor.reload_if_missing)
         answer = await self._shim.request(
             "exec",
             fds,
             container=container.id,
             exec=entry.id,
             process=process,
-            notes=oci_spec.process_notes(
-                own, container.host_config, seccomp, self._bundles.userns(container)
+            notes=oci_spec.process_annotations(
+                own, container.host_config, seccomp, self._bundles.userns_annotation(container)
             ),
         )
         entry.pid = answer["pid"]
 
     def _process(self, entry: Exec) -> dict[str, Any]:
         container, config = entry.container, entry.config
-        process = oci_spec.process(
+        process = oci_spec.process_spec(
             container.config,
             container.host_config,
             config.privileged,
-            self._bundles.device_filter,
+            self._bundles.can_filter_devices,
         )
         rows, columns = config.console_size or (0, 0)
-        env = container_settings.environment(container.config.env or (), config.env or ())
-        apparmor = self._bundles.apparmor.profile(container.host_config, config.privileged)
+        env = container_settings.merge_environment(container.config.env or (), config.env or ())
+        apparmor = self._bundles.apparmor.select_profile(container.host_config, config.privileged)
         return process | {
-            **oci_spec.confinement(apparmor),
+            **oci_spec.apparmor_fields(apparmor),
             "args": list(config.cmd or ()),
             "terminal": config.tty,
-            "env": container_settings.assigned(env, container.config.hostname, config.tty),
+            "env": container_settings.process_environment(
+                env, container.config.hostname, config.tty
+            ),
             "cwd": config.working_dir or container.config.working_dir or "/",
             "consoleSize": {"height": rows, "width": columns},
         }
 
-    def on_end(self, exec_id: str, code: int) -> None:
+    def on_exit(self, exec_id: str, code: int) -> None:
         """Record that a process has ended with the exit code `code`."""
         entry = self._execs.get(exec_id)
         if entry is None or entry.ended.is_set():
@@ -242,7 +254,7 @@ class Execs:
         entry.running, entry.exit_code = False, code
         entry.ended.set()
         if entry.pipes is not None:
-            entry.pipes.ended()
+            entry.pipes.on_exit()
         if _unlist(entry):
             self._publish(entry, "exec_die", {"exitCode": str(code)})
 
@@ -257,31 +269,31 @@ class Execs:
             pidfd = syscalls.pidfd_open(entry.pid)
             try:
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # already reaped
-                    started = state_file.start_time(entry.pid)
-                    record = state_file.Record(entry.pid, started, boot_id="", started_ns=0)
-                await ready(pidfd)
+                    started = state_file.process_start_ticks(entry.pid)
+                    record = state_file.ProcessRecord(entry.pid, started, boot_id="", started_ns=0)
+                await wait_fd_ready(pidfd)
                 for _ in range(_ATTEMPTS):
-                    if (status := state_file.foreign_status(pidfd, record)) is not None:
+                    if (status := state_file.non_child_exit_status(pidfd, record)) is not None:
                         break
                     await asyncio.sleep(_AGAIN_S)
             finally:
                 os.close(pidfd)
         code = _UNKNOWN if status is None else os.waitstatus_to_exitcode(status)
-        self.on_end(entry.id, code if code >= 0 else 128 - code)
+        self.on_exit(entry.id, code if code >= 0 else 128 - code)
 
-    def container_ended(self, container: Container) -> None:
+    def on_container_exit(self, container: Container) -> None:
         """Record that an ended container's exec processes were killed (exit code 137).
 
         Exec processes that never started are forgotten.
         """
         for entry in [one for one in self._execs.values() if one.container is container]:
             if entry.running:
-                self.on_end(entry.id, 137)
+                self.on_exit(entry.id, 137)
             elif not entry.ended.is_set():
                 del self._execs[entry.id]
                 _unlist(entry)
 
-    async def run(
+    async def run_and_capture(
         self, container: Container, command: tuple[str, ...], timeout_s: float, limit: int
     ) -> tuple[int | None, bytes]:
         """Run a command. Return its exit code, and the first `limit` bytes of its output.
@@ -306,7 +318,7 @@ class Execs:
         finally:
             entry = self._execs.pop(exec_id, None)
             if entry is not None and entry.pipes is not None:
-                entry.pipes.close_now()
+                entry.pipes.force_close()
 
     async def _kill(self, exec_id: str) -> None:
         entry = self.find(exec_id)
@@ -349,7 +361,9 @@ class Execs:
     def _publish(self, entry: Exec, action: str, extra: dict[str, str] | None = None) -> None:
         text = " ".join(entry.config.cmd or ())
         named = action if action == "exec_die" else f"{action}: {text}"
-        self._events.publish_for(entry.container, named, {"execID": entry.id, **(extra or {})})
+        self._events.publish_container_event(
+            entry.container, named, {"execID": entry.id, **(extra or {})}
+        )
 
 
 def _unlist(entry: Exec) -> bool:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.background_tasks import BackgroundTasks
-from worker.engine.bundle import Bundles
 from worker.engine.model.container import Container
+from worker.engine.oci_bundle import BundleBuilder
 from worker.runtime.cgroups import Hierarchy
 
 _THAW_AGAIN_S = 0.2
@@ -29,20 +29,22 @@ class Freezer:
         *,
         hierarchy: Hierarchy,
         cgroup_root: Path,
-        bundles: Bundles,
+        bundles: BundleBuilder,
         background: BackgroundTasks,
         save: Callable[[Container], Awaitable[None]],
         publish: Callable[[Container, str], None],
     ) -> None:
         self._hierarchy = hierarchy
         self.cgroup_root = cgroup_root
-        self.cgroup = bundles.cgroup
+        self.cgroup = bundles.cgroup_path
         self._background = background
         self._save = save
         self._publish = publish
         self._thaws: dict[str, asyncio.Task[Any]] = {}
         self._reservations: dict[str, _Reservation] = {}
-        self._changing: list[str] = []  # a container's id for each `changing` that is under way
+        self._changing: list[
+            str
+        ] = []  # a container's id for each `block_backups` that is under way
 
     async def pause(self, container: Container) -> None:
         if container.state == "paused":
@@ -77,7 +79,7 @@ class Freezer:
 
         await run_in_thread_shielded(thaw, [self.cgroup(container) for container in containers])
 
-    def thaw_later(self, container: Container) -> None:
+    def retry_thaw(self, container: Container) -> None:
         """Try to unfreeze a container until it works, because nobody wants it to be frozen."""
 
         async def thaw() -> None:
@@ -91,7 +93,7 @@ class Freezer:
             except Conflict:  # the container has ended
                 return
             except ShoalError:
-                self.thaw_later(container)
+                self.retry_thaw(container)
 
         if container.id not in self._thaws:
             self._thaws[container.id] = self._background.start(thaw(), f"thaw {container.name}")
@@ -103,11 +105,11 @@ class Freezer:
                 yield from self._hierarchy.pids(self.cgroup(container))
 
     @contextlib.contextmanager
-    def reserved(self, containers: Sequence[Container]) -> Iterator[asyncio.Event]:
+    def reserve_for_backup(self, containers: Sequence[Container]) -> Iterator[asyncio.Event]:
         """Within this context, let a backup freeze and thaw these containers' cgroups by itself.
 
-        None of them may be `is_changing` or reserved. The caller must leave the context as soon as
-        the event is set.
+        None of them may be reserved, or blocked (`are_backups_blocked`). The caller must leave the
+        context as soon as the event is set.
         """
         reservation = _Reservation(asyncio.Event(), asyncio.Event())
         for container in containers:
@@ -125,12 +127,12 @@ class Freezer:
         while reservation := self._reservations.get(container.id):
             await reservation.over.wait()
 
-    def is_changing(self, container: Container) -> bool:
+    def are_backups_blocked(self, container: Container) -> bool:
         """Whether a backup must wait before it may reserve the container."""
         return container.id in self._changing or container.id in self._reservations
 
     @contextlib.asynccontextmanager
-    async def changing(self, container: Container) -> AsyncIterator[None]:
+    async def block_backups(self, container: Container) -> AsyncIterator[None]:
         """End a backup's pause of the container, and allow no new one within this context."""
         self._changing.append(container.id)
         try:
@@ -145,12 +147,12 @@ class Freezer:
         if planned := self._thaws.pop(container.id, None):
             planned.cancel()
         try:
-            async with self.changing(container):
+            async with self.block_backups(container):
                 await run_in_thread_shielded(self._hierarchy.freeze, self.cgroup(container), frozen)
         except FileNotFoundError:
             raise Conflict(f"container {container.name} is not running") from None
         except (OSError, TimeoutError) as error:
             if frozen or planned:  # a failed attempt may have frozen the container, too
-                self.thaw_later(container)
+                self.retry_thaw(container)
             verb = "freeze" if frozen else "unfreeze"
             raise ShoalError(f"cannot {verb} container {container.name}: {error}") from error

@@ -20,10 +20,10 @@ from common.clock import Clock
 from common.errors import ShoalError, Unavailable
 from common.model.task import SECOND, HealthConfig
 from worker.background_tasks import BackgroundTasks
-from worker.engine.exec import Execs
-from worker.engine.model.container import Container, Probe
-from worker.engine.slots import Slots
-from worker.lasting_failures import LastingFailures
+from worker.engine.concurrency_limit import ConcurrencyLimit
+from worker.engine.exec import ExecManager
+from worker.engine.model.container import Container, HealthCheckResult
+from worker.failure_warnings import PersistentFailures
 
 _INTERVAL, _TIMEOUT, _RETRIES, _START_INTERVAL = 30 * SECOND, 30 * SECOND, 3, 5 * SECOND
 _QUICK_S = 1.0  # start interval if the user gave neither a start interval nor a start period
@@ -38,7 +38,7 @@ _KEPT, _OUTPUT = 5, 4096  # results that are kept for each container, and bytes 
 _log = logging.getLogger(__name__)
 
 
-class Rules(NamedTuple):
+class HealthSettings(NamedTuple):
     """The settings of a health check. Times are in seconds."""
 
     interval: float
@@ -48,7 +48,7 @@ class Rules(NamedTuple):
     retries: int
 
 
-def rules(config: HealthConfig) -> Rules:
+def health_settings(config: HealthConfig) -> HealthSettings:
     """Return the settings of a health check, with defaults for what the user left out.
 
     The defaults are those of Docker, with one exception: if the user gave neither a start interval
@@ -59,7 +59,7 @@ def rules(config: HealthConfig) -> Rules:
         quick = (config.start_interval or _START_INTERVAL) / SECOND
     else:
         quick = min(interval, _QUICK_S)
-    return Rules(
+    return HealthSettings(
         interval=interval,
         timeout=(config.timeout or _TIMEOUT) / SECOND,
         start_period=config.start_period / SECOND,
@@ -68,20 +68,20 @@ def rules(config: HealthConfig) -> Rules:
     )
 
 
-class Verdict:
+class HealthTracker:
     """Decides from the results of the checks whether a container is healthy.
 
     In all methods, `at` is the time in seconds since the container's checks began.
     """
 
-    def __init__(self, rules: Rules) -> None:
+    def __init__(self, rules: HealthSettings) -> None:
         self._rules = rules
         self._next_counted = rules.interval
         self._pause = 0.0  # seconds that the next check should wait because the last one was long
         self.status = "starting"
         self.streak = 0
 
-    def observe(self, at: float, good: bool, took: float = 0.0) -> None:
+    def record_result(self, at: float, good: bool, took: float = 0.0) -> None:
         """Record the result of a check that ended at the time `at` and took `took` seconds.
 
         A long check is followed by a longer pause. After a failure, this is so only while the
@@ -103,14 +103,14 @@ class Verdict:
         if began + _EARLY_S >= max(self._rules.start_period, self._next_counted):
             self._next_counted = at + self._rules.interval
             return True
-        # Update `_next_counted` in the start period, too, because `wait` uses it.
+        # Update `_next_counted` in the start period, too, because `next_check_delay_s` uses it.
         while self._next_counted <= at and self._next_counted < self._rules.start_period:
             self._next_counted += self._rules.interval
         # If a check that counts became due during this one, it follows at once.
         self._next_counted = max(self._next_counted, at + _EARLY_S)
         return False
 
-    def wait(self, at: float) -> float:
+    def next_check_delay_s(self, at: float) -> float:
         """Return how many seconds to wait until the next check."""
         if self.status != "starting":
             return max(self._rules.interval, self._pause)
@@ -121,7 +121,7 @@ class Verdict:
         return max(min(quick, left), 0.01)
 
 
-def timeout_factor(load: float, processors: int) -> float:
+def load_timeout_factor(load: float, processors: int) -> float:
     """Return the factor for a check's timeout: above 1 if the CPUs are overloaded, or else 1.
 
     `load` is the number of processes that share the CPUs.
@@ -129,14 +129,14 @@ def timeout_factor(load: float, processors: int) -> float:
     return min(max(load / processors, 1.0), _TIMEOUT_FACTOR_MAX)
 
 
-def command(config: HealthConfig, shell: tuple[str, ...] | None) -> tuple[str, ...]:
+def health_check_command(config: HealthConfig, shell: tuple[str, ...] | None) -> tuple[str, ...]:
     """Return the command that a health check runs."""
     if config.test[0] == "CMD-SHELL":
         return (*(shell or ("/bin/sh", "-c")), " ".join(config.test[1:]))
     return config.test[1:]
 
 
-class CheckCounts:
+class HealthCheckCounts:
     """Counts the health checks of all containers."""
 
     def __init__(self) -> None:
@@ -144,13 +144,13 @@ class CheckCounts:
         self.failed = 0
 
 
-class Monitors:
+class HealthMonitors:
     """Runs the health checks of running containers, each container's in its own asyncio task."""
 
     def __init__(
         self,
         *,
-        execs: Execs,
+        execs: ExecManager,
         clock: Clock,
         background: BackgroundTasks,
         publish: Callable[[Container, str], None],
@@ -161,14 +161,14 @@ class Monitors:
         self._clock = clock
         self._background = background
         self._publish = publish
-        self._slots = Slots(_SLOT_S)
-        self.counts = CheckCounts()
-        self.failures = LastingFailures()
+        self._slots = ConcurrencyLimit(_SLOT_S)
+        self.counts = HealthCheckCounts()
+        self.failures = PersistentFailures()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
-    def begin(self, container: Container) -> None:
+    def start(self, container: Container) -> None:
         """Begin the checks of a running container, and end its earlier checks."""
-        self.end(container)
+        self.stop(container)
         config = container.config.healthcheck
         if config is None or config.test[:1] in ((), ("NONE",)):
             return
@@ -177,32 +177,32 @@ class Monitors:
         self._tasks[container.id] = self._background.start(work, f"health of {container.name}")
         container.wake_waiters()
 
-    def end(self, container: Container) -> None:
+    def stop(self, container: Container) -> None:
         self.failures.clear(container.id)
         task = self._tasks.pop(container.id, None)
         if task is not None:
             task.cancel()
 
     async def _watch(self, container: Container, config: HealthConfig) -> None:
-        rules_, loop = rules(config), asyncio.get_running_loop()
-        verdict, begin = Verdict(rules_), loop.time()
-        line = command(config, container.config.shell)
-        while container.live:
+        rules_, loop = health_settings(config), asyncio.get_running_loop()
+        verdict, begin = HealthTracker(rules_), loop.time()
+        line = health_check_command(config, container.config.shell)
+        while container.has_process:
             await self._wait_for_backup(container)
             if container.state == "running":
                 began, pauses = loop.time(), container.backup_pauses
-                async with self._slots.one():
-                    times = timeout_factor(os.getloadavg()[0], os.cpu_count() or 1)
+                async with self._slots.acquire():
+                    times = load_timeout_factor(os.getloadavg()[0], os.cpu_count() or 1)
                     good = await self._probe(container, line, rules_.timeout * times, pauses)
                 if good is not None:
                     self.failures.clear(container.id)
                     self.counts.ended += 1
                     self.counts.failed += not good
-                    verdict.observe(loop.time() - begin, good, loop.time() - began)
+                    verdict.record_result(loop.time() - begin, good, loop.time() - began)
                     self._take(container, verdict)
-                elif not container.live:
+                elif not container.has_process:
                     return
-            await asyncio.sleep(verdict.wait(loop.time() - begin))
+            await asyncio.sleep(verdict.next_check_delay_s(loop.time() - begin))
 
     async def _probe(
         self, container: Container, line: tuple[str, ...], timeout_s: float, pauses: int
@@ -214,18 +214,18 @@ class Monitors:
         """
         begin = self._clock.now()
         try:
-            code, output = await self._execs.run(container, line, timeout_s, _OUTPUT)
+            code, output = await self._execs.run_and_capture(container, line, timeout_s, _OUTPUT)
         except (Unavailable, OSError) as error:  # no shim or no descriptors, for example
             if container.state == "running":
                 _log.warning("cannot check the health of %s: %s", container.name, error)
                 text = f"cannot run the health check of container {container.name}"
-                self.failures.failed(text, error, container.id)
+                self.failures.record_failure(text, error, container.id)
             return None
         except ShoalError as error:
             if container.state != "running":
                 return None
             code, output = getattr(error, "code", -1) or -1, str(error).encode()
-        if not container.live or (code is None and container.state == "paused"):
+        if not container.has_process or (code is None and container.state == "paused"):
             return None
         if container.backup_pauses != pauses:
             return None
@@ -233,11 +233,11 @@ class Monitors:
         if code is None:
             code, said = -1, f": {text}" if text else ""
             text = f"Health check exceeded timeout ({timeout_s:.3g}s){said}"
-        probe = Probe(start=begin, end=self._clock.now(), exit_code=code, output=text)
+        probe = HealthCheckResult(start=begin, end=self._clock.now(), exit_code=code, output=text)
         container.probes = [*container.probes[-_KEPT + 1 :], probe]
         return code == 0
 
-    def _take(self, container: Container, verdict: Verdict) -> None:
+    def _take(self, container: Container, verdict: HealthTracker) -> None:
         container.failing_streak = verdict.streak
         if container.health != verdict.status:
             container.health = verdict.status

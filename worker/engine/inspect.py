@@ -10,22 +10,22 @@ from common.model.base import to_builtins
 from common.model.container import HostConfig
 from worker.engine.config import mount_points, oci_spec
 from worker.engine.config.container_settings import BRIDGE, network_name
-from worker.engine.config.exposed_ports import single_ports
-from worker.engine.config.runtimes import BUILT_IN
-from worker.engine.model.container import Container, ContainerRecord, MountPoint, Probe
+from worker.engine.config.exposed_ports import expand_port_ranges
+from worker.engine.config.oci_runtimes import BUILT_IN
+from worker.engine.model.container import Container, ContainerRecord, HealthCheckResult, MountPoint
 from worker.engine.model.container_store import CONFIG
-from worker.network.local.api_view import ID_LENGTH, endpoint_id
-from worker.network.local.networks import dns_names
+from worker.network.local.api_json import ID_LENGTH, endpoint_id
+from worker.network.local.network_store import dns_names
 from worker.network.model import Attachment, HostPort, Interface, Sandbox
 from worker.runtime import logfile
 
 _DRIVER = "overlay2"
-_NOT_SHOWN_EMPTY = {"Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs"}
+_OMIT_IF_EMPTY = {"Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs"}
 # These fields are shown even if the user did not set them, because scripts rely on them.
 _HOST_DEFAULTS = {
     field.encode_name: field.default
     for field in msgspec.structs.fields(HostConfig)
-    if field.default is not msgspec.NODEFAULT and field.encode_name not in _NOT_SHOWN_EMPTY
+    if field.default is not msgspec.NODEFAULT and field.encode_name not in _OMIT_IF_EMPTY
 }
 # Shoal does not have these settings, so their fields are always 0 or empty.
 _HOST_DEFAULTS |= dict.fromkeys(
@@ -41,27 +41,29 @@ _HOST_DEFAULTS |= dict.fromkeys(
 ) | {"Cgroup": ""}
 
 
-def inspect(container: Container, directory: Path, runtime: str = BUILT_IN) -> dict[str, Any]:
+def inspect_container(
+    container: Container, directory: Path, runtime: str = BUILT_IN
+) -> dict[str, Any]:
     """Return a container for GET /containers/{id}/json.
 
     `runtime` is shown as the runtime if the container does not choose one.
     """
     record, at = container.record, str(directory)
     exposed: dict[str, dict[str, str]] = {
-        port: {} for port in single_ports(record.config.exposed_ports)
+        port: {} for port in expand_port_ranges(record.config.exposed_ports)
     }
     config = msgspec.structs.replace(record.config, exposed_ports=exposed or None)
-    host = to_builtins(oci_spec.effective(record.host_config))
+    host = to_builtins(oci_spec.effective_host_config(record.host_config))
     if record.host_config.links:
         # As in Docker, links on other networks are shown at their endpoint only.
-        shown = [_shown_link(text, record.name) for text in record.host_config.links]
+        shown = [_format_link(text, record.name) for text in record.host_config.links]
         host["Links"] = shown if network_name(record.host_config.network_mode) == BRIDGE else None
     return {
         "Id": record.id,
-        "Created": time(record.created_at),
+        "Created": format_time(record.created_at),
         "Path": record.path,
         "Args": list(record.args),
-        "State": state(container),
+        "State": state_json(container),
         "Image": record.image_id,
         "ResolvConfPath": f"{at}/resolv.conf",
         "HostnamePath": f"{at}/hostname",
@@ -80,14 +82,14 @@ def inspect(container: Container, directory: Path, runtime: str = BUILT_IN) -> d
             "Name": _DRIVER,
             "Data": {"UpperDir": f"{at}/upper", "WorkDir": f"{at}/work"},
         },
-        "Mounts": mounts(record),
+        "Mounts": mounts_json(record),
         "Config": {**to_builtins(config), "Image": config.image},
         "NetworkSettings": network_settings(container),
         "ConfigPath": f"{at}/{CONFIG}",
     }
 
 
-def state(container: Container) -> dict[str, Any]:
+def state_json(container: Container) -> dict[str, Any]:
     """Return the `State` member of a container in Docker's JSON."""
     current = container.current
     shown: dict[str, Any] = {
@@ -100,39 +102,41 @@ def state(container: Container) -> dict[str, Any]:
         "Pid": current.pid,
         "ExitCode": current.exit_code,
         "Error": container.error,
-        "StartedAt": time(current.started_at),
-        "FinishedAt": time(current.finished_at),
+        "StartedAt": format_time(current.started_at),
+        "FinishedAt": format_time(current.finished_at),
     }
     if container.health:
         shown["Health"] = {
-            "Status": health(container),
+            "Status": health_status(container),
             "FailingStreak": container.failing_streak,
-            "Log": [probe(entry) for entry in container.probes],
+            "Log": [health_result_json(entry) for entry in container.probes],
         }
     return shown
 
 
-def health(container: Container) -> str:
+def health_status(container: Container) -> str:
     """Return the status of the health check, or "". A container that has ended is unhealthy."""
-    return container.health and (container.health if container.live else "unhealthy")
+    return container.health and (container.health if container.has_process else "unhealthy")
 
 
-def probe(entry: Probe) -> dict[str, Any]:
+def health_result_json(entry: HealthCheckResult) -> dict[str, Any]:
     return {
-        "Start": time(entry.start),
-        "End": time(entry.end),
+        "Start": format_time(entry.start),
+        "End": format_time(entry.end),
         "ExitCode": entry.exit_code,
         "Output": entry.output,
     }
 
 
-def mounts(record: ContainerRecord) -> list[dict[str, Any]]:
+def mounts_json(record: ContainerRecord) -> list[dict[str, Any]]:
     """Return the `Mounts` member of a container in Docker's JSON, without those of `--tmpfs`."""
-    plain = {mount_points.destination(target) for target in record.host_config.tmpfs or ()}
-    return [mount(point) for point in record.mounts if point.destination not in plain]
+    plain = {
+        mount_points.normalize_destination(target) for target in record.host_config.tmpfs or ()
+    }
+    return [mount_json(point) for point in record.mounts if point.destination not in plain]
 
 
-def mount(point: MountPoint) -> dict[str, Any]:
+def mount_json(point: MountPoint) -> dict[str, Any]:
     """Return one entry of `Mounts` of a container in Docker's JSON."""
     shown: dict[str, Any] = {
         "Type": point.type,
@@ -159,19 +163,19 @@ def network_settings(container: Container) -> dict[str, Any]:
     if sandbox is not None:
         for interface in sandbox.interfaces:
             item = items.get(interface.network_id)
-            networks[interface.network_name] = endpoint(container, interface, item)
+            networks[interface.network_name] = endpoint_json(container, interface, item)
     elif record.network_mode == "private":
         for item in record.attachments:
             empty = _unconnected(item.network_name, item.network_id)
-            networks[item.network_name] = endpoint(container, empty, item)
+            networks[item.network_name] = endpoint_json(container, empty, item)
         if not record.attachments and not record.detached:
-            networks["bridge"] = endpoint(container, _unconnected("bridge"))
+            networks["bridge"] = endpoint_json(container, _unconnected("bridge"))
     if record.network_mode in ("host", "none"):
-        networks.setdefault(record.network_mode, endpoint(container, _unconnected("")))
+        networks.setdefault(record.network_mode, endpoint_json(container, _unconnected("")))
     return {
         "SandboxID": sandbox.id if sandbox is not None else "",
         "SandboxKey": sandbox.netns if sandbox is not None else "",
-        "Ports": ports(container),
+        "Ports": ports_json(container),
         "Networks": networks,
     }
 
@@ -180,7 +184,7 @@ def _unconnected(name: str, id: str = "") -> Interface:
     return Interface(name="", network_id=id, network_name=name, address="")
 
 
-def endpoint(
+def endpoint_json(
     container: Container, interface: Interface, item: Attachment | None = None
 ) -> dict[str, Any]:
     """Return one entry of `Networks`, for the network of `interface`.
@@ -193,8 +197,8 @@ def endpoint(
     own = len(interface.network_id) == ID_LENGTH  # a network of this node
     named = item is not None and (own or item.shared) and interface.network_name != "bridge"
     aliases = item.aliases if item is not None else ()
-    wished = {"IPv4Address": item.address, "IPv6Address": item.address6} if item else {}
-    fixed: dict[str, Any] = {name: text for name, text in wished.items() if text and named}
+    requested = {"IPv4Address": item.address, "IPv6Address": item.address6} if item else {}
+    fixed: dict[str, Any] = {name: text for name, text in requested.items() if text and named}
     if item is not None and item.link_local:
         fixed["LinkLocalIPs"] = list(item.link_local)
     connected = bool(address or address6)
@@ -219,7 +223,7 @@ def endpoint(
     }
 
 
-def _shown_link(text: str, name: str) -> str:
+def _format_link(text: str, name: str) -> str:
     """Return the link CONTAINER[:ALIAS] of container `name` as Docker shows it.
 
     Tools parse the result, which has the form /CONTAINER:/NAME/ALIAS.
@@ -228,15 +232,15 @@ def _shown_link(text: str, name: str) -> str:
     return f"/{target}:/{name}/{(alias or target).rpartition('/')[2]}"
 
 
-def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:
+def ports_json(container: Container) -> dict[str, list[dict[str, str]] | None]:
     """Return the container's ports, each with the addresses and ports of the node that lead to it.
 
     A port that is exposed, but not published, has None instead. A stopped container has no ports.
     """
-    if not container.live and container.sandbox is None:
+    if not container.has_process and container.sandbox is None:
         return {}
     shown: dict[str, list[dict[str, str]] | None] = dict.fromkeys(
-        single_ports(container.config.exposed_ports)
+        expand_port_ranges(container.config.exposed_ports)
     )
     for port in _published(container.sandbox):
         key = f"{port.target}/{port.protocol}"
@@ -253,7 +257,7 @@ def _published(sandbox: Sandbox | None) -> tuple[HostPort, ...]:
     return sandbox.host_ports if is_open else ()
 
 
-def summary(container: Container, now: dt.datetime) -> dict[str, Any]:
+def container_summary(container: Container, now: dt.datetime) -> dict[str, Any]:
     """Return the container's entry in the answer to GET /containers/json."""
     record, settings = container.record, network_settings(container)
     return {
@@ -272,9 +276,9 @@ def summary(container: Container, now: dt.datetime) -> dict[str, Any]:
             "Annotations": record.host_config.annotations,
         },
         "NetworkSettings": {"Networks": settings["Networks"]},
-        "Mounts": mounts(record),
+        "Mounts": mounts_json(record),
         "Health": {
-            "Status": health(container) or "none",
+            "Status": health_status(container) or "none",
             "FailingStreak": container.failing_streak,
         },
     }
@@ -286,7 +290,7 @@ def _quoted(argument: str) -> str:
 
 def _port_rows(container: Container) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
-    for key, bindings in ports(container).items():
+    for key, bindings in ports_json(container).items():
         private, _, kind = key.partition("/")
         base = {"PrivatePort": int(private), "Type": kind}
         if not bindings:
@@ -302,21 +306,21 @@ def status_text(container: Container, now: dt.datetime) -> str:
     """Return a text such as `Up 3 minutes (healthy)` or `Exited (0) 2 hours ago`."""
     current = container.current
     if current.status in ("running", "paused"):
-        text = f"Up {duration(now - current.started_at)}"
+        text = f"Up {format_duration(now - current.started_at)}"
         if current.status == "paused":
             return f"{text} (Paused)"
         if container.health == "starting":
             return f"{text} (health: starting)"
         return f"{text} ({container.health})" if container.health else text
     if current.status == "restarting":
-        ago = duration(now - current.finished_at)
+        ago = format_duration(now - current.finished_at)
         return f"Restarting ({current.exit_code}) {ago} ago"
     if container.state == "exited":
-        return f"Exited ({current.exit_code}) {duration(now - current.finished_at)} ago"
+        return f"Exited ({current.exit_code}) {format_duration(now - current.finished_at)} ago"
     return {"removing": "Removal In Progress"}.get(container.state, container.state.capitalize())
 
 
-def duration(span: dt.timedelta) -> str:
+def format_duration(span: dt.timedelta) -> str:
     """Return a duration in Docker's words, such as "About an hour"."""
     seconds = int(span.total_seconds())
     if seconds < 1:
@@ -337,7 +341,7 @@ def duration(span: dt.timedelta) -> str:
     return f"{days // 30} months" if days < 730 else f"{days // 365} years"
 
 
-def time(moment: dt.datetime) -> str:
+def format_time(moment: dt.datetime) -> str:
     """Return a time as RFC 3339 text in UTC. A time that is not set is in the year 1, as in Go."""
     if moment.year == 1:
         return "0001-01-01T00:00:00Z"

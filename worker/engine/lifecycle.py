@@ -27,21 +27,18 @@ from common.errors import Conflict, Invalid, ShoalError, Unavailable
 from common.waiting import at_most
 from worker import signals
 from worker.background_tasks import BackgroundTasks
-from worker.engine import restart_policy, start_sync, trial_start
-from worker.engine.bundle import Bundles
-from worker.engine.config import (
-    oci_spec,
-    oom,
-)
+from worker.engine import network_ready_gate, restart_policy, start_preflight
+from worker.engine.config import oci_spec, oom_messages
 from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
-from worker.engine.model.container import Container, images_of, volumes_of
-from worker.engine.model.container_store import Disk
-from worker.engine.model.interfaces import Images, Networks
+from worker.engine.model.container import Container, mounted_volume_names, required_image_ids
+from worker.engine.model.container_store import ContainerStore
+from worker.engine.model.protocols import Images, Networks
+from worker.engine.oci_bundle import BundleBuilder
 from worker.network.model import Sandbox, SandboxSpec
 from worker.runtime.cgroups import Hierarchy
 from worker.runtime.shim_client import ShimClient, ShimError
-from worker.volumes.volume_service import Volumes
+from worker.volumes.volume_service import VolumeService
 
 # The shim may take this many seconds for a start. A shorter timeout would make a busy machine even
 # busier, because the container would be killed and started again.
@@ -68,15 +65,15 @@ class Lifecycle:
         config: DaemonConfig,
         clock: Clock,
         background: BackgroundTasks,
-        disk: Disk,
+        disk: ContainerStore,
         hierarchy: Hierarchy,
         shim: ShimClient,
         events: EventBus,
         images: Images,
         networks: Networks,
-        volumes: Volumes,
+        volumes: VolumeService,
         auto_remove: Callable[[Container], Any],
-        bundles: Bundles,
+        bundles: BundleBuilder,
     ) -> None:
         self._stop_grace_s = config.stop_grace_s
         self._bundles = bundles
@@ -94,8 +91,8 @@ class Lifecycle:
             cgroup_root=config.cgroup_root,
             bundles=bundles,
             background=background,
-            save=self.save,
-            publish=self._events.publish_for,
+            save=self.save_state,
+            publish=self._events.publish_container_event,
         )
         self._restarts: dict[str, asyncio.Task[Any]] = {}
         self._delays: dict[str, float] = {}
@@ -118,16 +115,16 @@ class Lifecycle:
         """
         executed = asyncio.get_running_loop().create_future()
         work = self._start_locked(container, lambda: executed.set_result(None))
-        await self._background.finish(work, f"start {container.name}", executed)
+        await self._background.run_shielded(work, f"start {container.name}", executed)
 
     async def _start_locked(self, container: Container, executed: Callable[[], None]) -> None:
         async with container.lock:
-            if container.live:
+            if container.has_process:
                 return
-            self.check_undamaged(container)
+            self.check_not_corrupt(container)
             if container.removed or container.state in ("removing", "dead"):
                 raise Conflict(f"container {container.name} is being removed and cannot be started")
-            self.forget_restart(container)
+            self.cancel_restart(container)
             container.current.manually_stopped = False
             container.current.restart_count = 0
             await self._launch(container, executed)
@@ -139,68 +136,70 @@ class Lifecycle:
         """
         async with container.lock:
             try:
-                self.check_undamaged(container)
+                self.check_not_corrupt(container)
                 if container.state == "restarting" and not self._halting:
-                    self.forget_restart(container)
+                    self.cancel_restart(container)
                     await self._launch(container)
             except ShoalError as error:
                 _log.warning("cannot start %s with the daemon: %s", container.name, error)
                 if isinstance(error, Unavailable):
                     await self._plan_retry(container)
 
-    async def try_start(
+    async def dry_run_start(
         self, container: Container, others: list[Container], unfilled: list[str]
     ) -> None:
         """Raise ShoalError if a start would fail, even after the tasks among `others` ended."""
-        self.check_undamaged(container)
-        ports = trial_start.contested_ports(container, others)
+        self.check_not_corrupt(container)
+        ports = start_preflight.ports_to_check(container, others)
         spec = _sandbox_spec(container)
-        await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
-        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        configuration = await read_in_thread(self._bundles.configuration, container, layers, {})
+        await self._networks.dry_run_sandbox(msgspec.structs.replace(spec, host_ports=ports))
+        layers = {id: self._images.lower_dirs(id) for id in required_image_ids(container.record)}
+        configuration = await read_in_thread(self._bundles.build_oci_spec, container, layers, {})
         limits = configuration["linux"]["resources"]
         await run_in_thread_shielded(
-            trial_start.try_limits, self._hierarchy, self._bundles.parent, limits
+            start_preflight.probe_cgroup_limits, self._hierarchy, self._bundles.parent, limits
         )
-        volumes = set(volumes_of(container.record.mounts))
-        shared = set(filter(self._volumes.can_share, volumes))
-        remapped = bool(self._bundles.userns(container))
-        unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
-        async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
-            await trial_start.try_process(self._shim, configuration, unknown + unfilled)
+        volumes = set(mounted_volume_names(container.record.mounts))
+        shared = set(filter(self._volumes.is_multi_node_safe, volumes))
+        remapped = bool(self._bundles.userns_annotation(container))
+        unknown = start_preflight.unavailable_mount_targets(
+            container, volumes - shared, remapped=remapped
+        )
+        async with self._volumes.keep_mounted(sorted(shared), f"trial of {container.id}"):
+            await start_preflight.dry_run_process(self._shim, configuration, unknown + unfilled)
 
-    def check_undamaged(self, container: Container) -> None:
+    def check_not_corrupt(self, container: Container) -> None:
         """Raise Conflict if the container is corrupt."""
-        if container.damaged:
+        if container.is_corrupt:
             raise Conflict(f"container {container.name}: {container.error}")
 
     async def _launch(
         self, container: Container, executed: Callable[[], None] = lambda: None
     ) -> None:
         try:
-            donors = self._bundles.donors(container)
+            donors = self._bundles.namespace_owners(container)
             begin = partial(self._begin, container, donors)
-            await self._volumes.hold(volumes_of(container.record.mounts), container.id)
+            await self._volumes.acquire(mounted_volume_names(container.record.mounts), container.id)
             await _make_sources(container)
             if "network" in donors:
-                await self._networks.share(donors["network"].id)
+                await self._networks.mark_sandbox_shared(donors["network"].id)
                 answer = await begin(None)
             else:
                 connect = partial(self._networks.open_sandbox, _sandbox_spec(container))
-                answer = await start_sync.start(connect, begin)
+                answer = await network_ready_gate.start_while_connecting(connect, begin)
         except (ShoalError, OSError) as error:
             await self._start_failed(container, error)
             raise
         self.record_start(container, answer)
-        self._events.publish_for(container, "start")
+        self._events.publish_container_event(container, "start")
         self.on_started(container)
         executed()
-        await self.save(container)
+        await self.save_state(container)
 
     async def _begin(
         self,
         container: Container,
-        donors: dict[str, oci_spec.Donor],
+        donors: dict[str, oci_spec.NamespaceOwner],
         sandbox: Sandbox | None,
         waiting: int = -1,
         asked: Callable[[], None] = lambda: None,
@@ -211,8 +210,8 @@ class Lifecycle:
         the new process waits at the pipe `waiting`.
         """
         container.sandbox = sandbox
-        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        await run_in_thread_shielded(self._bundles.write_files, container, layers, donors)
+        layers = {id: self._images.lower_dirs(id) for id in required_image_ids(container.record)}
+        await run_in_thread_shielded(self._bundles.write_bundle, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
         return await self._shim.request("start", fds, _START_S, container=container.id)
@@ -222,14 +221,14 @@ class Lifecycle:
         # container may still run from an earlier start.
         refused = isinstance(error, ShimError) and not error.code
         if (refused or isinstance(error, Unavailable)) and self._shim.connected:
-            await self.end_late_start(container)
+            await self.kill_after_failed_start(container)
         await self._release_resources(container)
         current = container.current
         current.error = str(error)
         current.exit_code = getattr(error, "code", 0) or 128
         if current.status == "restarting":
             current.status = "exited"
-        await self.save(container)
+        await self.save_state(container)
         self.on_ended(container)
         container.wake_waiters()
         if container.host_config.auto_remove and container.state in ("created", "exited"):
@@ -243,7 +242,7 @@ class Lifecycle:
             kind = Unavailable if error.errno in _SHORTAGES else ShoalError
             raise kind(f"failed to start container {container.name}: {error}") from error
 
-    async def end_late_start(self, container: Container) -> None:
+    async def kill_after_failed_start(self, container: Container) -> None:
         """Kill the container after a failed start, because the shim may have started it.
 
         Wait until the container's process has ended, because another start would fail until then.
@@ -259,28 +258,28 @@ class Lifecycle:
         """Record that a container runs, as the shim has reported."""
         current = container.current
         current.status, current.pid = "running", answer["pid"]
-        current.started_at = moment(answer["started_ns"]) or self._clock.now()
+        current.started_at = datetime_from_ns(answer["started_ns"]) or self._clock.now()
         current.exit_code, current.oom_killed, current.error = 0, False, ""
         container.wake_waiters()
 
     # --- handling the end
 
-    def ended(self, container: Container, event: dict[str, Any]) -> None:
+    def on_exit(self, container: Container, event: dict[str, Any]) -> None:
         """Handle the end of a container's first process, as reported by the shim."""
         self._background.start(self._ended(container, event), f"end of {container.name}")
 
     async def _ended(self, container: Container, event: dict[str, Any]) -> None:
         async with container.lock:
-            is_earlier = container.live and event["pid"] != container.pid
+            is_earlier = container.has_process and event["pid"] != container.pid
             if container.removed or is_earlier:
                 return
-            await self.record_end(container, event)
+            await self.record_exit(container, event)
             if container.host_config.auto_remove and not container.restarted_by_user:
                 self._background.start(self.auto_remove(container), f"remove {container.name}")
                 return
-            self.plan_restart(container)
+            self.schedule_restart(container)
 
-    async def record_end(self, container: Container, event: dict[str, Any]) -> None:
+    async def record_exit(self, container: Container, event: dict[str, Any]) -> None:
         """Record how a container ended, and release its network and volumes.
 
         The caller holds the container's lock.
@@ -296,14 +295,14 @@ class Lifecycle:
             )
         current.oom_killed = bool(event.get("oom"))
         if current.oom_killed and current.exit_code and not current.error:
-            current.error = oom.reason(event)
-        current.finished_at = moment(event.get("finished_ns") or 0) or self._clock.now()
+            current.error = oom_messages.error_message(event)
+        current.finished_at = datetime_from_ns(event.get("finished_ns") or 0) or self._clock.now()
         wait = self._restart_delay(container)
         if wait is not None:
             current.status = "restarting"
         self.on_ended(container)
-        self._events.publish_for(container, "die", {"exitCode": str(current.exit_code)})
-        await self.save(container)
+        self._events.publish_container_event(container, "die", {"exitCode": str(current.exit_code)})
+        await self.save_state(container)
         with contextlib.suppress(Unavailable, ShimError):
             await self._shim.request("forget", container=container.id)
         container.exits += 1
@@ -320,12 +319,12 @@ class Lifecycle:
         except ShoalError as error:
             _log.error("container %s: %s", container.name, error)
         container.sandbox = None
-        await self._volumes.release(volumes_of(container.record.mounts), container.id)
+        await self._volumes.release(mounted_volume_names(container.record.mounts), container.id)
 
     def _restart_delay(self, container: Container) -> float | None:
         """Return and store the seconds until the next start, or None if there is no restart."""
         current = container.current
-        wait = restart_policy.delay(
+        wait = restart_policy.restart_delay_s(
             container.host_config.restart_policy,
             exit_code=current.exit_code,
             manually_stopped=current.manually_stopped,
@@ -339,7 +338,7 @@ class Lifecycle:
             self._delays[container.id] = wait
         return wait
 
-    def plan_restart(self, container: Container) -> None:
+    def schedule_restart(self, container: Container) -> None:
         """Start the container again after its restart delay, if its restart policy says so."""
         if container.state == "restarting" and container.id not in self._restarts:
             work = self._restart_later(container, self._delays.get(container.id, 0.1))
@@ -368,7 +367,7 @@ class Lifecycle:
         container had ended immediately. The caller holds the container's lock.
         """
         current = container.current
-        wait = restart_policy.delay(
+        wait = restart_policy.restart_delay_s(
             container.host_config.restart_policy,
             exit_code=current.exit_code,
             manually_stopped=current.manually_stopped,
@@ -379,11 +378,11 @@ class Lifecycle:
         if wait is not None and current.status == "exited":
             self._delays[container.id] = wait
             current.status = "restarting"
-            await self.save(container)
+            await self.save_state(container)
             container.wake_waiters()
-            self.plan_restart(container)
+            self.schedule_restart(container)
 
-    def forget_restart(self, container: Container) -> None:
+    def cancel_restart(self, container: Container) -> None:
         """Cancel a planned restart, because the container is being started, stopped or removed."""
         task = self._restarts.pop(container.id, None)
         if task is not None:
@@ -397,50 +396,50 @@ class Lifecycle:
         With None, the container's settings apply. A timeout of -1 waits forever. Returns when the
         container has ended. If the container does not run, only a planned restart is cancelled.
         """
-        number = signals.number(signal or container.config.stop_signal or "SIGTERM")
+        number = signals.parse_signal(signal or container.config.stop_signal or "SIGTERM")
         work = self._stop(container, timeout_s, number)
-        await self._background.finish(work, f"stop {container.name}")
+        await self._background.run_shielded(work, f"stop {container.name}")
 
     async def _cancel_restart(self, container: Container) -> None:
         """If the container waits for its restart, leave it stopped."""
         async with container.lock:  # a start in progress holds the lock
             if container.state == "restarting":
-                self.forget_restart(container)
+                self.cancel_restart(container)
                 self._delays.pop(container.id, None)
                 container.current.status = "exited"
                 container.current.manually_stopped = True
-                await self.save(container)
+                await self.save_state(container)
                 self.on_ended(container)
                 container.wake_waiters()
 
     async def _stop(self, container: Container, timeout_s: float | None, number: int) -> None:
-        if not container.live:
+        if not container.has_process:
             await self._cancel_restart(container)
-        if not container.live:
+        if not container.has_process:
             return
         seen = container.exits
         container.current.manually_stopped = True
-        await self.save(container)
+        await self.save_state(container)
         await self._end(container, seen, timeout_s, number)
-        self._events.publish_for(container, "stop")
+        self._events.publish_container_event(container, "stop")
 
     async def _end(
         self, container: Container, seen: int, timeout_s: float | None, number: int
     ) -> None:
-        async with self.freezer.changing(container):
+        async with self.freezer.block_backups(container):
             await self._signal(container, number)
             await self._thaw(container)
             if not await self._ends(container, seen, self._grace(container, timeout_s)):
                 await self._kill(container, seen)
 
-    async def halt(self, container: Container) -> None:
+    async def stop_for_shutdown(self, container: Container) -> None:
         """Stop a container because the machine shuts down.
 
         Unlike after `stop`, the container can start again when the machine boots. From this call
         on, the daemon restarts no containers.
         """
         self._halting = True
-        number = signals.number(container.config.stop_signal or "SIGTERM")
+        number = signals.parse_signal(container.config.stop_signal or "SIGTERM")
         try:
             await self._end(container, container.exits, None, number)
         except ShoalError as error:
@@ -448,7 +447,7 @@ class Lifecycle:
         async with container.lock:  # wait until its network and volumes are released
             pass
 
-    def grace_s(self, container: Container) -> float:
+    def stop_timeout_s(self, container: Container) -> float:
         """Return the seconds from the stop signal to SIGKILL; infinity if there is no SIGKILL."""
         grace_s = self._grace(container, None)
         return math.inf if grace_s is None else grace_s
@@ -462,13 +461,13 @@ class Lifecycle:
     async def _ends(self, container: Container, seen: int, seconds: float | None) -> bool:
         try:
             async with asyncio.timeout(seconds):
-                await container.until(lambda c: c.exits > seen or c.removed)
+                await container.wait_until(lambda c: c.exits > seen or c.removed)
         except TimeoutError:
             return False
         return True
 
     async def _kill(self, container: Container, seen: int) -> None:
-        async with self.freezer.changing(container):
+        async with self.freezer.block_backups(container):
             await self._signal(container, 9)
         await self._thaw(container)
         if not await self._ends(container, seen, _KILL_S):
@@ -479,18 +478,20 @@ class Lifecycle:
 
     async def kill(self, container: Container, signal: str) -> None:
         """Send a signal. After SIGKILL, wait until the container has ended."""
-        number = signals.number(signal)
-        stop_signal = signals.number(container.config.stop_signal or "SIGTERM")
+        number = signals.parse_signal(signal)
+        stop_signal = signals.parse_signal(container.config.stop_signal or "SIGTERM")
         if container.state == "restarting" and number in (9, stop_signal):
-            await self._background.finish(self._cancel_restart(container), f"kill {container.name}")
-            if not container.live:
+            await self._background.run_shielded(
+                self._cancel_restart(container), f"kill {container.name}"
+            )
+            if not container.has_process:
                 return
-        if not container.live:
+        if not container.has_process:
             raise Conflict(f"cannot kill container: {container.name}: container is not running")
         if number in (9, stop_signal):
             container.current.manually_stopped = True
         if number == 9:
-            await self._background.finish(
+            await self._background.run_shielded(
                 self._kill(container, container.exits), f"kill {container.name}"
             )
         else:
@@ -509,7 +510,7 @@ class Lifecycle:
             await self._shim.request("signal", container=container.id, signal=number)
         except ShimError:  # the container has just ended
             return
-        self._events.publish_for(container, "kill", {"signal": str(number)})
+        self._events.publish_container_event(container, "kill", {"signal": str(number)})
 
     # --- removal
 
@@ -526,7 +527,7 @@ class Lifecycle:
 
     # --- common
 
-    async def save(self, container: Container) -> None:
+    async def save_state(self, container: Container) -> None:
         async with container.saving:  # with this lock, the newest state is written last
             try:
                 copy = msgspec.structs.replace(container.current)
@@ -563,7 +564,7 @@ def _sandbox_spec(container: Container) -> SandboxSpec:
     )
 
 
-def moment(time_ns: int) -> dt.datetime | None:
+def datetime_from_ns(time_ns: int) -> dt.datetime | None:
     """Convert nanoseconds since 1970 to a time; 0 becomes None."""
     if not time_ns:
         return None

@@ -11,14 +11,14 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.docker import driver_opts
 from common.errors import Forbidden, Invalid, NotFound, NotSupported
 from common.model.container import EndpointConfig, EndpointIPAM
-from worker.engine import resolv_files
+from worker.engine import resolv_conf_refresh
 from worker.engine.config import etc_files, namespaces
 from worker.engine.config.container_settings import BRIDGE
 from worker.engine.container_table import ContainerTable
 from worker.engine.model.container import Container
-from worker.engine.model.container_store import Disk
-from worker.engine.model.interfaces import Networks
-from worker.network.ipam import derived_mac
+from worker.engine.model.container_store import ContainerStore
+from worker.engine.model.protocols import Networks
+from worker.network.ipam import mac_from_ip
 from worker.network.model import Attachment
 
 _ALIAS = re.compile(r"^[a-zA-Z0-9_]([a-zA-Z0-9_.-]{0,252})\Z")
@@ -26,13 +26,15 @@ _MAC = re.compile(r"^[0-9a-fA-F]{2}([:-][0-9a-fA-F]{2}){5}\Z")
 _SHORT_ID = 12  # number of characters of a short id, as clients show it
 
 
-class Connections:
-    def __init__(self, *, containers: ContainerTable, disk: Disk, networks: Networks) -> None:
+class NetworkConnections:
+    def __init__(
+        self, *, containers: ContainerTable, disk: ContainerStore, networks: Networks
+    ) -> None:
         self._containers = containers
         self._disk = disk
         self._networks = networks
 
-    def attachment(self, name: str, point: EndpointConfig) -> Attachment:
+    def build_attachment(self, name: str, point: EndpointConfig) -> Attachment:
         """Return an attachment to the network `name`, with the settings `point` of a request.
 
         Raises Invalid, NotSupported, Conflict.
@@ -65,11 +67,11 @@ class Connections:
         fixed = point.ipam_config
         address = fixed.ipv4_address if fixed is not None else ""
         address6 = fixed.ipv6_address if fixed is not None else ""
-        for wish, version in ((address, 4), (address6, 6)):
-            if wish and (":" in wish) is not (version == 6):
-                raise Invalid(f"network {name}: {wish[:80]!r} is not an IPv{version} address")
-            if wish:
-                self._networks.check_address(id, wish)
+        for requested, version in ((address, 4), (address6, 6)):
+            if requested and (":" in requested) is not (version == 6):
+                raise Invalid(f"network {name}: {requested[:80]!r} is not an IPv{version} address")
+            if requested:
+                self._networks.check_address(id, requested)
         if point.aliases and name == BRIDGE:
             raise Invalid(
                 "network-scoped alias is supported only for containers in user defined networks"
@@ -131,10 +133,10 @@ class Connections:
             _check_changeable(container)
             item = self._wanted(network, point)
             now = self._attached(container)
-            if not container.live:
+            if not container.has_process:
                 now = tuple(one for one in now if not _is_replaced(one, item))
             if any(_same(one, item) for one in now):
-                if container.live:
+                if container.has_process:
                     raise Forbidden(
                         f"endpoint with name {container.name} already exists in network "
                         f"{item.network_name}"
@@ -151,7 +153,9 @@ class Connections:
         """
         async with container.lock:
             mode = container.host_config.network_mode
-            if network != mode and (mode in ("host", "none") or namespaces.donor(mode)):
+            if network != mode and (
+                mode in ("host", "none") or namespaces.parse_container_mode(mode)
+            ):
                 raise Forbidden(f"container {container.id} is not connected to network {network}")
             _check_changeable(container)
             now = self._attached(container)
@@ -176,16 +180,16 @@ class Connections:
         all its networks.
         """
         record, sandbox = container.record, container.sandbox
-        if container.live and sandbox is not None and sandbox.attachments:
+        if container.has_process and sandbox is not None and sandbox.attachments:
             return sandbox.attachments
         if record.attachments or record.detached:
             return record.attachments
-        return (self.attachment(BRIDGE, EndpointConfig()),)
+        return (self.build_attachment(BRIDGE, EndpointConfig()),)
 
     async def _change(self, container: Container, attachments: tuple[Attachment, ...]) -> None:
         before = self._attached(container)
-        if container.live:
-            container.sandbox = await self._networks.reconnect(container.id, attachments)
+        if container.has_process:
+            container.sandbox = await self._networks.set_attachments(container.id, attachments)
             attachments = container.sandbox.attachments
         record = replace(
             container.record, attachments=_asked(attachments), detached=not attachments
@@ -193,26 +197,26 @@ class Connections:
         try:
             await run_in_thread_shielded(self._disk.save_record, record)
         except OSError:
-            if container.live:
-                container.sandbox = await self._networks.reconnect(container.id, before)
+            if container.has_process:
+                container.sandbox = await self._networks.set_attachments(container.id, before)
             raise
         container.record = record
-        if container.live and container.sandbox is not None:
+        if container.has_process and container.sandbox is not None:
             directory = self._disk.directory(container.id)
             await run_in_thread_shielded(
                 etc_files.write_hosts, directory, container, container.sandbox
             )
-            await resolv_files.renew(self._networks, self._disk, container)
+            await resolv_conf_refresh.renew(self._networks, self._disk, container)
 
     async def renew_resolv_confs(self, containers: list[Container]) -> None:
-        await resolv_files.renew_all(self._networks, self._disk, containers)
+        await resolv_conf_refresh.renew_all(self._networks, self._disk, containers)
 
-    async def renamed(self, container: Container) -> None:
+    async def on_rename(self, container: Container) -> None:
         """Let other containers find a renamed container by its new name."""
-        await self._networks.rename(container.id, container.name)
+        await self._networks.rename_sandbox(container.id, container.name)
 
 
-def note_networks(container: Container) -> None:
+def sync_recorded_networks(container: Container) -> None:
     """Correct the networks in a running container's record, if the container has other networks.
 
     They can differ if the daemon crashed during a change. The record is saved with the next change.
@@ -280,12 +284,12 @@ def _of_cluster(ref: str, point: EndpointConfig) -> Attachment:
     for field, value in refused.items():
         if value:
             raise NotSupported(f"network {ref}: {field} is not for networks of the cluster")
-    for kind, wish in ((IPv4Address, fixed.ipv4_address), (IPv6Address, fixed.ipv6_address)):
+    for kind, requested in ((IPv4Address, fixed.ipv4_address), (IPv6Address, fixed.ipv6_address)):
         try:
-            if wish:
-                kind(wish)
+            if requested:
+                kind(requested)
         except ValueError as error:
-            raise Invalid(f"invalid {kind.__name__}: {wish}") from error
+            raise Invalid(f"invalid {kind.__name__}: {requested}") from error
     return Attachment(
         network_id="",
         network_name=ref,
@@ -307,7 +311,7 @@ def _check_changeable(container: Container) -> None:
             f"container {container.name} is a task: its networks are those of its service"
         )
     mode = container.host_config.network_mode
-    if namespaces.donor(mode):
+    if namespaces.parse_container_mode(mode):
         raise Invalid(
             "container sharing network namespace with another container or host cannot be "
             "connected to any other network"
@@ -329,7 +333,7 @@ def _own_mac(point: EndpointConfig) -> str:
     """
     mac = point.mac_address.replace("-", ":").lower()
     try:
-        return "" if mac == derived_mac(point.ip_address or point.global_ipv6_address) else mac
+        return "" if mac == mac_from_ip(point.ip_address or point.global_ipv6_address) else mac
     except ValueError:  # the endpoint has no IP address
         return mac
 

@@ -9,16 +9,12 @@ import msgspec
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid, NotFound
 from common.model.container import HostConfig, Limits
-from worker.engine.bundle import Bundles
-from worker.engine.config import (
-    devices,
-    kernel_limits,
-    oci_spec,
-)
-from worker.engine.config.update import ContainerUpdate, updated
+from worker.engine.config import devices, oci_spec, unsupported_limits
+from worker.engine.config.container_update import ContainerUpdate, apply_update
 from worker.engine.events import EventBus
 from worker.engine.model.container import Container
-from worker.engine.model.container_store import Disk
+from worker.engine.model.container_store import ContainerStore
+from worker.engine.oci_bundle import BundleBuilder
 from worker.runtime import cgroups
 from worker.runtime.cgroups import Hierarchy
 
@@ -33,11 +29,11 @@ class ResourceLimits:
     def __init__(
         self,
         *,
-        disk: Disk,
+        disk: ContainerStore,
         hierarchy: Hierarchy,
         events: EventBus,
         available: int,
-        bundles: Bundles,
+        bundles: BundleBuilder,
     ) -> None:
         self._available = available
         self._disk = disk
@@ -45,17 +41,17 @@ class ResourceLimits:
         self._events = events
         self._bundles = bundles
 
-    async def supported(self) -> cgroups.Supported:
+    async def supported(self) -> cgroups.SupportedLimits:
         """Return which limits this machine's kernel can set."""
-        return await run_in_thread_shielded(self._hierarchy.supported, self._bundles.parent)
+        return await run_in_thread_shielded(self._hierarchy.supported_limits, self._bundles.parent)
 
-    async def possible(self, limits: L) -> L:
+    async def drop_unsupported(self, limits: L) -> L:
         """Return `limits` without those that this kernel cannot set."""
-        limits = kernel_limits.possible(limits, await self.supported())
+        limits = unsupported_limits.drop_unsupported(limits, await self.supported())
         if not (limits.blkio_weight or limits.blkio_weight_device):
             return limits
         if await run_in_thread_shielded(
-            devices.weighs_disks, self._hierarchy, self._bundles.parent
+            devices.supports_io_weight, self._hierarchy, self._bundles.parent
         ):
             return limits
         return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
@@ -65,25 +61,25 @@ class ResourceLimits:
         async with container.lock:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
-            host = updated(container.host_config, changes, self._available)
+            host = apply_update(container.host_config, changes, self._available)
             record = msgspec.structs.replace(container.record, host_config=host)
             # Save the record first, so that no limit changes if the disk refuses.
             await run_in_thread_shielded(self._disk.save_record, record)
             try:
-                if container.live:
-                    await self.limit(container, host)
+                if container.has_process:
+                    await self.apply(container, host)
             except BaseException:
                 await run_in_thread_shielded(self._disk.save_record, container.record)
                 raise
             container.record = record
-        self._events.publish_for(container, "update")
+        self._events.publish_container_event(container, "update")
 
-    async def limit(self, container: Container, host: HostConfig) -> None:
+    async def apply(self, container: Container, host: HostConfig) -> None:
         """Give a running container the limits in its new settings `host`.
 
         Raises Invalid if the kernel refuses.
         """
-        cgroup, before = self._bundles.cgroup(container), container.host_config
+        cgroup, before = self._bundles.cgroup_path(container), container.host_config
         if all(getattr(host, name) == getattr(before, name) for name in Limits.__struct_fields__):
             return
         try:
@@ -97,13 +93,17 @@ class ResourceLimits:
 
     def _limit(self, cgroup: str, before: HostConfig, host: HostConfig) -> None:
         found = None
-        if not devices.same_disks(before, host):
-            disks = devices.changed(devices.block(before), devices.block(host))
+        if not devices.has_same_io_limits(before, host):
+            disks = devices.block_io_changes(
+                devices.block_io_limits(before), devices.block_io_limits(host)
+            )
             if before.blkio_weight and not host.blkio_weight:
                 disks["weight"] = _USUAL_WEIGHT
-            found = devices.Devices((), disks)
-        host = kernel_limits.possible(host, self._hierarchy.supported(self._bundles.parent))
-        limits = oci_spec.resources(host, found)
+            found = devices.ResolvedDevices((), disks)
+        host = unsupported_limits.drop_unsupported(
+            host, self._hierarchy.supported_limits(self._bundles.parent)
+        )
+        limits = oci_spec.oci_resources(host, found)
         # If the kernel refuses one of the limits, find out before others are changed.
-        devices.try_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})
+        devices.probe_io_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})
         self._hierarchy.update(cgroup, limits)

@@ -6,7 +6,7 @@ _FIRST_S, _LONGEST_S = 0.1, 60.0
 _STABLE_S = 10.0  # after a run of this many seconds, the next delay is the shortest one again
 
 
-def delay(
+def restart_delay_s(
     rule: RestartPolicy,
     *,
     exit_code: int,
@@ -27,7 +27,9 @@ def delay(
     return min(last_s * 2, _LONGEST_S)
 
 
-def at_boot(rule: RestartPolicy, *, exit_code: int, manually_stopped: bool, restarts: int) -> bool:
+def should_start_at_boot(
+    rule: RestartPolicy, *, exit_code: int, manually_stopped: bool, restarts: int
+) -> bool:
     """Whether a container that has ended is started together with the daemon.
 
     With `always`, it is started even if a user has stopped it. With the other policies, it is

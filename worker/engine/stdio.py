@@ -9,7 +9,7 @@ import struct
 import termios
 from collections.abc import Awaitable, Callable
 
-from common.fd_ready import any_ready, ready, release, watch
+from common.fd_ready import release_fd, wait_any_fd_ready, wait_fd_ready, watch_fd
 
 _READ = 1 << 16
 _PACKET = _READ + 1
@@ -18,7 +18,7 @@ _TERMINAL_BUFFER = 1 << 17  # a terminal holds less output than this
 _LAST_S = 2.0  # after a process has ended, wait this many seconds for more output, as in Docker
 
 
-class Pipes:
+class ExecStdio:
     """The stdio of an exec: its pipes, or the master end of its terminal."""
 
     def __init__(self, outputs: dict[int, int], stdin: int) -> None:
@@ -59,14 +59,14 @@ class Pipes:
         """Wait for output. Return False if there was none until the deadline."""
         try:
             async with asyncio.timeout_at(self._until) as self._waiting:
-                await any_ready(tuple(self._outputs))
+                await wait_any_fd_ready(tuple(self._outputs))
         except TimeoutError:
             return False
         finally:
             self._waiting = None
         return True
 
-    def ended(self) -> None:
+    def on_exit(self) -> None:
         """Record that the process has ended.
 
         A background process (`server &`) can keep the pipes open forever. So new output is only
@@ -77,7 +77,7 @@ class Pipes:
         self._close_idle_terminal()
         self._unread = {fd: _waiting_in(fd) for fd in self._outputs}
         if self._is_disconnected:
-            loop.call_at(self._until, self.close_now)
+            loop.call_at(self._until, self.force_close)
         if self._waiting is not None:
             self._waiting.reschedule(self._until)
 
@@ -103,7 +103,7 @@ class Pipes:
             try:
                 data = data[os.write(self._stdin, data) :]
             except BlockingIOError:
-                await ready(self._stdin, write=True)
+                await wait_fd_ready(self._stdin, write=True)
             except OSError:
                 await self.close_stdin()
 
@@ -112,7 +112,7 @@ class Pipes:
 
     def _close_stdin(self) -> None:
         if self._stdin >= 0 and self._stdin not in self._outputs:
-            release(self._stdin)
+            release_fd(self._stdin)
             os.close(self._stdin)
         self._stdin = -1
 
@@ -123,7 +123,7 @@ class Pipes:
                 fcntl.ioctl(fd, termios.TIOCSWINSZ, size)
 
     def _close(self, fd: int) -> None:
-        release(fd)
+        release_fd(fd)
         del self._outputs[fd]
         if fd == self._stdin:
             self._stdin = -1
@@ -145,16 +145,16 @@ class Pipes:
         """
         self._close_stdin()
         if self._until is not None:
-            self.close_now()
+            self.force_close()
         elif not self._is_disconnected:
             self._is_disconnected = True
             for fd in self._outputs:
-                watch(fd, self._drop)
+                watch_fd(fd, self._drop)
 
     async def hang_up(self) -> None:
         """Disconnect the client. On a terminal, this ends a shell, like closing its window."""
         if self._idle_terminal >= 0 or any(os.isatty(fd) for fd in self._outputs):
-            self.close_now()
+            self.force_close()
         else:
             await self.close()
 
@@ -162,7 +162,7 @@ class Pipes:
         if self._read(fd) == b"":
             self._close(fd)
 
-    def close_now(self) -> None:
+    def force_close(self) -> None:
         """Close all descriptors, even if the process, or one that it has started, still runs."""
         for fd in list(self._outputs):
             self._close(fd)
@@ -177,7 +177,7 @@ def _waiting_in(fd: int) -> int:
     return int(struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))[0])
 
 
-class Attachment:
+class AttachedStdio:
     """A connection to the shim, which holds the container's stdio."""
 
     def __init__(
@@ -211,7 +211,7 @@ class Attachment:
             try:
                 packet = self._connection.recv(_PACKET)
             except BlockingIOError:
-                await ready(self._connection.fileno())
+                await wait_fd_ready(self._connection.fileno())
                 continue
             except ConnectionResetError:
                 # The process ended before it had read all input. For this type of socket, the
@@ -233,14 +233,14 @@ class Attachment:
             try:
                 self._connection.send(packet)
             except BlockingIOError:
-                await ready(self._connection.fileno(), write=True)
+                await wait_fd_ready(self._connection.fileno(), write=True)
             except OSError:
                 return
             else:
                 return
 
     async def close(self) -> None:
-        release(self._connection.fileno())
+        release_fd(self._connection.fileno())
         self._connection.close()
 
 

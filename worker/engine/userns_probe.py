@@ -5,13 +5,13 @@ import tempfile
 
 from common.errors import Invalid
 from worker.runtime.init import mounts
-from worker.runtime.plan import Ids, Mapping
+from worker.runtime.plan import IdMapping, Ids
 from worker.runtime.userns import UserNamespaces
 
 _SINCE = (5, 19)  # first Linux version in which overlayfs accepts layers with mapped ids
 
 
-def check(directory: str, uids: Ids, gids: Ids) -> None:
+def check_idmapped_overlay(directory: str, uids: Ids, gids: Ids) -> None:
     """Mount an overlay under `directory` with mapped ids, as a test. Needs its own process.
 
     If the mount fails, raises Invalid with the reason.
@@ -21,14 +21,14 @@ def check(directory: str, uids: Ids, gids: Ids) -> None:
         for path in (lower, upper, work):
             os.mkdir(path)
         try:
-            users = UserNamespaces().get(Mapping(uids, gids))
-            os.close(mounts.overlay_for_users((lower,), upper, work, 0, users))
+            users = UserNamespaces().get(IdMapping(uids, gids))
+            os.close(mounts.idmapped_overlay((lower,), upper, work, 0, users))
         except OSError as error:
-            text = reason(os.uname().release, directory, error.strerror or str(error))
+            text = explain_failure(os.uname().release, directory, error.strerror or str(error))
             raise Invalid(text) from error
 
 
-def reason(release: str, directory: str, error: str) -> str:
+def explain_failure(release: str, directory: str, error: str) -> str:
     """Return the text that tells the user why the test failed with `error`, and what to do."""
     if tuple(int(part) for part in release.split("-")[0].split(".")[:2]) < _SINCE:
         return (

@@ -16,9 +16,9 @@ from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.reasons import Reason
 from worker.images.store import tags
 from worker.images.store.build_cache import BuildCache
-from worker.images.store.content_store import DiskFull, Store
-from worker.images.store.image import Details, Image, details, image
-from worker.images.store.index import Record
+from worker.images.store.content_store import ContentStore, DiskFull
+from worker.images.store.image import Image, ParsedImageConfig, assemble_image, parse_image_config
+from worker.images.store.index import ImageRecord
 
 # type, action, id and attributes of an event
 Events = Callable[[str, str, str, dict[str, str]], None]
@@ -27,12 +27,12 @@ AGAIN = "pull or load it again, or build it with --no-cache"
 log = logging.getLogger(__name__)
 
 
-class Catalog:
+class ImageCatalog:
     """The index of the image store, together with the configuration of each image."""
 
     def __init__(
         self,
-        store: Store,
+        store: ContentStore,
         build_cache: BuildCache,
         events: Events | None,
         on_use: Callable[[str], None],
@@ -41,7 +41,7 @@ class Catalog:
         self._build_cache = build_cache
         self._events = events
         self._on_use = on_use
-        self._details: dict[str, Details] = {}
+        self._details: dict[str, ParsedImageConfig] = {}
         self._unread: set[str] = set()  # ids of images whose configuration is lost
         self._writing = asyncio.Lock()
 
@@ -49,85 +49,91 @@ class Catalog:
         """Read the configurations of all images. Call it in a thread: it blocks."""
         self._details = {id: self._read(record) for id, record in self._store.index.images.items()}
 
-    def _read(self, record: Record) -> Details:
+    def _read(self, record: ImageRecord) -> ParsedImageConfig:
         """Return the image's configuration.
 
         If the configuration is lost, restore it from the build cache. If that is not possible,
         return an empty configuration, so that containers can still use the image.
         """
         try:
-            return details(self._store.read_blob(record.id), record.id)
+            return parse_image_config(self._store.read_blob(record.id), record.id)
         except (OSError, Invalid) as error:
-            if (step := self._build_cache.image(record.id)) is not None:  # the image was built here
+            if (
+                step := self._build_cache.find_by_image(record.id)
+            ) is not None:  # the image was built here
                 # If the disk is full or read-only, the next start of the daemon tries again.
                 with contextlib.suppress(DiskFull, OSError):
                     self._store.put_blob(step.config.encode())
                     log.warning(
                         "restored the configuration of image %s from the build cache: nothing is "
                         "missing",
-                        self.name(record),
+                        self.display_name(record),
                     )
-                return details(step.config.encode(), record.id)
+                return parse_image_config(step.config.encode(), record.id)
             log.warning(
                 "cannot read the configuration of image %s (%s); %s",
-                self.name(record),
+                self.display_name(record),
                 error,
                 AGAIN,
             )
             self._unread.add(record.id)
             layers = [layer.diff_id for layer in record.layers]
-            return details(json.dumps({"rootfs": {"diff_ids": layers}}).encode(), record.id)
+            return parse_image_config(
+                json.dumps({"rootfs": {"diff_ids": layers}}).encode(), record.id
+            )
 
-    def record(self, ref: str) -> Record:
+    def get_record(self, ref: str) -> ImageRecord:
         """Return the record of an image, or of a build step's result. Raises NotFound, Invalid."""
         try:
-            return tags.find(self._store.index, ref).record
+            return tags.find_image(self._store.index, ref).record
         except NotFound:
-            step = self._build_cache.image(ref)
+            step = self._build_cache.find_by_image(ref)
             if step is None:
                 raise
             return step.record
 
-    def is_damaged(self, record: Record) -> bool:
+    def is_damaged(self, record: ImageRecord) -> bool:
         """Whether the image has lost its configuration or a layer."""
-        return record.id in self._unread or bool(self._store.lacks(record))
+        return record.id in self._unread or bool(self._store.find_missing_layer(record))
 
-    def name(self, record: Record) -> str:
+    def display_name(self, record: ImageRecord) -> str:
         """Return a name of an image, or its id if it has none."""
-        return next(iter(tags.names_of(self._store.index.tags, record.id)), record.id)
+        return next(iter(tags.image_names(self._store.index.tags, record.id)), record.id)
 
-    def image(self, record: Record) -> Image:
+    def to_image(self, record: ImageRecord) -> Image:
         index = self._store.index
-        shown, digests = (tags.names_of(table, record.id) for table in (index.tags, index.digests))
-        return image(record, self.details(record), shown, digests)
+        shown, digests = (
+            tags.image_names(table, record.id) for table in (index.tags, index.digests)
+        )
+        return assemble_image(record, self.parsed_config(record), shown, digests)
 
-    def details(self, record: Record) -> Details:
+    def parsed_config(self, record: ImageRecord) -> ParsedImageConfig:
         """Return the contents of an image's configuration. Raises NotFound."""
         if record.id in self._details:
             return self._details[record.id]
-        step = self._build_cache.image(record.id)
+        step = self._build_cache.find_by_image(record.id)
         if step is None:
             raise NotFound(f"No such image: {record.id}", reason=Reason.IMAGE_MISSING)
-        return details(step.config.encode(), record.id)
+        return parse_image_config(step.config.encode(), record.id)
 
     async def add(
-        self, record: Record, named: Sequence[Reference], built: str | None = None
+        self, record: ImageRecord, named: Sequence[Reference], built: str | None = None
     ) -> None:
         """Add or update an image whose files are in the store, and give it the names `named`."""
         self._on_use(record.id)
-        with lost_files():
+        with translate_missing_files():
             raw = await read_in_thread(self._store.read_blob, record.id)
-        found = details(raw, named[0].familiar if named else record.id)
+        found = parse_image_config(raw, named[0].familiar_name if named else record.id)
         async with self._writing:
             # Set the details while this method has the lock. Otherwise, a `remove` that runs at the
             # same time could delete them again.
             self._details[record.id] = found
             self._unread.discard(record.id)
-            if tags.gives_new_tag(self._store.index, record, named):
+            if tags.adds_new_tag(self._store.index, record, named):
                 record = msgspec.structs.replace(record, tagged=time.time())
-            index = tags.added(self._store.index, record, named, built)
+            index = tags.add_image(self._store.index, record, named, built)
             if index != self._store.index:
-                await run_in_thread_shielded(self._store.save, index)
+                await run_in_thread_shielded(self._store.save_index, index)
 
     async def remove(
         self,
@@ -136,20 +142,20 @@ class Catalog:
         in_use: Callable[[str], Sequence[str]],
         running: Callable[[str], bool],
         pulled_only: bool,
-    ) -> tuple[str, tags.Removal]:
-        """Change the index for `Images.remove`. Return the image's id, and what was removed."""
+    ) -> tuple[str, tags.UntagResult]:
+        """Change the index for `ImageService.remove`. Return the image id, and what was removed."""
         async with self._writing:
             before = self._store.index
-            found = tags.find(before, ref)
+            found = tags.find_image(before, ref)
             image = found.record.id
             if pulled_only and not found.record.pulled:
-                raise Conflict(f"image {self.name(found.record)} cannot be pulled again")
-            removal = tags.removed(before, found, in_use(image), force, running(image))
+                raise Conflict(f"image {self.display_name(found.record)} cannot be pulled again")
+            removal = tags.untag_image(before, found, in_use(image), force, running(image))
             # Replace the index before it is written to disk, so that nobody begins to use the image
             # meanwhile.
             self._store.index = removal.index
             try:
-                await run_in_thread_shielded(self._store.save_removal, removal.index)
+                await run_in_thread_shielded(self._store.save_smaller_index, removal.index)
             except (ShoalError, OSError):
                 self._store.index = before
                 raise
@@ -157,7 +163,7 @@ class Catalog:
                 self._details.pop(found.record.id, None)
         return image, removal
 
-    def publish(self, action: str, actor: str, attributes: dict[str, str]) -> None:
+    def publish_event(self, action: str, actor: str, attributes: dict[str, str]) -> None:
         """Publish an event.
 
         If `actor` is the id or name of an existing image, the event contains the image's labels, so
@@ -167,12 +173,14 @@ class Catalog:
             return
         labels = None
         with contextlib.suppress(NotFound):
-            labels = self.details(tags.find(self._store.index, actor).record).config.labels
+            labels = self.parsed_config(
+                tags.find_image(self._store.index, actor).record
+            ).config.labels
         self._events("image", action, actor, {**(labels or {}), **attributes})
 
 
 @contextlib.contextmanager
-def lost_files() -> Iterator[None]:
+def translate_missing_files() -> Iterator[None]:
     """Turn the error for a lost file of an image into an error that says what to do."""
     try:
         yield

@@ -9,31 +9,31 @@ from typing import Any
 import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import DaemonConfig, Proxies
-from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse, with_tag
+from common.config import DaemonConfig, ProxyConfig
+from common.docker.image_reference import SHARED_HOST, Reference, is_shared_image, parse, with_tag
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.image import RegistryAuth
 from common.protocol.layer_peers import ImagePeer
-from worker.images.catalog import AGAIN, Catalog, Events, lost_files
-from worker.images.image_archives import ImageArchives
-from worker.images.registry.layer_fetcher import Ask, Peers
+from worker.images.catalog import AGAIN, Events, ImageCatalog, translate_missing_files
+from worker.images.load_and_save import ImageArchives
+from worker.images.registry.digest_resolver import ImageResolver, ResolvedImage, declared_volumes
+from worker.images.registry.peer_layer_fetcher import Ask, LayerPeers
 from worker.images.registry.pull import Puller
 from worker.images.registry.push import Pusher
-from worker.images.registry.registry_pool import Registries
+from worker.images.registry.registry_pool import RegistryPool
 from worker.images.registry.repository import ImageSource
-from worker.images.registry.resolve import Resolved, Resolver, declared_volumes
 from worker.images.registry.search import SearchResult
-from worker.images.shared_source import SharedSource
-from worker.images.shared_store import SharedStore
-from worker.images.store import archives, several_platforms, tags
+from worker.images.shared_image_source import SharedImageSource
+from worker.images.shared_image_store import SharedImageStore
+from worker.images.store import archive_formats, multi_platform, tags
 from worker.images.store import manifest as manifests
 from worker.images.store.build_cache import BuildCache
-from worker.images.store.content_store import DiskFull, Store
-from worker.images.store.history import history
+from worker.images.store.content_store import ContentStore, DiskFull
+from worker.images.store.history import parse_history
 from worker.images.store.image import Image
-from worker.images.store.index import Layer, Record
+from worker.images.store.index import ImageRecord, Layer
 from worker.images.store.ingest import ImageIngest
-from worker.images.store.layer_store import Layers
+from worker.images.store.layer_store import LayerStore
 from worker.images.store.singleflight import Report
 
 Rows = list[dict[str, str]]
@@ -43,26 +43,28 @@ _EMPTY = "empty"  # directory that serves as the only layer of an image without 
 _ANONYMOUS_S = 5.0  # how long a pull with a login waits to learn whether the image is public
 
 
-class Images:
+class ImageService:
     """All images of a node. Its methods may run concurrently on one event loop.
 
     `events` is called with ("image", action, id or name, attributes) for each event.
     """
 
     def __init__(self, config: DaemonConfig, events: Events | None = None) -> None:
-        self._registries = Registries(config)
-        self._store = Store(config.state_dir / "images")
-        self._layers = Layers(self._store)
-        self.shared = SharedStore(self._store)
+        self._registries = RegistryPool(config)
+        self._store = ContentStore(config.state_dir / "images")
+        self._layers = LayerStore(self._store)
+        self.shared = SharedImageStore(self._store)
         # How to reach the other managers, which keep the shared images; None outside a cluster.
         self.managers: tuple[Callable[[], Sequence[ImagePeer]], Ask] | None = None
-        self._puller = Puller(self._store, self._layers, self.shared.blob)
+        self._puller = Puller(self._store, self._layers, self.shared.blob_path)
         self._pusher = Pusher(self._store)
-        self._resolver = Resolver()
+        self._resolver = ImageResolver()
         self.incoming = ImageIngest(self._store, self._layers)
-        self.build_cache = BuildCache(self._store.directory / "steps", self._store.sync)
-        self._store.others = lambda: self.build_cache.needed
-        self._catalog = Catalog(self._store, self.build_cache, events, lambda id: self.on_use(id))
+        self.build_cache = BuildCache(self._store.directory / "steps", self._store.sync_to_disk)
+        self._store.others = lambda: self.build_cache.referenced_images
+        self._catalog = ImageCatalog(
+            self._store, self.build_cache, events, lambda id: self.on_use(id)
+        )
         self.archives = ImageArchives(self._store, self._catalog, self.incoming)
         # Called with the id of an image that was added or named, or that a container will use.
         self.on_use: Callable[[str], None] = _nothing
@@ -85,7 +87,7 @@ class Images:
         await self._registries.close()
 
     @property
-    def proxies(self) -> Proxies:
+    def http_proxies(self) -> ProxyConfig:
         """The proxies through which this node reaches web servers."""
         return self._registries.proxies
 
@@ -94,13 +96,15 @@ class Images:
         """The directory with the images of this node."""
         return self._store.directory
 
-    def records(self) -> dict[str, Record]:
+    def records(self) -> dict[str, ImageRecord]:
         """Return the store's records of all images, by id."""
         return dict(self._store.index.images)
 
-    def cached_layers(self) -> frozenset[str]:
+    def build_cache_layers(self) -> frozenset[str]:
         """Return the diff ids of the layers that the build cache or a running build needs."""
-        return frozenset(layer.diff_id for each in self.build_cache.needed for layer in each.layers)
+        return frozenset(
+            layer.diff_id for each in self.build_cache.referenced_images for layer in each.layers
+        )
 
     def get(self, ref: str) -> Image:
         """Return an image by its name, digest, id or the beginning of its id.
@@ -111,23 +115,23 @@ class Images:
         NotFound, too, so that clients pull the image again. Raises Invalid if the ids of several
         images begin with `ref`.
         """
-        record = self.record(ref)
+        record = self.get_record(ref)
         is_damaged = self._catalog.is_damaged(record)
         if is_damaged and not record.id.startswith(f"sha256:{ref.removeprefix('sha256:')}"):
             raise NotFound(f"image {ref} is damaged; {AGAIN}")
-        return self._catalog.image(record)
+        return self._catalog.to_image(record)
 
-    def record(self, ref: str) -> Record:
+    def get_record(self, ref: str) -> ImageRecord:
         """Return the store's record of an image, found as in `get`. Raises NotFound, Invalid."""
-        return self._catalog.record(ref)
+        return self._catalog.get_record(ref)
 
-    def has_name(self, ref: str) -> bool:
+    def has_repo_digest(self, ref: str) -> bool:
         """Whether an image got this name with a digest here. The digest alone is not enough."""
-        return parse(ref).key in self._store.index.digests
+        return parse(ref).full_name in self._store.index.digests
 
     def list(self) -> list[Image]:
         """Return all images, newest first."""
-        found = [self._catalog.image(record) for record in self._store.index.images.values()]
+        found = [self._catalog.to_image(record) for record in self._store.index.images.values()]
         return sorted(found, key=lambda one: (one.created, one.id), reverse=True)
 
     def history(self, ref: str) -> History:
@@ -135,9 +139,9 @@ class Images:
 
         Raises NotFound, Invalid.
         """
-        record = self.record(ref)
+        record = self.get_record(ref)
         sizes = [self._store.layer_size(layer.diff_id) for layer in record.layers]
-        return history(self._catalog.details(record).raw, sizes)
+        return parse_history(self._catalog.parsed_config(record).raw, sizes)
 
     def layer_sizes(self, *, packed: bool = True) -> dict[str, int]:
         """Return the disk space of all images' layers in bytes, by diff id.
@@ -146,7 +150,7 @@ class Images:
         build cache needs are left out.
         """
         index = self._store.index
-        sizes = {diff_id: self._store.layer_size(diff_id) for diff_id in index.layers}
+        sizes = {diff_id: self._store.layer_size(diff_id) for diff_id in index.referenced_layers}
         if not packed:
             return sizes
         blobs = {layer.blob: layer for each in index.images.values() for layer in each.layers}
@@ -167,22 +171,23 @@ class Images:
 
         Raises NotFound.
         """
-        record = self.record(image_id)
-        if lost := self._store.lacks(record):
+        record = self.get_record(image_id)
+        if lost := self._store.find_missing_layer(record):
             raise NotFound(
-                f"image {self._catalog.name(record)} has lost its layer {lost[7:19]}; {AGAIN}"
+                f"image {self._catalog.display_name(record)} has lost its layer {lost[7:19]}; "
+                f"{AGAIN}"
             )
         self.on_use(record.id)  # the container may be gone before the cleaner's next check
-        return self.directories(record.layers)
+        return self.layer_directories(record.layers)
 
-    def directories(self, layers: Sequence[Layer]) -> tuple[Path, ...]:
+    def layer_directories(self, layers: Sequence[Layer]) -> tuple[Path, ...]:
         """Return the directories of the unpacked `layers`, topmost first.
 
         In `layers`, the lowest layer is the first.
         """
         # overlayfs refuses a layer that occurs twice; the upper copy hides the lower one anyway
         ids = dict.fromkeys(layer.diff_id for layer in reversed(layers))
-        found = tuple(self._store.layer(diff_id) / "fs" for diff_id in ids)
+        found = tuple(self._store.layer_path(diff_id) / "fs" for diff_id in ids)
         return found or (self._store.directory / _EMPTY,)
 
     async def pull(
@@ -191,7 +196,7 @@ class Images:
         auth: RegistryAuth | None = None,
         platform: str = "",
         progress: Report | None = None,
-        peers: Peers | None = None,
+        peers: LayerPeers | None = None,
         user: str = "",
         *,
         for_build: bool = False,
@@ -199,17 +204,17 @@ class Images:
         """Pull an image from its registry.
 
         Layers are downloaded from other nodes (`peers`) if possible. `progress` is called with
-        Docker's JSON messages. `user` owns the login `auth`; see `Record.users`. Raises NotFound
-        (also for "access denied"), Forbidden, Unavailable, Invalid.
+        Docker's JSON messages. `user` owns the login `auth`; see `ImageRecord.users`. Raises
+        NotFound (also for "access denied"), Forbidden, Unavailable, Invalid.
 
         With `for_build`, an image for another platform gets no name. Tasks and later builds would
         otherwise get it in place of the one for this machine.
         """
-        reference, wanted = parse(ref), manifests.platform(platform)
+        reference, wanted = parse(ref), manifests.parse_platform(platform)
         report = progress or _nothing
-        async with self.incoming.keeping_files():
+        async with self.incoming.pause_gc():
             repository = await self._source(reference, auth, peers)
-            if is_shared(ref) and self.shared.blob(reference.digest).exists():
+            if is_shared_image(ref) and self.shared.blob_path(reference.digest).exists():
                 peers = None  # this manager has the layers itself
             try:
                 pulled = await self._puller.pull(repository, reference, wanted, report, peers)
@@ -218,24 +223,25 @@ class Images:
                 raise
             by_digest = reference.with_digest(pulled.digest)
             named = [by_digest] if reference.digest else [reference, by_digest]
-            if for_build and wanted != manifests.platform():
+            if for_build and wanted != manifests.parse_platform():
                 named = []
-            elif wanted != manifests.platform() and self.has_name(by_digest.key):
+            elif wanted != manifests.parse_platform() and self.has_repo_digest(by_digest.full_name):
                 # Tasks find their image by the digest of the index, so that name stays with the
                 # image that has it. The one for another platform gets its manifest's digest.
                 named = [named[0], reference.with_digest(pulled.record.manifests[0])]
             users = await self._users(pulled.record.id, by_digest, auth, user)
-            before = self._store.index.tags.get(reference.key)
+            before = self._store.index.tags.get(reference.full_name)
             await self._catalog.add(
                 msgspec.structs.replace(pulled.record, pulled=True, users=users), named
             )
-            pulled_image = self._catalog.image(self._store.index.images[pulled.record.id])
+            pulled_image = self._catalog.to_image(self._store.index.images[pulled.record.id])
         report({"status": f"Digest: {pulled.digest}"})
-        if platform and not pulled_image.platform.suits(wanted):
+        if platform and not pulled_image.platform.matches(wanted):
             # If the name stands for a single image, the registry returns this image, whatever
             # platform was requested.
             warning = (
-                f"WARNING: image with reference {reference.familiar} was found but does not match "
+                f"WARNING: image with reference {reference.familiar_name} was found but does "
+                "not match "
                 f"the specified platform: wanted {wanted}, actual: {pulled_image.platform}"
             )
             report({"status": warning})
@@ -243,8 +249,10 @@ class Images:
             before == pulled.record.id or bool(reference.digest) or not named
         )
         word = "Image is up to date" if same else "Downloaded newer image"
-        report({"status": f"Status: {word} for {reference.familiar}"})
-        self._catalog.publish("pull", reference.familiar, {"name": reference.familiar_repository})
+        report({"status": f"Status: {word} for {reference.familiar_name}"})
+        self._catalog.publish_event(
+            "pull", reference.familiar_name, {"name": reference.familiar_repository}
+        )
         return pulled_image
 
     async def _users(
@@ -254,27 +262,29 @@ class Images:
         known = self._store.index.images.get(image_id)
         if source.host == SHARED_HOST:  # no registry was asked
             return known.users if known is not None else None
-        if auth is None or auth.empty:
+        if auth is None or auth.is_empty:
             return None
         if known is None:  # clients send their login for public images, too
             with contextlib.suppress(ShoalError, TimeoutError):
                 async with asyncio.timeout(_ANONYMOUS_S):
-                    await self.digest(source)
+                    await self.remote_digest(source)
                 return None
         return (user,) if user else ()
 
-    async def admit(
+    async def record_pull_access(
         self, image_id: str, source: Reference, auth: RegistryAuth | None, user: str
     ) -> None:
         """Note that the registry has confirmed `source`, a digest of the image, for `auth`.
 
         Raises NotFound, Unavailable.
         """
-        async with self.incoming.keeping_files():
+        async with self.incoming.pause_gc():
             users = await self._users(image_id, source, auth, user)
-            await self._catalog.add(msgspec.structs.replace(self.record(image_id), users=users), ())
+            await self._catalog.add(
+                msgspec.structs.replace(self.get_record(image_id), users=users), ()
+            )
 
-    async def pull_all(
+    async def pull_all_tags(
         self,
         name: str,
         auth: RegistryAuth | None = None,
@@ -286,12 +296,12 @@ class Images:
         Raises the errors of `pull`.
         """
         reference = parse(name)
-        repository = await self._registries.repository(reference, auth)
+        repository = await self._registries.open_repository(reference, auth)
         for tag in await repository.tags():
             await self.pull(f"{reference.repository}:{tag}", auth, platform, progress)
 
-    def offer(self, digest: str, offset: int, *, whole: bool) -> AsyncGenerator[bytes, None]:
-        """Yield a layer for another node. See `Offers.read`."""
+    def serve_layer(self, digest: str, offset: int, *, whole: bool) -> AsyncGenerator[bytes, None]:
+        """Yield a layer for another node. See `PeerLayerServer.read`."""
         return self._puller.offers.read(digest, offset, whole=whole)
 
     async def push(
@@ -307,29 +317,32 @@ class Images:
         repository. `progress` is called with Docker's JSON messages. Raises NotFound, Unauthorized,
         Forbidden, Invalid, Unavailable.
         """
-        references, report = tags.pushed(self._store.index, repository, tag), progress or _nothing
+        references, report = (
+            tags.tags_to_push(self._store.index, repository, tag),
+            progress or _nothing,
+        )
         first = references[0]
         report({"status": f"The push refers to repository [{first.repository}]"})
-        upload = await self._registries.upload(first, auth)
+        upload = await self._registries.open_uploader(first, auth)
         for reference in references:
-            async with self.incoming.keeping_files():
-                record = tags.find(self._store.index, reference.key).record
-                with lost_files():
+            async with self.incoming.pause_gc():
+                record = tags.find_image(self._store.index, reference.full_name).record
+                with translate_missing_files():
                     index = await self._pusher.push_index(upload, reference, record, report)
                     if index:
                         await self._catalog.add(record, [reference.with_digest(index)])
-                        self._catalog.publish(
-                            "push", reference.familiar, {"name": reference.familiar_repository}
+                        self._catalog.publish_event(
+                            "push", reference.familiar_name, {"name": reference.familiar_repository}
                         )
                         continue
-                    packed = await self._pusher.packed(record, report)
+                    packed = await self._pusher.compress_layers(record, report)
                     if packed != record:
                         # Save the compressed layers now, so that a repeated push can use them.
                         await self._catalog.add(packed, ())
                     there, digest = await self._pusher.push(upload, reference, packed, report)
                 await self._catalog.add(there, [reference.with_digest(digest)])
-            self._catalog.publish(
-                "push", reference.familiar, {"name": reference.familiar_repository}
+            self._catalog.publish_event(
+                "push", reference.familiar_name, {"name": reference.familiar_repository}
             )
 
     async def login(self, auth: RegistryAuth) -> str:
@@ -346,7 +359,7 @@ class Images:
         """
         return await self._registries.search(term, limit, auth)
 
-    async def resolve(self, ref: str, auth: RegistryAuth | None = None) -> Resolved:
+    async def resolve(self, ref: str, auth: RegistryAuth | None = None) -> ResolvedImage:
         """Return the image to which a name refers in its registry now, without pulling it.
 
         Raises NotFound, Forbidden, Unavailable, Invalid.
@@ -360,114 +373,129 @@ class Images:
         return await declared_volumes(await self._source(reference, auth), reference)
 
     async def _source(
-        self, reference: Reference, auth: RegistryAuth | None, peers: Peers | None = None
+        self, reference: Reference, auth: RegistryAuth | None, peers: LayerPeers | None = None
     ) -> ImageSource:
         if reference.host != SHARED_HOST or not reference.digest:
-            return await self._registries.repository(reference, auth)
+            return await self._registries.open_repository(reference, auth)
         if self.managers is None:
-            raise NotFound(f"{reference.familiar} is an image of a cluster; this node is in none")
+            raise NotFound(
+                f"{reference.familiar_name} is an image of a cluster; this node is in none"
+            )
         managers, ask = self.managers
-        nodes = {node.node_id: node for node in (*managers(), *(peers.holders if peers else ()))}
+        nodes = {
+            node.node_id: node for node in (*managers(), *(peers.nodes_with_image if peers else ()))
+        }
         return self.shared_source(reference, [*nodes.values()], ask)
 
     def shared_source(self, name: Reference, nodes: Sequence[ImagePeer], ask: Ask) -> ImageSource:
         """Return a source that reads a shared image from this node, or else from `nodes`."""
-        return SharedSource(reference=name, nodes=nodes, ask=ask, local=self.shared.local)
+        return SharedImageSource(
+            reference=name, nodes=nodes, ask=ask, local=self.shared.find_local_blob
+        )
 
-    async def name_shared(self, refs: Sequence[str], name: Reference) -> Reference:
+    async def write_shared_manifest(self, refs: Sequence[str], name: Reference) -> Reference:
         """Write the manifest of an image, or an index of several. Return `name` with its digest.
 
         The name of an image that was built for several platforms stands for all of them. Raises
         NotFound, Invalid, Unavailable.
         """
-        async with self.incoming.keeping_files():
-            records = [self.record(self.get(ref).id) for ref in refs]
-            with lost_files():
+        async with self.incoming.pause_gc():
+            records = [self.get_record(self.get(ref).id) for ref in refs]
+            with translate_missing_files():
                 if len(refs) == 1 and refs[0] != records[0].id:
                     known = await read_in_thread(
-                        several_platforms.members, self._store, records[0], self._key(refs[0])
+                        multi_platform.read_index, self._store, records[0], self._key(refs[0])
                     )
                     records = [record for record, _ in known[1]] if known else records
                 if len(records) == 1:
-                    data = await run_in_thread_shielded(archives.manifest_of, self._store, *records)
+                    data = await run_in_thread_shielded(
+                        archive_formats.build_manifest, self._store, *records
+                    )
                     digest = await run_in_thread_shielded(self._store.put_blob, data)
                     found = [(msgspec.structs.replace(records[0], manifests=(digest,)), digest)]
                 else:
                     found, digest = await run_in_thread_shielded(
-                        several_platforms.join, self._store, records
+                        multi_platform.write_index, self._store, records
                     )
             for number, (record, _) in reversed([*enumerate(found)]):
-                # Each platform's image gets a name, by which `forget_shared` finds it.
+                # Each platform's image gets a name, by which `remove_shared` finds it.
                 own = Reference(host=name.host, path=f"{name.path}/{number}") if number else name
                 await self._catalog.add(record, [own.with_digest(digest)])
         return name.with_digest(digest)
 
-    async def forget_shared(
+    async def remove_shared(
         self, digests: Sequence[str], in_use: Callable[[str], Sequence[str]]
     ) -> None:
         """Remove the shared names with `digests`, and images that have no other name."""
         for key in [*self._store.index.digests]:
-            if is_shared(key) and key.partition("@")[2] in digests:
+            if is_shared_image(key) and key.partition("@")[2] in digests:
                 with contextlib.suppress(NotFound, Conflict):
                     await self.remove(key, False, in_use)
 
-    async def digest(self, tag: Reference, auth: RegistryAuth | None = None) -> str:
+    async def remote_digest(self, tag: Reference, auth: RegistryAuth | None = None) -> str:
         """Return the digest that a tag has in its registry now. Raises the errors of `resolve`."""
-        repository = await self._registries.repository(tag, auth)
-        return await repository.digest(tag.target) or (await repository.manifest(tag.target))[0]
+        repository = await self._registries.open_repository(tag, auth)
+        return (
+            await repository.resolve_digest(tag.digest_or_tag)
+            or (await repository.manifest(tag.digest_or_tag))[0]
+        )
 
     async def tag(self, ref: str, repo: str, tag: str = "") -> None:
         """Give an image an additional name. Raises NotFound, Invalid, Unavailable."""
         name = with_tag(repo, tag)
-        await self.keep(ref, [name], self._store.index.built.get(self._key(ref)))
+        await self.add_tags(ref, [name], self._store.index.built.get(self._key(ref)))
 
-    async def keep(self, ref: str, named: Sequence[Reference], built: str | None = "") -> None:
+    async def add_tags(self, ref: str, named: Sequence[Reference], built: str | None = "") -> None:
         """Give an image additional names; by default, as a build for one platform (`Index.built`).
 
         If `ref` is only the result of a build step, this result becomes an image. Raises NotFound,
         Invalid, Unavailable.
         """
         # Keep the image's files, even if another request removes the image now.
-        async with self.incoming.keeping_files():
+        async with self.incoming.pause_gc():
             # Perhaps no registry has the new name, so do not count the image as pulled.
-            record = msgspec.structs.replace(self.record(ref), pulled=False)
+            record = msgspec.structs.replace(self.get_record(ref), pulled=False)
             new = record.id not in self._store.index.images
             if new:
                 await run_in_thread_shielded(
-                    self._store.put_blob, self._catalog.details(record).raw
+                    self._store.put_blob, self._catalog.parsed_config(record).raw
                 )
             await self._catalog.add(record, named, built)
         if new:
-            self._catalog.publish("create", record.id, {"name": record.id})
+            self._catalog.publish_event("create", record.id, {"name": record.id})
         for name in named:
-            self._catalog.publish("tag", record.id, {"name": name.familiar})
+            self._catalog.publish_event("tag", record.id, {"name": name.familiar_name})
 
-    async def join(self, images: Sequence[str], named: Sequence[Reference]) -> str:
+    async def tag_multi_platform(self, images: Sequence[str], named: Sequence[Reference]) -> str:
         """Give the same names to the images that one build created for several platforms.
 
         On this node, the names then stand for the image that suits this machine best. This method
         returns the id of that image. If one of the names is pushed, the images for all platforms
         are pushed. Raises NotFound, Unavailable.
         """
-        async with self.incoming.keeping_files():
-            packed = [await self._pusher.packed(self.record(id), _nothing) for id in images]
-            found, index = await run_in_thread_shielded(several_platforms.join, self._store, packed)
+        async with self.incoming.pause_gc():
+            packed = [
+                await self._pusher.compress_layers(self.get_record(id), _nothing) for id in images
+            ]
+            found, index = await run_in_thread_shielded(
+                multi_platform.write_index, self._store, packed
+            )
             for number, (record, digest) in enumerate(found):
                 digests = [name.with_digest(digest) for name in named]
                 # With a digest, the tagged image would seem to be in the registry, and tasks would
                 # run whatever the tag means there.
                 await self._catalog.add(record, digests if number else named, index)
         for name in named:
-            self._catalog.publish("tag", found[0][0].id, {"name": name.familiar})
+            self._catalog.publish_event("tag", found[0][0].id, {"name": name.familiar_name})
         return found[0][0].id
 
     def _key(self, ref: str) -> str:
         """Return the key of the name `ref`, or "" for the id of an image or of a build step."""
         with contextlib.suppress(NotFound):
-            return tags.find(self._store.index, ref).key
+            return tags.find_image(self._store.index, ref).key
         return ""
 
-    async def tagged_platforms(self) -> set[str]:
+    async def multi_platform_image_ids(self) -> set[str]:
         """Return the ids of all images that a push of a multi-platform tag would send.
 
         Only one of them has the tag. Tags that were only pulled do not count.
@@ -475,7 +503,7 @@ class Images:
         index, ids = self._store.index, set[str]()
         for key, id in index.tags.items():
             if (record := index.images[id]).manifests and not record.pulled:
-                found = await read_in_thread(several_platforms.members, self._store, record, key)
+                found = await read_in_thread(multi_platform.read_index, self._store, record, key)
                 ids.update(member.id for member, _ in (found[1] if found else ()))
         return ids
 
@@ -503,19 +531,19 @@ class Images:
         image_id, removal = await self._catalog.remove(ref, force, in_use, running, pulled_only)
         gone = [{"Untagged": name} for name in removal.untagged]
         for name in removal.untagged:
-            self._catalog.publish("untag", image_id, {"name": name})
+            self._catalog.publish_event("untag", image_id, {"name": name})
         if removal.deleted:
             gone.append({"Deleted": image_id})
-            self._catalog.publish("delete", image_id, {})
-            await self.incoming.tidy()
+            self._catalog.publish_event("delete", image_id, {})
+            await self.incoming.collect_garbage()
         return gone
 
     def _open(self) -> None:
         self._store.open()
-        self.build_cache.open(self._store.whole)
-        if self._store.is_in_doubt() or self.build_cache.unread:
-            self._store.keep_all()
-        self._store.collect()
+        self.build_cache.open(self._store.has_all_layers)
+        if self._store.is_index_unreliable() or self.build_cache.unread:
+            self._store.retain_unreferenced()
+        self._store.collect_garbage()
         self._store.empty_trash()
         (self._store.directory / _EMPTY).mkdir(exist_ok=True)
         self._catalog.open()

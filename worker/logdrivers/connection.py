@@ -15,7 +15,7 @@ from collections.abc import Callable
 from common.asyncio_tasks import read_in_thread
 from common.backoff import Backoff
 from common.crypto.tls import public_client_context
-from common.errors import describe
+from common.errors import describe_error
 from common.wire import transports
 from worker.logdrivers.driver import TLS, Endpoint
 
@@ -28,7 +28,7 @@ _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.5, 30.0
 _log = logging.getLogger(__name__)
 
 
-class Connection:
+class LogServerConnection:
     """A connection to a log server, which is opened when it is needed.
 
     `name` is the name of the container whose log is sent. `report` gets the error of each attempt
@@ -79,10 +79,10 @@ class Connection:
                 "log of %s: cannot send to %s: %s; the lines wait on this node until it works",
                 self._name,
                 self._endpoint,
-                describe(error),
+                describe_error(error),
             )
         self._is_away = True
-        await asyncio.sleep(self._backoff.next_s())
+        await asyncio.sleep(self._backoff.next_delay_s())
 
     def _sent(self) -> None:
         if self._is_away:
@@ -107,7 +107,7 @@ class Connection:
                 transports.abort(writer.transport)
 
     async def _send(self, packets: list[bytes]) -> None:
-        if self._endpoint.datagrams:
+        if self._endpoint.is_datagram:
             if self._socket is None:
                 async with asyncio.timeout(_CONNECT_S):
                     self._socket = await _datagrams(self._endpoint)

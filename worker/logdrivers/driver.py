@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from common.errors import Invalid
-from common.printable import printable
-from worker.logdrivers.message import NOBODY, Message, Source
+from common.redaction import redact_credentials
+from worker.logdrivers.message import NOBODY, ContainerInfo, Message
 
 
 class TLS(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         return f"{self.scheme}://{self.path or f'{host}:{self.port}'}"
 
     @property
-    def datagrams(self) -> bool:
+    def is_datagram(self) -> bool:
         return self.scheme in ("udp", "unixgram")
 
 
@@ -59,7 +59,7 @@ class Driver(msgspec.Struct, frozen=True):
     answer: Callable[[bytes], bytes] | None = None
 
 
-def load(name: str, options: Mapping[str, str], source: Source = NOBODY) -> Driver:
+def load(name: str, options: Mapping[str, str], source: ContainerInfo = NOBODY) -> Driver:
     """Return the driver `name` with its `options`.
 
     Raises Invalid for unknown options and wrong values, and NotSupported for values that Docker
@@ -72,13 +72,13 @@ def load(name: str, options: Mapping[str, str], source: Source = NOBODY) -> Driv
     return cast(Driver, module.driver(options, source))
 
 
-def endpoint(option: str, text: str, schemes: tuple[str, ...], port: int = 0) -> Endpoint:
+def parse_endpoint(option: str, text: str, schemes: tuple[str, ...], port: int = 0) -> Endpoint:
     """Read an address such as tcp://HOST:PORT or unix:///PATH.
 
     `port` is the default port. If it is 0, an address with HOST must contain a port. Raises
     Invalid.
     """
-    shown = printable(text) if "://" in text else text.rpartition("@")[2]
+    shown = redact_credentials(text) if "://" in text else text.rpartition("@")[2]
     wrong = Invalid(
         f"log option {option} = {shown!r} is not an address such as {schemes[0]}://HOST:PORT; "
         f"it may begin with {', '.join(schemes)}"
@@ -100,7 +100,7 @@ def endpoint(option: str, text: str, schemes: tuple[str, ...], port: int = 0) ->
     return Endpoint(found.scheme, path=found.path) if local else found
 
 
-def choice(options: Mapping[str, str], option: str, values: tuple[str, ...]) -> str:
+def parse_choice_option(options: Mapping[str, str], option: str, values: tuple[str, ...]) -> str:
     """Return the value of an option that must be one of `values`. The first one is the default.
 
     Raises Invalid.

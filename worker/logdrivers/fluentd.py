@@ -9,9 +9,9 @@ from collections.abc import Mapping
 import msgspec
 
 from common.errors import NotSupported
-from worker.logdrivers.driver import TLS, Driver, endpoint
-from worker.logdrivers.flags import flag
-from worker.logdrivers.message import Message, Source
+from worker.logdrivers.bool_options import parse_bool_option
+from worker.logdrivers.driver import TLS, Driver, parse_endpoint
+from worker.logdrivers.message import ContainerInfo, Message
 from worker.runtime.logfile import STDERR
 
 OPTIONS = {
@@ -38,19 +38,20 @@ _ID = 12  # length of an event's id, which the server returns to confirm the eve
 _ACK = msgspec.msgpack.encode({"ack": "0" * _ID})[:-_ID]
 
 
-def driver(options: Mapping[str, str], source: Source) -> Driver:
+def driver(options: Mapping[str, str], source: ContainerInfo) -> Driver:
     """Return the driver for these options. Raises Invalid, NotSupported."""
     address = options.get("fluentd-address", "") or "127.0.0.1:24224"
     url = address if "://" in address else f"tcp://{address}"
-    place = endpoint("fluentd-address", url.replace("://:", "://127.0.0.1:"), _SCHEMES, 24224)
+    place = parse_endpoint("fluentd-address", url.replace("://:", "://127.0.0.1:"), _SCHEMES, 24224)
     if place.scheme == "tls":
         place = msgspec.structs.replace(place, scheme="tcp", tls=TLS())
-    if options.get("fluentd-async") and not flag(options, "fluentd-async"):
+    if options.get("fluentd-async") and not parse_bool_option(options, "fluentd-async"):
         raise NotSupported(
             "log option fluentd-async = false: a container never waits for the server; leave it out"
         )
     precise, confirmed = (
-        flag(options, name) for name in ("fluentd-sub-second-precision", "fluentd-request-ack")
+        parse_bool_option(options, name)
+        for name in ("fluentd-sub-second-precision", "fluentd-request-ack")
     )
     always = {"container_id": source.id, "container_name": f"/{source.name}"}
     pack, numbers = msgspec.msgpack.Encoder().encode, itertools.count()

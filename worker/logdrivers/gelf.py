@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from common.errors import Invalid
-from worker.logdrivers.driver import Driver, choice, endpoint
-from worker.logdrivers.message import Message, Source
+from worker.logdrivers.driver import Driver, parse_choice_option, parse_endpoint
+from worker.logdrivers.message import ContainerInfo, Message
 
 OPTIONS = {"gelf-address", "gelf-compression-type", "gelf-compression-level"}
 NOT_HERE = dict.fromkeys(
@@ -22,7 +22,9 @@ _MAGIC = b"\x1e\x0f"
 
 
 def driver(
-    options: Mapping[str, str], source: Source, new_id: Callable[[], bytes] = lambda: os.urandom(8)
+    options: Mapping[str, str],
+    source: ContainerInfo,
+    new_id: Callable[[], bytes] = lambda: os.urandom(8),
 ) -> Driver:
     """Return the driver for these options. Raises Invalid.
 
@@ -30,8 +32,8 @@ def driver(
     """
     if not options.get("gelf-address"):
         raise Invalid("log option gelf-address is needed, such as udp://HOST:12201")
-    place = endpoint("gelf-address", options["gelf-address"], ("udp", "tcp"))
-    if not place.datagrams and (wrong := sorted(set(options) - {"gelf-address"})):
+    place = parse_endpoint("gelf-address", options["gelf-address"], ("udp", "tcp"))
+    if not place.is_datagram and (wrong := sorted(set(options) - {"gelf-address"})):
         raise Invalid(f"log option {wrong[0]} is only for gelf-address=udp://…")
     compress = _compression(options)
     always = {
@@ -57,13 +59,13 @@ def driver(
             "level": message.severity,
         }
         data = msgspec.json.encode(event)
-        return _chunks(compress(data), new_id) if place.datagrams else (data + b"\0",)
+        return _chunks(compress(data), new_id) if place.is_datagram else (data + b"\0",)
 
     return Driver(place, encode)
 
 
 def _compression(options: Mapping[str, str]) -> Callable[[bytes], bytes]:
-    kind = choice(options, "gelf-compression-type", ("gzip", "zlib", "none"))
+    kind = parse_choice_option(options, "gelf-compression-type", ("gzip", "zlib", "none"))
     text = options.get("gelf-compression-level", "") or "1"
     if text not in {str(level) for level in range(-1, 10)}:
         raise Invalid(f"log option gelf-compression-level = {text!r} is not from -1 to 9")

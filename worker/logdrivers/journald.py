@@ -5,14 +5,14 @@ import re
 from collections.abc import Mapping
 
 from worker.logdrivers.driver import Driver, Endpoint
-from worker.logdrivers.message import Message, Source
+from worker.logdrivers.message import ContainerInfo, Message
 
 OPTIONS: set[str] = set()
 _SOCKET = "/run/systemd/journal/socket"
 _OTHERS = re.compile(r"[^A-Z0-9]")
 
 
-def driver(options: Mapping[str, str], source: Source) -> Driver:
+def driver(options: Mapping[str, str], source: ContainerInfo) -> Driver:
     always = b"".join(
         _field(name, value.encode())
         for name, value in {

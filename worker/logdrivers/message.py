@@ -12,7 +12,7 @@ from worker.runtime.logfile import STDERR, Frame
 LONGEST = 16 << 10
 
 
-class Source(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The container from which a log comes.
 
     `extra` has the labels and variables that the container's log options select.
@@ -29,10 +29,10 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     hostname: str = ""  # host name of the node
 
 
-NOBODY = Source()  # used when options are only checked
+NOBODY = ContainerInfo()  # used when options are only checked
 
 
-class Part(msgspec.Struct, frozen=True):
+class PartialLineMetadata(msgspec.Struct, frozen=True):
     """The position of a message in a line that is too long for one message.
 
     `ordinal` starts at 1.
@@ -49,7 +49,7 @@ class Message(msgspec.Struct, frozen=True):
     stream: int
     time_ns: int
     text: bytes
-    part: Part | None = None
+    part: PartialLineMetadata | None = None
 
     @property
     def severity(self) -> int:
@@ -57,7 +57,7 @@ class Message(msgspec.Struct, frozen=True):
         return 3 if self.stream == STDERR else 6
 
 
-class Begun(msgspec.Struct, frozen=True):
+class PartialLine(msgspec.Struct, frozen=True):
     """A line whose end has not arrived yet.
 
     `parts`: number of this line's parts that were sent already. `data`: the text after these parts.
@@ -69,28 +69,29 @@ class Begun(msgspec.Struct, frozen=True):
     parts: int = 0
 
 
-class Cutter:
+class LineSplitter:
     """Turns frames of output into messages.
 
-    A new Cutter that gets `begun` from an earlier Cutter continues where the earlier one stopped.
+    A new LineSplitter that gets `begun` from an earlier LineSplitter continues where the earlier
+    one stopped.
     """
 
-    def __init__(self, begun: tuple[Begun, ...] = ()) -> None:
+    def __init__(self, begun: tuple[PartialLine, ...] = ()) -> None:
         self._begun = {line.stream: line for line in begun}
 
     @property
-    def begun(self) -> tuple[Begun, ...]:
+    def partial_lines(self) -> tuple[PartialLine, ...]:
         return tuple(self._begun.values())
 
     def feed(self, frame: Frame) -> Iterator[Message]:
         """Yield the messages that end in `frame`."""
-        line = self._begun.pop(frame.stream, None) or Begun(frame.stream, frame.time_ns, b"")
+        line = self._begun.pop(frame.stream, None) or PartialLine(frame.stream, frame.time_ns, b"")
         *ended, rest = (line.data + frame.data).split(b"\n")
         for data in ended:
             found, line = _cut(line, data)
             yield from found
             yield _end(line)
-            line = Begun(frame.stream, frame.time_ns, b"")
+            line = PartialLine(frame.stream, frame.time_ns, b"")
         if rest:
             found, self._begun[frame.stream] = _cut(line, rest)
             yield from found
@@ -102,7 +103,7 @@ class Cutter:
         return [_end(line) for line in lines]
 
 
-def _cut(line: Begun, data: bytes) -> tuple[list[Message], Begun]:
+def _cut(line: PartialLine, data: bytes) -> tuple[list[Message], PartialLine]:
     """Split `data` into messages of the maximum size, and a rest.
 
     The rest is empty only if `data` is empty.
@@ -110,19 +111,19 @@ def _cut(line: Begun, data: bytes) -> tuple[list[Message], Begun]:
     found, parts = [], line.parts
     while len(data) > LONGEST:
         parts += 1
-        part = Part(_part_id(line), parts, last=False)
+        part = PartialLineMetadata(_part_id(line), parts, last=False)
         # Keep a UTF-8 character whole, because some drivers decode each part by itself.
         starts = (at for at in range(LONGEST, LONGEST - 4, -1) if data[at] & 0xC0 != 0x80)
         end = next(starts, LONGEST)
         found.append(Message(line.stream, line.time_ns, data[:end], part))
         data = data[end:]
-    return found, Begun(line.stream, line.time_ns, data, parts)
+    return found, PartialLine(line.stream, line.time_ns, data, parts)
 
 
-def _end(line: Begun) -> Message:
-    part = Part(_part_id(line), line.parts + 1, last=True) if line.parts else None
+def _end(line: PartialLine) -> Message:
+    part = PartialLineMetadata(_part_id(line), line.parts + 1, last=True) if line.parts else None
     return Message(line.stream, line.time_ns, line.data, part)
 
 
-def _part_id(line: Begun) -> str:
+def _part_id(line: PartialLine) -> str:
     return f"{line.time_ns:x}{line.stream}"

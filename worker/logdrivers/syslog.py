@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from common.errors import Invalid
-from common.numbers import is_number
-from worker.logdrivers.driver import TLS, Driver, Endpoint, choice, endpoint
-from worker.logdrivers.message import Message, Source
+from common.numbers import is_whole_number
+from worker.logdrivers.driver import TLS, Driver, Endpoint, parse_choice_option, parse_endpoint
+from worker.logdrivers.message import ContainerInfo, Message
 
 _TLS = ("syslog-tls-ca-cert", "syslog-tls-cert", "syslog-tls-key", "syslog-tls-skip-verify")
 OPTIONS = {"syslog-address", "syslog-facility", "syslog-format", *_TLS}
@@ -28,15 +28,15 @@ _FACILITIES = (
 _MONTHS = "JanFebMarAprMayJunJulAugSepOctNovDec"
 
 
-def driver(options: Mapping[str, str], source: Source) -> Driver:
+def driver(options: Mapping[str, str], source: ContainerInfo) -> Driver:
     """Return the driver for these options. Raises Invalid."""
     place = _endpoint(options)
     facility = _facility(options.get("syslog-facility", "") or "daemon")
-    head = _head(choice(options, "syslog-format", _FORMATS), source)
+    head = _head(parse_choice_option(options, "syslog-format", _FORMATS), source)
     # In the format of RFC 5424 over TLS, each message begins with its length (RFC 5425). On other
     # streams, each message ends with an end of line.
     counted = place.tls is not None and options.get("syslog-format", "").startswith("rfc5424")
-    end = b"" if place.datagrams or counted else b"\n"
+    end = b"" if place.is_datagram or counted else b"\n"
 
     def encode(message: Message) -> tuple[bytes, ...]:
         if not message.text:  # as in Docker, empty lines are not sent
@@ -52,7 +52,7 @@ def _endpoint(options: Mapping[str, str]) -> Endpoint:
     address = options.get("syslog-address", "")
     place = Endpoint("unixgram", path="/dev/log")
     if address:
-        place = endpoint("syslog-address", address, _SCHEMES, port=514)
+        place = parse_endpoint("syslog-address", address, _SCHEMES, port=514)
     given = [name for name in _TLS if options.get(name)]
     if place.scheme != "tcp+tls":
         if given:
@@ -69,12 +69,12 @@ def _endpoint(options: Mapping[str, str]) -> Endpoint:
 def _facility(text: str) -> int:
     if text and text in _FACILITIES:
         return _FACILITIES.index(text)
-    if is_number(text) and int(text) < len(_FACILITIES):
+    if is_whole_number(text) and int(text) < len(_FACILITIES):
         return int(text)
     raise Invalid(f"log option syslog-facility = {text!r}: use a name such as local0, or 0 to 23")
 
 
-def _head(form: str, source: Source) -> Callable[[int], str]:
+def _head(form: str, source: ContainerInfo) -> Callable[[int], str]:
     """Return a function that creates the part of a message between its priority and its text."""
     tag = re.sub(r"\s", "_", source.tag)  # a space would end the tag
     pid, hostname = os.getpid(), source.hostname or "-"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 KernelFact = tuple[Hashable, ...]
 
-_SHOWN = 5  # maximum number of differences in one log line
+_MAX_LOGGED = 5  # maximum number of differences in one log line
 
 
 class Drift(NamedTuple):
@@ -31,15 +31,17 @@ class Drift(NamedTuple):
         return f"{place}: {words} is {'missing' if self.missing else 'there, but should not be'}"
 
 
-def compare(part: str, where: str, wanted: set[KernelFact], found: set[KernelFact]) -> list[Drift]:
+def diff_state(
+    part: str, where: str, wanted: set[KernelFact], found: set[KernelFact]
+) -> list[Drift]:
     """Return the differences between the wanted and the real network state, in a fixed order."""
     lacking = [Drift(part, where, fact, True) for fact in wanted - found]
     stale = [Drift(part, where, fact, False) for fact in found - wanted]
     return sorted(lacking + stale, key=str)
 
 
-def groups(members: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
-    """Return load balancing groups in the form that `compare` needs.
+def backend_group_state(members: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
+    """Return load balancing groups in the form that `diff_state` needs.
 
     A group is a virtual IP, or a published port, with its backends. The order of the backends does
     not matter.
@@ -47,13 +49,13 @@ def groups(members: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
     return {("group", key, *sorted(backends)) for key, backends in members.items()}
 
 
-def maps(
+def kernel_map_state(
     backends: Mapping[bytes, bytes | str],
     counts: Mapping[bytes, bytes | str],
     dead: Mapping[bytes, bytes | str],
     ways: Mapping[bytes, bytes | str],
 ) -> set[KernelFact]:
-    """Return the load balancing groups in the kernel's maps, in the form that `compare` needs.
+    """Return the load balancing groups in the kernel's maps, in the form that `diff_state` needs.
 
     Entries that do not form a valid group are returned, too, so that they are found as differences.
     `counts`: number of backends of each group. `dead`: groups without backends. `ways`: the
@@ -78,7 +80,7 @@ def maps(
 
 
 @dataclass
-class Counts:
+class DriftCounters:
     """Counts comparisons with the kernel, differences and repairs since the daemon started."""
 
     audits: int = 0  # number of complete comparisons of the kernel with the endpoint table
@@ -88,12 +90,12 @@ class Counts:
     # number of differences in each part of the network state
     differences: Counter[str] = field(default_factory=Counter)
 
-    def note(self, found: Iterable[Drift]) -> None:
+    def record(self, found: Iterable[Drift]) -> None:
         for item in found:
             self.differences[item.part] += 1
 
 
-def summary(found: Collection[Drift]) -> str:
+def summarize_drift(found: Collection[Drift]) -> str:
     """Describe the differences in `found` in one line; only the first few are listed."""
-    listed = "; ".join(str(item)[:200] for item in list(found)[:_SHOWN])
-    return listed + (f"; and {len(found) - _SHOWN} more" if len(found) > _SHOWN else "")
+    listed = "; ".join(str(item)[:200] for item in list(found)[:_MAX_LOGGED])
+    return listed + (f"; and {len(found) - _MAX_LOGGED} more" if len(found) > _MAX_LOGGED else "")

@@ -3,9 +3,9 @@
 The endpoint table lists the networks, services, endpoints and nodes of the cluster that this node
 needs to know.
 
-`Table.apply` applies a change and returns what is affected. The code that configures the kernel
-then asks the table for the complete wanted state of the affected parts, so this step can safely be
-repeated.
+`EndpointTable.apply` applies a change and returns what is affected. The code that configures the
+kernel then asks the table for the complete wanted state of the affected parts, so this step can
+safely be repeated.
 """
 
 from collections import defaultdict
@@ -16,21 +16,21 @@ from socket import inet_aton
 from typing import Any, NamedTuple
 
 from common.protocol.endpoint_table import (
-    Digest,
     IngressBackend,
     NetworkChange,
     NetworkItem,
-    NodeNetwork,
+    NodeLocalNetwork,
     OverlayEndpoint,
     OverlayNetwork,
     Peer,
     PublishedPort,
     ServiceEntry,
-    key,
+    SetDigest,
+    entry_key,
 )
-from worker.network.drift import Drift, KernelFact, compare
+from worker.network.drift import Drift, KernelFact, diff_state
 from worker.network.ipam import tunnel_address
-from worker.network.netlink.codec import address as packed
+from worker.network.netlink.codec import encode_address
 
 Key = tuple[str, ...]
 
@@ -68,14 +68,14 @@ class TableChanges:
     ports_gone: set[tuple[str, int]] = field(default_factory=set)
 
 
-class Remote(NamedTuple):
+class RemoteEndpoint(NamedTuple):
     """The MAC address of an endpoint on another node, and that node's VXLAN address (VTEP)."""
 
     mac: str
     vtep: str
 
 
-class Table:
+class EndpointTable:
     """The endpoint table: all items by key, and indexes for the queries."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Table:
         self._begin()
 
     def _begin(self) -> None:
-        self._digest = Digest()
+        self._digest = SetDigest()
         self._endpoints: dict[str, dict[str, OverlayEndpoint]] = defaultdict(dict)
         self._members: dict[tuple[str, str], dict[str, OverlayEndpoint]] = defaultdict(dict)
         self._backends: dict[str, dict[str, IngressBackend]] = defaultdict(dict)
@@ -102,24 +102,24 @@ class Table:
 
         If this table has the same items as the dispatcher's table, their digests are equal.
         """
-        return self._digest.text
+        return self._digest.hex
 
-    def index(self) -> None:
+    def rebuild_indexes(self) -> None:
         """Build all indexes of the table again from its items."""
         items, self._items = self._items, {}
         self._begin()
         self.apply(NetworkChange(complete=True, puts=tuple(items.values())))
 
-    def differences(self) -> list[Drift]:
+    def find_index_drift(self) -> list[Drift]:
         """Return where the table's indexes do not match its items.
 
         There should be no difference; otherwise, DNS answers may be out of date.
         """
         if self._is_sound():
             return []
-        fresh = Table()
+        fresh = EndpointTable()
         fresh.apply(NetworkChange(complete=True, puts=tuple(self._items.values())))
-        return compare("names", "", fresh._facts(), self._facts())
+        return diff_state("names", "", fresh._facts(), self._facts())
 
     def _is_sound(self) -> bool:
         """Whether the table's indexes match its items. This check is fast."""
@@ -185,11 +185,11 @@ class Table:
         touched = TableChanges()
         removes = {tuple(gone) for gone in change.removes}
         if change.complete:
-            removes |= self._items.keys() - {key(item) for item in change.puts}
+            removes |= self._items.keys() - {entry_key(item) for item in change.puts}
         for gone in removes:
             self._set(gone, None, touched)
         for item in change.puts:
-            self._set(key(item), item, touched)
+            self._set(entry_key(item), item, touched)
         return touched
 
     def _set(self, place: Key, new: NetworkItem | None, touched: TableChanges) -> None:
@@ -245,7 +245,7 @@ class Table:
             if not self._addresses[found]:
                 del self._addresses[found]
 
-    def containers(self, node_id: str) -> Iterator[OverlayEndpoint]:
+    def standalone_endpoints(self, node_id: str) -> Iterator[OverlayEndpoint]:
         """Yield the endpoints on node `node_id` of containers that belong to no task."""
         for network_id in self._endpoints:
             for item in self._members.get((network_id, ""), {}).values():
@@ -256,10 +256,10 @@ class Table:
         item = self._items.get(("network", network_id))
         return item if isinstance(item, OverlayNetwork) else None
 
-    def node_network(self, network_id: str) -> NodeNetwork | None:
+    def node_local_network(self, network_id: str) -> NodeLocalNetwork | None:
         """Return the network if each node creates it itself, or else None."""
         item = self._items.get(("network", network_id))
-        return item if isinstance(item, NodeNetwork) else None
+        return item if isinstance(item, NodeLocalNetwork) else None
 
     def networks(self) -> Iterator[OverlayNetwork]:
         return (item for item in self._items.values() if isinstance(item, OverlayNetwork))
@@ -281,9 +281,9 @@ class Table:
     def peers(self) -> Collection[Peer]:
         return self._peers.values()
 
-    def remotes(
+    def remote_endpoints(
         self, network_id: str, node_id: str, own: str = "", among: Collection[str] | None = None
-    ) -> dict[str, Remote]:
+    ) -> dict[str, RemoteEndpoint]:
         """Return the endpoints of a network that are on nodes other than `node_id`.
 
         Nodes with the address `own` are left out, too. The result maps each IP address to the
@@ -291,10 +291,12 @@ class Table:
         """
         network = self.network(network_id)
         encrypted = network is not None and network.encrypted
-        found: dict[str, Remote] = {}
+        found: dict[str, RemoteEndpoint] = {}
         endpoints: Iterable[OverlayEndpoint] = self._endpoints.get(network_id, {}).values()
         if among is not None:
-            items = (item for address in among for item in self.at(network_id, address))
+            items = (
+                item for address in among for item in self.find_by_address(network_id, address)
+            )
             endpoints = (item for item in items if isinstance(item, OverlayEndpoint))
         for endpoint in sorted(endpoints, key=attrgetter("active", "task_id")):
             peer = self._peers.get(endpoint.node_id)
@@ -302,43 +304,43 @@ class Table:
                 continue
             if endpoint.mac:
                 vtep = str(tunnel_address(peer.index)) if encrypted else peer.address
-                remote = found[endpoint.address] = Remote(endpoint.mac, vtep)
+                remote = found[endpoint.address] = RemoteEndpoint(endpoint.mac, vtep)
                 if endpoint.address6:
                     found[endpoint.address6] = remote
         return found if among is None else {at: found[at] for at in among if at in found}
 
-    def mac(self, network_id: str, address: str) -> str:
+    def mac_for_ip(self, network_id: str, address: str) -> str:
         """Return the MAC address of the endpoint that has `address`; "" if there is none."""
-        for item in self.at(network_id, address):
+        for item in self.find_by_address(network_id, address):
             if isinstance(item, OverlayEndpoint):
                 return item.mac
         return ""
 
-    def serving(self, network_id: str, service_id: str) -> list[OverlayEndpoint]:
+    def active_endpoints(self, network_id: str, service_id: str) -> list[OverlayEndpoint]:
         """Return the endpoints of a service's active tasks on a network."""
         members = self._members.get((network_id, service_id), {}).values()
         return [item for item in members if item.active]
 
-    def is_served(self, network_id: str, service_id: str) -> bool:
+    def has_active_tasks(self, network_id: str, service_id: str) -> bool:
         return any(item.active for item in self._members.get((network_id, service_id), {}).values())
 
-    def active(self, network_id: str, service_id: str) -> list[str]:
+    def active_addresses(self, network_id: str, service_id: str) -> list[str]:
         """Return the addresses of a service's active tasks on a network, always in the same order.
 
         IPv4 addresses come first, then IPv6 addresses.
         """
-        live = self.serving(network_id, service_id)
+        live = self.active_endpoints(network_id, service_id)
         found = sorted({item.address for item in live}, key=inet_aton)
         ipv6 = {item.address6 for item in live if item.address6}
-        return found + sorted(ipv6, key=packed) if ipv6 else found
+        return found + sorted(ipv6, key=encode_address) if ipv6 else found
 
     def vips(self, network_id: str) -> dict[str, str]:
         """Return the virtual IPs on a network, each with the id of its service."""
         return {
-            vip: item.service_id for item in self.services() for vip in item.addresses(network_id)
+            vip: item.service_id for item in self.services() for vip in item.virtual_ips(network_id)
         }
 
-    def published(self, service_id: str) -> dict[tuple[str, int], set[tuple[str, int]]]:
+    def published_ports(self, service_id: str) -> dict[tuple[str, int], set[tuple[str, int]]]:
         """Return the published ports of a service, each with its active backends.
 
         Keys are (protocol, published port); backends are (address, target port).
@@ -358,7 +360,7 @@ class Table:
             for port in service.ports
         }
 
-    def narrow(self) -> dict[tuple[str, int], tuple[str, ...]]:
+    def address_bound_ports(self) -> dict[tuple[str, int], tuple[str, ...]]:
         """Return the published ports that are open only at some addresses of a node.
 
         The result maps each port to the ranges of these addresses.
@@ -370,12 +372,12 @@ class Table:
             if port.at
         }
 
-    def shared(self) -> set[tuple[str, int]]:
+    def shared_ports(self) -> set[tuple[str, int]]:
         """Return the published ports that answer even if another program has them."""
         ports = (port for service in self._narrow.values() for port in service.ports)
         return {(port.protocol, port.published) for port in ports if port.over}
 
-    def named(self, network_id: str, name: str) -> list[NetworkItem]:
+    def find_by_name(self, network_id: str, name: str) -> list[NetworkItem]:
         """Return the services and endpoints that have the DNS name `name` on the network.
 
         `name` is in lower case. A service without virtual IPs (endpoint mode dnsrr) is found if it
@@ -387,7 +389,7 @@ class Table:
                 places.add(place)
         return [self._items[place] for place in sorted(places)]
 
-    def at(self, network_id: str, address: str) -> list[NetworkItem]:
+    def find_by_address(self, network_id: str, address: str) -> list[NetworkItem]:
         """Return the services and endpoints that have `address` on the network."""
         places = self._addresses.get((network_id, address), ())
         return [self._items[place] for place in sorted(places)]

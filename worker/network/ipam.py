@@ -39,7 +39,7 @@ def node_subnet(pool: str, index: int) -> IPv4Network:
     return IPv4Network((start, NODE_PREFIX))
 
 
-def derived_mac(address: str) -> str:
+def mac_from_ip(address: str) -> str:
     """Return the MAC address that Shoal derives from an IP address."""
     packed = ip_address(address).packed
     return "02:42:" + (packed if len(packed) == 4 else hashlib.sha256(packed).digest()[:4]).hex(":")
@@ -58,7 +58,8 @@ def tunnel_address(index: int) -> IPv4Address:
 class Ipam:
     """Gives out the addresses of one subnet.
 
-    `take` chooses only addresses in `within` (default: the whole subnet), and none of `reserved`.
+    `allocate` chooses only addresses in `within` (default: the whole subnet), and none of
+    `reserved`.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Ipam:
         mine = [address for address in self._taken if address in self._within]
         self._next = max(map(int, mine), default=0) + 1
 
-    def take(self) -> Address:
+    def allocate(self) -> Address:
         """Return a free address, and mark it as used. Raises Unavailable if there is none."""
         first = max(int(self.subnet.network_address) + 1, int(self._within.network_address))
         last = min(int(self.subnet.broadcast_address) - 1, int(self._within.broadcast_address))
@@ -110,13 +111,13 @@ class Ipam:
         self._taken.add(address)
         return address
 
-    def note(self, address: Address) -> None:
+    def mark_used(self, address: Address) -> None:
         """Mark `address` as used by an existing sandbox."""
         self._taken.add(address)
         if address in self._within:
             self._next = max(self._next, int(address) + 1)
 
-    def give_back(self, address: Address) -> None:
+    def release(self, address: Address) -> None:
         self._taken.discard(address)
 
     @property

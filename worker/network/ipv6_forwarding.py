@@ -17,7 +17,7 @@ _BRIDGED = Path("/proc/sys/net/bridge/bridge-nf-call-ip6tables")
 _LISTENS, _LISTENS_ALWAYS = "1", "2"
 
 
-def enable6(link: str) -> bool:
+def enable_ipv6(link: str) -> bool:
     """Switch on IPv6 for `link`, and IPv6 forwarding for the machine. Raises Unavailable.
 
     Return whether forwarding was off before. Duplicate address detection is off for `link`, because
@@ -33,7 +33,7 @@ def enable6(link: str) -> bool:
         ) from error
 
 
-def serves_loopback() -> bool:
+def can_publish_on_loopback() -> bool:
     """Whether published ports at ::1 can lead to containers.
 
     They cannot if the kernel applies ip6tables rules to bridged packets

@@ -9,10 +9,10 @@ import msgspec
 ISOLATED = "shoal.isolated"
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class AssignedAddresses(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses that the cluster gave to a container that belongs to no task.
 
-    See `controller/attachable.py`.
+    See `controller/standalone_attachments.py`.
     """
 
     id: str
@@ -47,7 +47,7 @@ class Attachment(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, str] = {}
     link_local: tuple[str, ...] = ()  # more addresses of the interface, without prefix length
     shared: bool = False
-    place: Place | None = None
+    place: AssignedAddresses | None = None
     address6: str = ""
 
 
@@ -88,7 +88,7 @@ class SandboxSpec(msgspec.Struct, frozen=True, kw_only=True):
     sysctls: dict[str, str] = {}
 
     @property
-    def whole_name(self) -> str:
+    def fqdn(self) -> str:
         """Return the host name with the domain, as `hostname -f` prints it."""
         return f"{self.hostname}.{self.domainname}" if self.domainname else self.hostname
 

@@ -27,8 +27,8 @@ _SO_NETNS_COOKIE = 71
 _IP_FREEBIND = 15
 
 
-class NamespaceHelper:
-    """The helper thread. Call `inside` and `create` only from functions that run on it.
+class NetnsThread:
+    """The helper thread. Call `enter` and `create` only from functions that run on it.
 
     `machine` is a descriptor of the namespace that is used as the machine's own. By default, that
     is the namespace of the process.
@@ -41,7 +41,7 @@ class NamespaceHelper:
         self._home = self._thread.submit(os.open, _OWN, os.O_RDONLY | os.O_CLOEXEC).result()
 
     @property
-    def home(self) -> int:
+    def host_netns(self) -> int:
         """Return a descriptor of the machine's own network namespace."""
         return self._home
 
@@ -58,7 +58,7 @@ class NamespaceHelper:
         os.close(self._home)
 
     @contextmanager
-    def inside(self, namespace: int) -> Iterator[None]:
+    def enter(self, namespace: int) -> Iterator[None]:
         """Move the calling thread into `namespace` (a descriptor) during a `with` block."""
         netns_syscalls.setns_net(namespace)
         try:
@@ -88,23 +88,23 @@ def persist(descriptor: int, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch(mode=0o600)
     try:
-        netns_syscalls.bind(f"/proc/self/fd/{descriptor}", str(path))
+        netns_syscalls.bind_mount(f"/proc/self/fd/{descriptor}", str(path))
     except OSError:
         path.unlink(missing_ok=True)
         raise
 
 
-def forget(path: Path) -> None:
+def unmount(path: Path) -> None:
     """Remove the mount that `persist` made. It is no error if it does not exist."""
     try:
-        netns_syscalls.unbind(str(path))
+        netns_syscalls.lazy_unmount(str(path))
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOENT):
             raise
     path.unlink(missing_ok=True)
 
 
-def reopen(path: Path) -> int | None:
+def open_persisted(path: Path) -> int | None:
     """Return a descriptor of the namespace mounted at `path`; None if it is gone (after a reboot).
 
     Raises OSError if this cannot be checked now, for example with too many open files.
@@ -149,13 +149,13 @@ def _sysctl(name: str) -> str:
     return "/proc/sys/" + (name if "/" in name else name.replace(".", "/"))
 
 
-def try_sysctl(name: str, value: str) -> None:
+def try_write_sysctl(name: str, value: str) -> None:
     """Set the sysctl `name`, if the kernel has it and accepts the change."""
     with suppress(OSError):
         write_sysctl(name, value)
 
 
-def cookie(sock: socket.socket) -> int:
+def netns_cookie(sock: socket.socket) -> int:
     """Return the unique number of the network namespace that `sock` belongs to.
 
     The kernel never uses such a number again.
@@ -171,7 +171,7 @@ def count_tcp_sockets() -> int:
     return sum(map(int, re.findall(r"TCP6?: inuse (\d+)", text)))
 
 
-def udp_and_tcp(address: str) -> tuple[socket.socket, socket.socket]:
+def open_dns_sockets(address: str) -> tuple[socket.socket, socket.socket]:
     """Open a UDP and a listening TCP socket on free ports of `address`, for a DNS resolver."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

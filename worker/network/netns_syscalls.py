@@ -26,12 +26,12 @@ def setns_net(descriptor: int) -> None:
     _check(_libc.setns(descriptor, CLONE_NEWNET), "enter network namespace")
 
 
-def bind(source: str, target: str) -> None:
+def bind_mount(source: str, target: str) -> None:
     """Mount `source` at `target`, like `mount --bind`."""
     arguments = source.encode(), target.encode(), None, _MS_BIND, None
     _check(_libc.mount(*arguments), f"mount {target}")
 
 
-def unbind(target: str) -> None:
+def lazy_unmount(target: str) -> None:
     """Unmount `target` at once, even if it is in use, like `umount --lazy`."""
     _check(_libc.umount2(target.encode(), _MNT_DETACH), f"unmount {target}")

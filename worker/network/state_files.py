@@ -4,7 +4,7 @@ Records are replaced by renaming, so a killed daemon never leaves half a record.
 describe kernel state, which a crash of the machine removes anyway, so they are not synced to the
 disk. Only what a user created is synced (`sync`).
 
-    ID.json, ID.json.copy     a record, in the format of `common/disk/stored.py`
+    ID.json, ID.json.copy     a record, in the format of `common/disk/state_files.py`
     ID.json.damaged           a record that cannot be read; an admin can repair it
     ID.json.lost              empty; says that the kernel state of a corrupt record must stay
 """
@@ -18,13 +18,13 @@ from typing import TypeVar
 
 import msgspec
 
-from common.disk import files, stored
+from common.disk import files, state_files
 
 T = TypeVar("T", bound=msgspec.Struct)
 log = logging.getLogger(__name__)
 
 _END, _LOST = ".json", ".json.lost"
-_RECORDS = (_END, _END + stored.COPY)
+_RECORDS = (_END, _END + state_files.COPY)
 _DAMAGED = re.compile(r"(.+)\.json(\.copy)?\.damaged(-\d+)?")
 _REPAIR = (
     "To use it again, repair it, remove its field crc32, give it back its name and restart shoald"
@@ -40,7 +40,7 @@ _REMEDIES = {
 }
 
 
-class Journal:
+class RecordStore:
     """A directory of records: DIRECTORY/KIND/ID.json."""
 
     def __init__(self, directory: Path) -> None:
@@ -58,20 +58,20 @@ class Journal:
     ) -> None:
         """Write a record.
 
-        With `copy_later`, its copy is written by `write_copies`, to save time now.
+        With `copy_later`, its copy is written by `write_backup_copies`, to save time now.
         """
-        place, data = self._place(kind, name), stored.encode(record)
+        place, data = self._place(kind, name), state_files.encode(record)
         self._uncopied.pop(place, None)
         place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         if copy_later:
             files.replace(place, data, sync=sync)
             self._uncopied[place] = data
         elif place.exists():
-            stored.replace(place, data, sync=sync)
+            state_files.replace(place, data, sync=sync)
         else:
-            stored.create(place, data, sync=sync)
+            state_files.create(place, data, sync=sync)
 
-    def write_copies(self) -> None:
+    def write_backup_copies(self) -> None:
         """Write the copies that `put` has delayed.
 
         Call this on the thread that calls `put` with `copy_later`.
@@ -87,12 +87,12 @@ class Journal:
         """Remove a record and its copy; no error if there is none."""
         place = self._place(kind, name)
         self._uncopied.pop(place, None)
-        stored.remove(place)
+        state_files.remove(place)
         self._mark(kind, name).unlink(missing_ok=True)
         if sync:
             files.sync_directory(place.parent)
 
-    def discard(self, kind: str, name: str) -> None:
+    def try_remove(self, kind: str, name: str) -> None:
         """Remove a record whose kernel state is gone. If the disk refuses, only log a warning.
 
         The next start then finds the record again.
@@ -111,23 +111,26 @@ class Journal:
         place = self._place(kind, name)
 
         def parse(data: bytes) -> T:
-            return stored.decode(data, of)
+            return state_files.decode(data, of)
 
         try:
-            return stored.read(place, parse)
+            return state_files.read(place, parse)
         except FileNotFoundError:
             return None
-        except stored.Damaged as error:
+        except state_files.CorruptFile as error:
             self._mark(kind, name).touch()
             for path in (place, _copy_of(place)):
                 if path.exists():
-                    stored.put_aside(path, error, _REMEDIES[kind])
+                    state_files.quarantine(path, error, _REMEDIES[kind])
             return None
         except OSError as error:
             return _from_copy(place, parse, error)
 
-    def load(self, kind: str, of: type[T]) -> dict[str, T]:
-        """Return all readable records of `kind`, by id. For unreadable records, see `lost`."""
+    def load_all(self, kind: str, of: type[T]) -> dict[str, T]:
+        """Return all readable records of `kind`, by id.
+
+        For unreadable records, see `unreadable_ids`.
+        """
         found: dict[str, T] = {}
         for name in sorted(self._names(kind, _RECORDS)):
             try:
@@ -139,8 +142,10 @@ class Journal:
                     found[name] = record
         return found
 
-    def lost(self, kind: str, found: Collection[str]) -> set[str]:
-        """Return the ids of records that cannot be read. `found` has the ids that `load` returned.
+    def unreadable_ids(self, kind: str, found: Collection[str]) -> set[str]:
+        """Return the ids of records that cannot be read.
+
+        `found` has the ids that `load_all` returned.
 
         The kernel state of these records must stay until `remove` is called, or until a user moves
         the corrupt file away. If a user has moved it away, this call removes the file ID.json.lost.
@@ -177,11 +182,11 @@ def _from_copy(place: Path, parse: Callable[[bytes], T], error: OSError) -> T:
     """
     try:
         value = parse(_copy_of(place).read_bytes())
-    except (OSError, stored.Damaged):
+    except (OSError, state_files.CorruptFile):
         raise error from None
     log.error("cannot read %s (%s); using its copy instead. Check the disk", place, error)
     return value
 
 
 def _copy_of(place: Path) -> Path:
-    return place.with_name(place.name + stored.COPY)
+    return place.with_name(place.name + state_files.COPY)

@@ -1,6 +1,6 @@
 """Runs HAProxy for routes. Requests never pass through the daemon.
 
-Start with `node_proxy.py`. `plan.py` calculates HAProxy's state and the commands that lead to it,
-`haproxy_config.py` writes that state as files, and `container.py` confines the program.
-A *backend* is HAProxy's name for the tasks of one route; a *server* is one of these tasks.
+Start with `node_proxy.py`. `haproxy_state.py` calculates HAProxy's state and the commands that lead
+to it, `haproxy_config.py` writes that state as files, and `haproxy_container.py` confines the
+program. A *backend* is HAProxy's name for the tasks of one route; a *server* is one of these tasks.
 """

@@ -15,18 +15,18 @@ from common.model.routes import (
     NO_TASK,
     PORTS,
 )
-from worker.proxy.plan import (
+from worker.proxy.haproxy_state import (
     CRT_LIST,
     DIRECTORY,
     PASSWORDS,
     PLAIN,
     SERVER_OPTIONS,
     SPECIAL,
-    State,
-    Wanted,
-    certificate_name,
-    first_state,
-    map_path,
+    DesiredRoutes,
+    HAProxyState,
+    certificate_file_name,
+    initial_state,
+    map_file_path,
 )
 
 CONFIG = "haproxy.cfg"
@@ -76,15 +76,15 @@ backend unknown from plain
 string "No route has this name.\\n"
 """
 
-# Refuses other spellings of a path with a password (`plan._protected_paths`). Programs differ in
-# what they decode and when, so no single reading of dot segments is safe.
-_GUARD = rf"""  acl guards be_name,map({map_path("guard")}),set-var(txn.route) -m found
+# Refuses other spellings of a path with a password (`haproxy_state._protected_paths`). Programs
+# differ in what they decode and when, so no single reading of dot segments is safe.
+_GUARD = rf"""  acl guards be_name,map({map_file_path("guard")}),set-var(txn.route) -m found
   acl readable var(txn.plain) -m found
   acl ambiguous path -i -m reg '%(25)?00'
   acl ambiguous var(txn.decoded) -m reg '[/\\][.][.]?([/\\;]|$)'
-  acl protected var(txn.route),concat(=,txn.plain,/),map_beg({map_path("protected")}) -m found
+  acl protected var(txn.route),concat(=,txn.plain,/),map_beg({map_file_path("protected")}) -m found
   acl protected var(txn.route),concat(=,txn.host),concat(,txn.plain,/),\
-map_beg({map_path("protected")}) -m found
+map_beg({map_file_path("protected")}) -m found
   http-request set-var(txn.decoded) path,url_dec if guards
   http-request set-var(txn.plain) 'path,regsub(";[^/]*",,g),url_dec' if guards
   http-request set-var(txn.plain) var(txn.plain),url_dec if guards
@@ -99,15 +99,16 @@ _SPECIAL = f"""\
 defaults special from plain
   acl https req.hdr(X-Forwarded-Proto) -i https
   acl challenge path_beg {CHALLENGE_PATH}
-  acl secure be_name,map({map_path("wildcard")}),map({map_path("secure")}) -m found
-  acl moved be_name,map({map_path("redirect")}),set-var(txn.target) -m found
-  acl locked be_name,map({map_path("secret")}) -m found
-  acl known be_name,map({map_path("secret")}),set-var(txn.secret),map({map_path(PASSWORDS)}),\
+  acl secure be_name,map({map_file_path("wildcard")}),map({map_file_path("secure")}) -m found
+  acl moved be_name,map({map_file_path("redirect")}),set-var(txn.target) -m found
+  acl locked be_name,map({map_file_path("secret")}) -m found
+  acl known be_name,map({map_file_path("secret")}),set-var(txn.secret),\
+map({map_file_path(PASSWORDS)}),\
 set-var(txn.digest) -m found
   acl right "req.fhdr(Authorization),word(2,' '),concat(,txn.secret),sha2,hex,\
 secure_memcmp(txn.digest)" -m bool
-  acl stripped be_name,map({map_path("prefix")}),set-var(txn.prefix) -m found
-  acl timed be_name,map_str_int({map_path("timeout")}),set-var(txn.timeout) -m found
+  acl stripped be_name,map({map_file_path("prefix")}),set-var(txn.prefix) -m found
+  acl timed be_name,map_str_int({map_file_path("timeout")}),set-var(txn.timeout) -m found
   http-request redirect prefix https://%[var(txn.host)] code 308 if !https secure !challenge
   http-request redirect prefix https://%[var(txn.target)] code 308 if moved https
   http-request redirect prefix http://%[var(txn.target)] code 308 if moved
@@ -140,16 +141,16 @@ _FRONTEND = f"""\
   option idle-close-on-response
   acl challenge path_beg {CHALLENGE_PATH}
   acl token path_reg '^{CHALLENGE_PATH.replace(".", "[.]")}{TOKEN_PATTERN}$'
-  acl account str(thumbprint),map({map_path("acme")}) -m found
+  acl account str(thumbprint),map({map_file_path("acme")}) -m found
   acl ours path {PROBE_PATH}
-  acl ours var(txn.host),map({map_path("challenges")}) -m str proxy
-  acl listed var(txn.host),map({map_path("challenges")}) -m found
-  acl listed 'var(txn.host),regsub("^[^.]*",*),map({map_path("challenges")})' -m found
+  acl ours var(txn.host),map({map_file_path("challenges")}) -m str proxy
+  acl listed var(txn.host),map({map_file_path("challenges")}) -m found
+  acl listed 'var(txn.host),regsub("^[^.]*",*),map({map_file_path("challenges")})' -m found
   tcp-request session set-var(sess.client) src,lower
   http-request allow if {{ stopping }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
   http-request return status 200 content-type text/plain lf-string \
-"%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" \
+"%[path,field(4,/)].%[str(thumbprint),map({map_file_path("acme")})]" \
 if challenge token account ours || challenge token account !listed
   http-request set-header Connection close if METH_HEAD
   http-request set-var(txn.path) path
@@ -158,7 +159,7 @@ if challenge token account ours || challenge token account !listed
 _TRUST = f"""\
   acl trusted var(sess.trusted) -m found
   acl was_secure req.hdr(X-Forwarded-Proto) -i https
-  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})
+  tcp-request session set-var(sess.trusted) src,map_ip({map_file_path("trusted")})
   http-request del-header '{_MISSPELT}' -m reg if trusted"""
 
 
@@ -181,7 +182,7 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
     yield f"  http-request del-header '{_FORWARDED}' -m reg" + " unless trusted" * trusts
     # From here on, only requests from trusted addresses can be `was_secure`.
     if not tls:
-        yield f"  acl secure var(txn.host),map({map_path('secure')}) -m found"
+        yield f"  acl secure var(txn.host),map({map_file_path('secure')}) -m found"
         redirect = "  http-request redirect prefix https://%[var(txn.host)] code 308"
         yield f"{redirect} if secure !challenge" + " !was_secure" * trusts
     if trusts:
@@ -190,14 +191,16 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
         yield f"  http-request add-header X-Forwarded-Proto {scheme}"
     yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
     yield f"  use_backend current-{scheme} if {{ stopping }} !{{ var(txn.host) -m found }}"
-    exact = f"var(txn.host),concat(,txn.path,/),map_beg({map_path('routes')})"
+    exact = f"var(txn.host),concat(,txn.path,/),map_beg({map_file_path('routes')})"
     yield f"  use_backend %[var(txn.backend)] if {{ {exact},set-var(txn.backend) -m found }}"
     parent = "var(txn.host),field(2,.,0),concat(,txn.path,/)"
-    yield f"  use_backend %[{parent},map_beg({map_path('wildcard-routes')})]"
+    yield f"  use_backend %[{parent},map_beg({map_file_path('wildcard-routes')})]"
     yield "  default_backend unknown"
 
 
-def files(state: State, wanted: Wanted, token: str, *, ipv6: bool) -> dict[str, bytes]:
+def render_files(
+    state: HAProxyState, wanted: DesiredRoutes, token: str, *, ipv6: bool
+) -> dict[str, bytes]:
     """Return the files by name. A process that has read them shows `token` as its description."""
     lines = ["global", f"  description {token}"]
     for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
@@ -213,19 +216,23 @@ def files(state: State, wanted: Wanted, token: str, *, ipv6: bool) -> dict[str, 
             lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in servers)
     texts = {
         CONFIG: lines,
-        "crt-list": [f"{DIRECTORY}/files/{certificate_name(h)} {h}" for h in state.certificates],
+        "crt-list": [
+            f"{DIRECTORY}/files/{certificate_file_name(h)} {h}" for h in state.certificates
+        ],
         **{
             f"{name}.map": [f"{key} {value}" for key, value in entries.items()]
             for name, entries in (state.maps | {PASSWORDS: wanted.passwords}).items()
         },
     }
     found = {name: "".join(f"{line}\n" for line in text).encode() for name, text in texts.items()}
-    return found | {certificate_name(host): pem.data for host, pem in wanted.certificates.items()}
+    return found | {
+        certificate_file_name(host): pem.data for host, pem in wanted.certificates.items()
+    }
 
 
 def rules_digest() -> str:
     """Return a value that differs between releases that write different configurations."""
     digest = hashlib.sha256(SERVER_OPTIONS.encode())
-    for wanted in (Wanted(), Wanted(trusted=("::1",))):
-        digest.update(files(first_state(wanted), wanted, "", ipv6=True)[CONFIG])
+    for wanted in (DesiredRoutes(), DesiredRoutes(trusted=("::1",))):
+        digest.update(render_files(initial_state(wanted), wanted, "", ipv6=True)[CONFIG])
     return digest.hexdigest()

@@ -23,16 +23,16 @@ from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
 from common.model.task import Task
-from common.probes.http_probe import Response
-from common.protocol.routes import RouteChange, RouteEntry
-from common.waiting import wait_set
-from worker.lasting_failures import LastingFailures
-from worker.proxy import container, haproxy_config, plan, statistics
-from worker.proxy.control import Control, NotRunning
-from worker.proxy.plan import State, Wanted
-from worker.proxy.route_table import Checked, RouteTable
-from worker.proxy.status_check import BadResponse, ask_task, find_regression
-from worker.proxy.task_checks import TaskChecks
+from common.probes.http_probe import ProbeResponse
+from common.protocol.route_table import RouteChange, RouteEntry
+from common.waiting import wait_for_event
+from worker.failure_warnings import PersistentFailures
+from worker.proxy import haproxy_config, haproxy_container, haproxy_state, statistics
+from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
+from worker.proxy.haproxy_state import DesiredRoutes, HAProxyState
+from worker.proxy.http_status_check import BadResponse, find_regression, probe_task
+from worker.proxy.reachability_checker import ReachabilityChecker
+from worker.proxy.route_table import RouteTable, ValidCertificates
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +47,9 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
     """A worker process of HAProxy."""
 
     token: str  # its description, which no other process has
-    installed: tuple[int, ...]  # see `container.installed`
+    installed: tuple[int, ...]  # see `haproxy_container.haproxy_fingerprint`
     rules: str  # see `haproxy_config.rules_digest`
-    state: State
+    state: HAProxyState
     draining: frozenset[str] = frozenset()  # removed servers that may have connections
 
 
@@ -58,36 +58,36 @@ class NodeProxy:
 
     def __init__(self, directory: Path, node_of: Callable[[str], str] = str) -> None:
         """`node_of` returns the id of the node that has the task with an address."""
-        self.control = Control(directory)
+        self.control = HAProxyControl(directory)
         self.lags = False  # whether HAProxy may be running with an older table
-        self._failures = LastingFailures()
+        self._failures = PersistentFailures()
         self._saved = directory / "state"
         self._table = RouteTable()
-        self._checked = Checked()
+        self._checked = ValidCertificates()
         self._worker: _Worker | None = None
         self._installed: tuple[int, ...] = ()  # as of the last two checks, if they agree
         self._lock = asyncio.Lock()
         self._is_known = asyncio.Event()  # whether a manager has sent the table
         self._changed = asyncio.Event()
         self._settled = asyncio.Event()  # whether HAProxy has the table, or cannot get it now
-        self._checks = TaskChecks(node_of, self._changed.set)
+        self._checks = ReachabilityChecker(node_of, self._changed.set)
 
     @property
     def warnings(self) -> tuple[str, ...]:
         return self._failures.warnings
 
-    async def take(self, change: RouteChange) -> None:
+    async def apply_change(self, change: RouteChange) -> None:
         """Apply `change`, and wait until HAProxy has it, but at most `SETTLE_S` seconds."""
         self._table.apply(change)
         self._is_known.set()
         self.lags = True
         self._settled.clear()
         self._changed.set()
-        await wait_set(self._settled, SETTLE_S)
+        await wait_for_event(self._settled, SETTLE_S)
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait until a proxy can start. Without the table, it would refuse every request."""
-        await run_in_thread_shielded(self.control.prepare)
+        await run_in_thread_shielded(self.control.prepare_directory)
         await self._is_known.wait()
 
     async def start(self, start: Callable[[], Awaitable[None]], runs: Callable[[], bool]) -> None:
@@ -95,32 +95,37 @@ class NodeProxy:
         async with self._lock:
             await self._load(await self._wanted(), start, runs)
 
-    async def counters(self) -> list[statistics.RouteCounters]:
+    async def route_counters(self) -> list[statistics.RouteCounters]:
         """Return the counters of all routes; none if no proxy answers."""
         with contextlib.suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(SETTLE_S), self._lock:
                 if self._worker is not None:
-                    text = await self.control.ask(statistics.COMMAND)
-                    return await read_in_thread(statistics.parse, text, self._worker.state)
+                    text = await self.control.request(statistics.COMMAND)
+                    return await read_in_thread(
+                        statistics.parse_route_counters, text, self._worker.state
+                    )
         return []
 
-    async def check_status(
+    async def check_http_status(
         self, task: Task, address: str, *, has_failed: bool
     ) -> BadResponse | None:
         """See `find_regression`. Raises Unavailable without a proxy or its table."""
 
-        async def ask(route: RouteEntry, server: str) -> Response:
-            return await ask_task(
+        async def ask(route: RouteEntry, server: str) -> ProbeResponse:
+            return await probe_task(
                 pid, route, server, secure=self._table.has_certificate(route.host)
             )
 
         try:
             pid = await self.control.pid()
         except OSError as error:
-            raise NotRunning("HAProxy does not run") from error
-        if not await wait_set(self._is_known, SETTLE_S):
+            raise HAProxyNotRunning("HAProxy does not run") from error
+        if not await wait_for_event(self._is_known, SETTLE_S):
             raise Unavailable("no manager has sent the routes")
-        entries, labels = self._table.routes_of(task.service_id), task.service_annotations.labels
+        entries, labels = (
+            self._table.service_routes(task.service_id),
+            task.service_annotations.labels,
+        )
         return await find_regression(entries, address, labels, ask, has_failed=has_failed)
 
     async def run(self) -> None:
@@ -139,11 +144,11 @@ class NodeProxy:
         now = asyncio.get_running_loop().time
         check_at = now() + CHECK_S
         while True:
-            await wait_set(self._changed, pause_s)
+            await wait_for_event(self._changed, pause_s)
             if now() >= check_at:
                 check_at = now() + CHECK_S
                 # A package manager that is still at work may have left the program unusable.
-                before, seen = seen, await read_in_thread(container.installed)
+                before, seen = seen, await read_in_thread(haproxy_container.haproxy_fingerprint)
                 self._installed = seen if seen == before else ()
             self._changed.clear()
             try:
@@ -152,22 +157,22 @@ class NodeProxy:
                 backoff.reset()
                 pause_s, self.lags = CHECK_S, self._changed.is_set()
                 self._failures.clear()
-            except NotRunning:
+            except HAProxyNotRunning:
                 self._worker, pause_s, self.lags = None, CHECK_S, False
                 self._failures.clear()
             except (Unavailable, OSError) as error:
                 log.warning("cannot give the routes to the proxy: %s", error)
-                self._failures.failed(
+                self._failures.record_failure(
                     "the proxy may have outdated routes, tasks and certificates", error
                 )
-                pause_s = backoff.next_s()
+                pause_s = backoff.next_delay_s()
             if not self._changed.is_set():
                 self._settled.set()
 
-    async def _wanted(self) -> Wanted:
+    async def _wanted(self) -> DesiredRoutes:
         while self._checked.given is not self._table.certificates:
             await run_in_thread_shielded(self._checked.update, self._table.certificates)
-        return self._table.wanted(self._checked.pems)
+        return self._table.desired_routes(self._checked.pems)
 
     async def _update(self) -> None:
         is_known = self._is_known.is_set()
@@ -179,27 +184,27 @@ class NodeProxy:
             return
         if worker and worker.token == token and self._installed in ((), worker.installed):
             try:
-                if (state := plan.next_state(worker.state, wanted)) is not None:
+                if (state := haproxy_state.next_state(worker.state, wanted)) is not None:
                     await self._change(worker, state, wanted)
                     return
-            except NotRunning:
+            except HAProxyNotRunning:
                 raise
             except Unavailable as error:
                 log.warning("reloading the proxy: %s", error)
         await self._load(wanted, self._reload)
 
-    async def _change(self, worker: _Worker, state: State, wanted: Wanted) -> None:
-        state = plan.avoid(state, self._checks.unreachable)
+    async def _change(self, worker: _Worker, state: HAProxyState, wanted: DesiredRoutes) -> None:
+        state = haproxy_state.exclude_unreachable(state, self._checks.unreachable)
         if state == worker.state and not worker.draining:
-            self._checks.follow(state, ())
+            self._checks.track_servers(state, ())
             return
         await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
-        for command in plan.commands(worker.state, state, wanted, worker.draining):
-            await self.control.run(command)
+        for command in haproxy_state.update_commands(worker.state, state, wanted, worker.draining):
+            await self.control.run_command(command)
         draining = _draining(worker, state)
         avoided = {f"{backend}/{at}" for backend, some in state.avoided.items() for at in some}
         for server in sorted(draining - avoided):
-            if "deleted" in await self.control.ask(f"del server {server}"):
+            if "deleted" in await self.control.request(f"del server {server}"):
                 draining -= {server}
         # Most commands have an empty answer, which a worker that has just ended gives, too.
         if (await self.control.info()).get("description") != worker.token:
@@ -218,7 +223,7 @@ class NodeProxy:
                 while True:
                     # HAProxy 2.6 closes the connection; later versions answer when they are done.
                     with contextlib.suppress(Unavailable):
-                        await self.control.ask("reload", "master")
+                        await self.control.request("reload", "master")
                     if await self._reloads() != before:
                         return
                     await asyncio.sleep(_POLL_S)
@@ -228,15 +233,15 @@ class NodeProxy:
     async def _reloads(self) -> int:
         """Wait until the master answers, and return how often it has reloaded.
 
-        Raises NotRunning if HAProxy has ended.
+        Raises HAProxyNotRunning if HAProxy has ended.
         """
         now = asyncio.get_running_loop().time
         start = now()
         while True:
             try:
-                if found := _RELOADS.search(await self.control.ask("show proc", "master")):
+                if found := _RELOADS.search(await self.control.request("show proc", "master")):
                     return int(found[1])
-            except NotRunning:
+            except HAProxyNotRunning:
                 if now() > start + SETTLE_S:
                     raise
             except Unavailable:
@@ -245,23 +250,25 @@ class NodeProxy:
 
     async def _load(
         self,
-        wanted: Wanted,
+        wanted: DesiredRoutes,
         begin: Callable[[], Awaitable[None]],
         runs: Callable[[], bool] | None = None,
     ) -> None:
         """Let `begin` start a worker, and wait until it has read `wanted`. Raises Unavailable."""
-        state = plan.avoid(plan.first_state(wanted), self._checks.unreachable)
+        state = haproxy_state.exclude_unreachable(
+            haproxy_state.initial_state(wanted), self._checks.unreachable
+        )
         token = os.urandom(8).hex()
         await self._set_worker(None)
-        installed = await read_in_thread(container.installed)
+        installed = await read_in_thread(haproxy_container.haproxy_fingerprint)
         self._installed = ()  # earlier checks say nothing about the new worker
-        files = haproxy_config.files(state, wanted, token, ipv6=container.has_ipv6())
+        files = haproxy_config.render_files(state, wanted, token, ipv6=haproxy_container.has_ipv6())
         try:
-            await run_in_thread_shielded(self.control.write, files)
+            await run_in_thread_shielded(self.control.write_files, files)
             await begin()
             has_loaded = await self._has_loaded(token, runs)
         finally:
-            await run_in_thread_shielded(self.control.write, {})
+            await run_in_thread_shielded(self.control.write_files, {})
         if has_loaded:
             rules = haproxy_config.rules_digest()
             worker = _Worker(token=token, installed=installed, rules=rules, state=state)
@@ -275,7 +282,7 @@ class NodeProxy:
             try:
                 if (await self.control.info()).get("description") == token:
                     return True
-            except NotRunning:
+            except HAProxyNotRunning:
                 if runs is None and now() > start + SETTLE_S:  # it has ended instead of reloading
                     raise
             except Unavailable:
@@ -290,7 +297,7 @@ class NodeProxy:
         if worker is None:
             await run_in_thread_shielded(lambda: self._saved.unlink(missing_ok=True))
         else:
-            self._checks.follow(worker.state, worker.draining)
+            self._checks.track_servers(worker.state, worker.draining)
             await run_in_thread_shielded(self._saved.write_bytes, msgspec.msgpack.encode(worker))
 
     def _read_saved(self) -> _Worker | None:
@@ -301,7 +308,7 @@ class NodeProxy:
         return worker if worker.rules == haproxy_config.rules_digest() else None
 
 
-def _draining(worker: _Worker, state: State) -> frozenset[str]:
+def _draining(worker: _Worker, state: HAProxyState) -> frozenset[str]:
     """Return the disabled servers that `worker` has after its change to `state`."""
-    back = plan.added_servers(worker.state, state)
-    return worker.draining.difference(back).union(plan.added_servers(state, worker.state))
+    back = haproxy_state.added_servers(worker.state, state)
+    return worker.draining.difference(back).union(haproxy_state.added_servers(state, worker.state))

@@ -22,7 +22,7 @@ class Reachability:
         self._changing: set[str] = set()
         self._heard: set[str] = set()
 
-    def track(self, nodes: Iterable[Sequence[str]]) -> None:
+    def set_addresses(self, nodes: Iterable[Sequence[str]]) -> None:
         """Set the addresses to ping, grouped by node."""
         self._nodes = list(nodes)
         known = {address for node in self._nodes for address in node}
@@ -30,7 +30,7 @@ class Reachability:
         self._heard &= known
         self._changing |= known.difference(self._heard, self._silent_since)
 
-    def targets(self) -> list[str]:
+    def ping_targets(self) -> list[str]:
         """Return the addresses to ping in this round."""
         share = max(PINGS // (len(self._nodes) or 1), 1)
         turn = range(self._round * share, (self._round + 1) * share)
@@ -43,7 +43,7 @@ class Reachability:
         # A task that restarts alone must not wait for its turn.
         return list({*found, *self._silent_since}) if len(self._silent_since) <= PINGS else found
 
-    def end_round(self, pinged: Collection[str], answered: Set[str]) -> None:
+    def record_ping_round(self, pinged: Collection[str], answered: Set[str]) -> None:
         """Record the answers. Late ones from earlier rounds count, too."""
         returned = self._silent_since.keys() & answered
         for address in returned:
@@ -61,7 +61,7 @@ class Reachability:
         return self._silent_for(UNREACHABLE_ROUNDS)
 
     @property
-    def lost(self) -> frozenset[str]:
+    def lost_addresses(self) -> frozenset[str]:
         """The tasks to give up. One that has never answered may just ignore pings."""
         return self._silent_for(LOST_ROUNDS) & self._heard
 

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from common.crypto import server_certificate
 from common.errors import Invalid
-from common.model.routes import WILDCARD, wildcard_of
-from common.protocol.routes import RouteChange, RouteEntry
-from worker.proxy.plan import STAND_IN, Pem, Wanted
+from common.model.routes import WILDCARD, wildcard_for_host
+from common.protocol.route_table import RouteChange, RouteEntry
+from worker.proxy.haproxy_state import STAND_IN, DesiredRoutes, Pem
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ class RouteTable:
         self._last = RouteChange()
 
     def apply(self, change: RouteChange) -> None:
-        # New dicts, because `Checked.update` may be reading the old ones in a thread.
+        # New dicts, because `ValidCertificates.update` may be reading the old ones in a thread.
         sent = {id: tuple(map(_unguarded, entries)) for id, entries in change.routes.items()}
         routes = sent if change.complete else self._routes | sent
         self._routes = {id: entries for id, entries in routes.items() if entries}
@@ -46,7 +46,7 @@ class RouteTable:
             for host in (route.host for found in entries for route in found)
             if not host.startswith(WILDCARD)
             and host not in self._given
-            and wildcard_of(host) not in self._given
+            and wildcard_for_host(host) not in self._given
         }
 
     @property
@@ -54,14 +54,14 @@ class RouteTable:
         """Return the unchecked certificates. It is the same object until one of them changes."""
         return self._certificates
 
-    def routes_of(self, service_id: str) -> tuple[RouteEntry, ...]:
+    def service_routes(self, service_id: str) -> tuple[RouteEntry, ...]:
         return self._routes.get(service_id, ())
 
     def has_certificate(self, host: str) -> bool:
         return host in self._given
 
-    def wanted(self, certificates: dict[str, Pem]) -> Wanted:
-        return Wanted(
+    def desired_routes(self, certificates: dict[str, Pem]) -> DesiredRoutes:
+        return DesiredRoutes(
             routes=tuple(route for entries in self._routes.values() for route in entries),
             certificates=certificates,
             thumbprint=self._last.thumbprint,
@@ -75,7 +75,7 @@ def _unguarded(route: RouteEntry) -> RouteEntry:
     return replace(route, servers=route.guarded_servers, guarded_servers=())
 
 
-class Checked:
+class ValidCertificates:
     """The certificates that work. Each one is checked once, which takes some milliseconds."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class Checked:
                 continue
             try:
                 if data not in read and data == _AWAITED:
-                    read[data] = Pem(STAND_IN, server_certificate.stand_in())
+                    read[data] = Pem(STAND_IN, server_certificate.new_self_signed())
                 elif data not in read:
                     pem = server_certificate.read(data).pem
                     read[data] = Pem(hashlib.sha256(pem).hexdigest()[:32], pem)

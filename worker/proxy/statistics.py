@@ -3,7 +3,7 @@
 import csv
 from typing import NamedTuple
 
-from worker.proxy.plan import State
+from worker.proxy.haproxy_state import HAProxyState
 
 COMMAND = "show stat -1 2 -1"  # all backends, without their servers
 CLASSES = ("1xx", "2xx", "3xx", "4xx", "5xx")
@@ -20,7 +20,7 @@ class RouteCounters(NamedTuple):
     latency_s: float  # from a request to the headers of its response; mean of the last 1,024
 
 
-def parse(text: str, state: State) -> list[RouteCounters]:
+def parse_route_counters(text: str, state: HAProxyState) -> list[RouteCounters]:
     rows = {row["# pxname"]: row for row in csv.DictReader(text.splitlines()) if "# pxname" in row}
 
     def number(backend: str, *names: str) -> int:

@@ -39,7 +39,7 @@ def full_name(name: str) -> str:
     return full
 
 
-def for_container(
+def container_capabilities(
     add: tuple[str, ...], drop: tuple[str, ...], privileged: bool = False
 ) -> list[str]:
     """Return the capabilities of a container: the default ones without `drop`, and those in `add`.
@@ -59,12 +59,12 @@ def for_container(
     return sorted(names, key=_BITS.__getitem__)
 
 
-def mask(names: "list[str] | tuple[str, ...]") -> int:
+def to_bitmask(names: "list[str] | tuple[str, ...]") -> int:
     """Return the bit mask that the kernel uses for these capabilities."""
     return sum(1 << _BITS[name] for name in set(names))
 
 
-def own() -> int:
+def permitted_mask() -> int:
     """Return the bit mask of the capabilities that this process can pass on: its permitted set."""
     with open("/proc/self/status") as file:
         return next(int(line.split()[1], 16) for line in file if line.startswith("CapPrm:"))

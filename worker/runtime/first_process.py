@@ -23,7 +23,7 @@ class Process(NamedTuple):
     name: str = ""
 
 
-def running(pids: Iterable[int]) -> list[Process]:
+def running_processes(pids: Iterable[int]) -> list[Process]:
     """Return those of the processes `pids` that still run. Zombies do not count as running."""
     found = []
     for pid in pids:
@@ -36,8 +36,8 @@ def running(pids: Iterable[int]) -> list[Process]:
     return found
 
 
-def first(
-    processes: list[Process], kept: state_file.Record | None, *, missing: bool
+def find_first_process(
+    processes: list[Process], kept: state_file.ProcessRecord | None, *, missing: bool
 ) -> Process | None:
     """Return the container's first process, or None if it has ended or was never started.
 
@@ -67,7 +67,7 @@ def first(
     return eldest if has_begun or not missing else None
 
 
-def _is_of(process: Process, kept: state_file.Record) -> bool:
+def _is_of(process: Process, kept: state_file.ProcessRecord) -> bool:
     pairs = ((process.pid, kept.pid), (process.start_time, kept.start_time))
     return any(one == other for one, other in pairs) and all(_is_near(*pair) for pair in pairs)
 

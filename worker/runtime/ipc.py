@@ -56,10 +56,10 @@ def connect(directory: str, name: str) -> socket.socket:
     except OSError:
         client.close()
         raise
-    return configure(client)
+    return configure_socket(client)
 
 
-def configure(connection: socket.socket) -> socket.socket:
+def configure_socket(connection: socket.socket) -> socket.socket:
     """Make the socket non-blocking, and its send buffer large enough for the longest message.
 
     Messages are never split.

@@ -54,11 +54,11 @@ class Frame(NamedTuple):
     end: int
 
     @property
-    def start(self) -> int:
+    def start_offset(self) -> int:
         return self.end - len(self.data) - HEADER_SIZE
 
 
-class Writer:
+class LogWriter:
     """Appends frames to a log, and rotates its files.
 
     If `max_size` is 0, there is one file without a limit. `on_rotated` is called after each
@@ -87,7 +87,7 @@ class Writer:
             if not may_open_later:  # each write tries again
                 raise
 
-    def has_room(self) -> bool:
+    def has_disk_space(self) -> bool:
         """Whether more output leaves the disk's reserve alone. Raises OSError."""
         if self._unchecked >= _UNCHECKED:
             self._size()  # closes a file that was deleted, which frees its space
@@ -176,7 +176,7 @@ def _split(
     return list(enumerate(pieces, time_ns - len(pieces) + 1))
 
 
-def unwritten(
+def recover_partial_write(
     path: str, data: bytes, time_ns: int, max_size: int
 ) -> list[tuple[int, bytes | memoryview]]:
     """Repair a log whose writer was killed while it wrote `data`. Raises OSError.
@@ -186,23 +186,23 @@ def unwritten(
     pieces = _split(data, time_ns, max_size)
     times = [piece_ns for piece_ns, _ in pieces]
     # The newest file has no frame if the writer was killed during a rotation.
-    last = repair(path, times) or _last_time(f"{path}.1")
+    last = repair_last_frame(path, times) or _last_time(f"{path}.1")
     return pieces[times.index(last) + 1 :] if last in times else pieces
 
 
 def _last_time(path: str) -> int:
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-        if not is_packed(file.fileno()) and (last := _last_frame(file.fileno())):
+        if not is_compressed(file.fileno()) and (last := _last_frame(file.fileno())):
             return last.time_ns
     return 0
 
 
-def is_packed(fd: int) -> bool:
+def is_compressed(fd: int) -> bool:
     """Whether the log file `fd` is compressed."""
     return os.pread(fd, len(_GZIP), 0) == _GZIP
 
 
-def reader(fd: int) -> Read:
+def file_reader(fd: int) -> Read:
     """Return a function that reads an uncompressed file.
 
     If the disk cannot read a part of the file, the data has zeros there.
@@ -274,15 +274,15 @@ def _search(read: Read, offset: int) -> Iterator[Frame]:
         offset += len(data) - HEADER_SIZE
 
 
-def frames(fd: int, offset: int = 0) -> Iterator[Frame]:
+def iter_frames(fd: int, offset: int = 0) -> Iterator[Frame]:
     """Yield all complete frames of an uncompressed file, from `offset` on."""
-    read = reader(fd)
+    read = file_reader(fd)
     while (frame := next_frame(read, offset)) is not None:
         yield frame
         offset = frame.end
 
 
-def repair(path: str, again: Collection[int] = ()) -> int:
+def repair_last_frame(path: str, again: Collection[int] = ()) -> int:
     """Repair the last frame if it is incomplete, as after a power cut, so that others can follow.
 
     Return the time of the last frame, or 0 if there is none. If the incomplete frame has a time in
@@ -317,20 +317,20 @@ def repair(path: str, again: Collection[int] = ()) -> int:
         os.close(fd)
 
 
-def frame_start(read: Read, offset: int) -> int:
+def find_frame_boundary(read: Read, offset: int) -> int:
     """Return where a frame soon after `offset` begins; 0 if no two frames follow there.
 
     Output can look like frames, but the header of the next real frame interrupts them.
     """
     while first := next_frame(read, offset):
         last = first
-        while (following := next_frame(read, last.end)) and following.start == last.end:
+        while (following := next_frame(read, last.end)) and following.start_offset == last.end:
             last = following
-            if last.start - first.start > _SPAN:
-                return first.start
+            if last.start_offset - first.start_offset > _SPAN:
+                return first.start_offset
         if following is None:
-            return 0 if last is first else first.start
-        offset = last.start + 1
+            return 0 if last is first else first.start_offset
+        offset = last.start_offset + 1
     return 0
 
 
@@ -338,10 +338,10 @@ def _last_frame(fd: int) -> Frame | None:
     """Return the last complete frame of an uncompressed file, or None if there is none."""
     span = _TAIL
     while (begin := os.fstat(fd).st_size - span) > 0:
-        if start := frame_start(reader(fd), begin):
-            return collections.deque(frames(fd, start), maxlen=1)[0]
+        if start := find_frame_boundary(file_reader(fd), begin):
+            return collections.deque(iter_frames(fd, start), maxlen=1)[0]
         span *= 16  # the end of the file is damaged
-    last = collections.deque(frames(fd), maxlen=1)
+    last = collections.deque(iter_frames(fd), maxlen=1)
     return last[0] if last else None
 
 

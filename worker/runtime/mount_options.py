@@ -57,7 +57,7 @@ PROPAGATION = {
 _COMMENTS = ("x-", "X-", "comment=")
 
 
-def names() -> list[str]:
+def supported_options() -> list[str]:
     """Return the mount options that the runtime lists among its features."""
     more = {"bind", "rbind", "tmpcopyup", "defaults", "rw", "norelatime", "noiversion", "silent",
             "loud"}  # fmt: skip

@@ -38,14 +38,14 @@ from worker.runtime import syscalls as sc
 from worker.runtime.plan import (
     RLIMITS,
     Capabilities,
+    ContainerPlan,
     Device,
-    Identity,
-    Join,
-    Log,
-    Mapping,
+    IdMapping,
+    LogSettings,
     Mount,
-    Plan,
+    NamespaceToJoin,
     Process,
+    ProcessUser,
 )
 
 PREFIX = "org.shoal."
@@ -68,7 +68,7 @@ class PlanError(ValueError):
 
 
 @contextlib.contextmanager
-def refusing_wrong_fields() -> Iterator[None]:
+def translate_field_errors() -> Iterator[None]:
     """Within this context, a field that is missing or has a wrong type raises PlanError."""
     try:
         yield
@@ -77,8 +77,8 @@ def refusing_wrong_fields() -> Iterator[None]:
         raise PlanError(text) from error
 
 
-@refusing_wrong_fields()
-def plan(config: dict[str, Any]) -> Plan:
+@translate_field_errors()
+def plan_container(config: dict[str, Any]) -> ContainerPlan:
     """Return the plan for an OCI configuration. Raises ValueError, usually a PlanError."""
     linux, notes = config.get("linux") or {}, config.get("annotations") or {}
     root = config.get("root") or {}
@@ -86,7 +86,7 @@ def plan(config: dict[str, Any]) -> Plan:
         raise PlanError("root.path is missing")
     namespaces, joins = _namespaces(linux.get("namespaces") or ())
     lower = tuple(json.loads(notes.get(f"{PREFIX}overlay.lower", "[]")))
-    return Plan(
+    return ContainerPlan(
         namespaces=namespaces,
         joins=joins,
         requires=tuple(json.loads(notes.get(f"{PREFIX}requires", "[]"))),
@@ -96,14 +96,14 @@ def plan(config: dict[str, Any]) -> Plan:
         work=notes.get(f"{PREFIX}overlay.work", ""),
         root_attributes=_root_attributes(notes),
         root_read_only=bool(root.get("readonly")),
-        mounts=tuple(mount(entry) for entry in config.get("mounts") or ()),
+        mounts=tuple(plan_mount(entry) for entry in config.get("mounts") or ()),
         devices=tuple(_device(entry) for entry in linux.get("devices") or ()),
         masked=tuple(linux.get("maskedPaths") or ()),
         read_only=tuple(linux.get("readonlyPaths") or ()),
         sysctls=tuple((_sysctl(k), str(v)) for k, v in (linux.get("sysctl") or {}).items()),
         hostname=config.get("hostname") or "",
         domainname=config.get("domainname") or "",
-        process=process(config.get("process") or {}, notes),
+        process=plan_process(config.get("process") or {}, notes),
         init=notes.get(f"{PREFIX}init") == "true",
         cgroup=_relative(linux.get("cgroupsPath") or ""),
         resources=linux.get("resources") or {},
@@ -114,8 +114,8 @@ def plan(config: dict[str, Any]) -> Plan:
     )
 
 
-@refusing_wrong_fields()
-def process(entry: dict[str, Any], notes: dict[str, str]) -> Process:
+@translate_field_errors()
+def plan_process(entry: dict[str, Any], notes: dict[str, str]) -> Process:
     """Return the plan for a process, from the member `process` of an OCI configuration.
 
     `notes` are the annotations. The user can be a name that the image defines. Raises ValueError,
@@ -130,11 +130,11 @@ def process(entry: dict[str, Any], notes: dict[str, str]) -> Process:
     console = entry.get("consoleSize") or {}
     return Process(
         args=args,
-        env=environment(entry.get("env") or ()),
+        env=parse_environment(entry.get("env") or ()),
         cwd=entry.get("cwd") or "/",
         tty=bool(entry.get("terminal")),
         size=(int(console.get("height", 0)), int(console.get("width", 0))),
-        identity=Identity(
+        identity=ProcessUser(
             notes.get(f"{PREFIX}user", numeric),
             groups + tuple(str(g) for g in user.get("additionalGids") or ()),
         ),
@@ -158,13 +158,13 @@ def _umask(value: int | None) -> int:
     return value
 
 
-def _mapping(text: str) -> Mapping:
+def _mapping(text: str) -> IdMapping:
     given = json.loads(text or "{}")
     uids, gids = (tuple(tuple(row) for row in given.get(name, ())) for name in ("uids", "gids"))
-    return Mapping(uids, gids)
+    return IdMapping(uids, gids)
 
 
-def environment(lines: "tuple[str, ...] | list[str]") -> dict[str, str]:
+def parse_environment(lines: "tuple[str, ...] | list[str]") -> dict[str, str]:
     """Return the variables in `NAME=value` texts.
 
     The last value of a name counts. Texts without a name or without = are ignored.
@@ -173,7 +173,7 @@ def environment(lines: "tuple[str, ...] | list[str]") -> dict[str, str]:
     return {name: value for name, equals, value in pairs if equals and name}
 
 
-def mount(entry: dict[str, Any]) -> Mount:
+def plan_mount(entry: dict[str, Any]) -> Mount:
     """Return the plan for one member of `mounts`. Raises PlanError.
 
     Unknown options are passed to the file system. For a bind mount, they are errors.
@@ -207,7 +207,9 @@ def mount(entry: dict[str, Any]) -> Mount:
     )  # fmt: skip
 
 
-def _namespaces(entries: "list[dict[str, str]] | tuple[()]") -> tuple[int, tuple[Join, ...]]:
+def _namespaces(
+    entries: "list[dict[str, str]] | tuple[()]",
+) -> tuple[int, tuple[NamespaceToJoin, ...]]:
     flags, joins = 0, []
     for entry in entries:
         kind, path = entry.get("type", ""), entry.get("path", "")
@@ -216,7 +218,7 @@ def _namespaces(entries: "list[dict[str, str]] | tuple[()]") -> tuple[int, tuple
         if path and kind == "mount":
             raise PlanError("linux.namespaces: a mount namespace must be a new one")
         if path:
-            joins.append(Join(_NAMESPACES[kind], path))
+            joins.append(NamespaceToJoin(_NAMESPACES[kind], path))
         else:
             flags |= _NAMESPACES[kind]
     if not flags & sc.CLONE_NEWNS:
@@ -271,15 +273,15 @@ def _root_attributes(notes: dict[str, str]) -> int:
 
 def _mask(names: "list[str] | None") -> int:
     try:
-        return capabilities.mask(names or [])
+        return capabilities.to_bitmask(names or [])
     except KeyError as error:
         raise PlanError(f"process.capabilities: unknown capability {error}") from None
 
 
-def _log(notes: dict[str, str]) -> Log | None:
+def _log(notes: dict[str, str]) -> LogSettings | None:
     if notes.get(f"{PREFIX}log") == "none":
         return None
-    return Log(
+    return LogSettings(
         max_size=int(notes.get(f"{PREFIX}log.max-size", "0")),
         max_files=int(notes.get(f"{PREFIX}log.max-files", "1")),
         compress=notes.get(f"{PREFIX}log.compress") == "true",

@@ -19,7 +19,9 @@ _WHOLE = (("redirect_dir", "off"), ("metacopy", "off"))
 _NO_INDEX = ("index", "off")
 
 
-def overlay(lower: tuple[str, ...], upper: str = "", work: str = "", attributes: int = 0) -> int:
+def create_overlay(
+    lower: tuple[str, ...], upper: str = "", work: str = "", attributes: int = 0
+) -> int:
     """Create a detached overlay mount, and return its descriptor. Without `upper` it is read-only.
 
     This uses the new system calls for mounts, because mount(2) accepts only 4 KB of options, which
@@ -27,11 +29,11 @@ def overlay(lower: tuple[str, ...], upper: str = "", work: str = "", attributes:
     """
     release = os.uname().release
     if not _is_since((6, 7), release):  # older kernels do not have the option `lowerdir+`
-        return joined_overlay(lower, upper, work, attributes)
-    return single_overlay(lower, upper, work, attributes, _is_since((6, 15), release))
+        return create_legacy_overlay(lower, upper, work, attributes)
+    return create_overlay_by_layer(lower, upper, work, attributes, _is_since((6, 15), release))
 
 
-def single_overlay(
+def create_overlay_by_layer(
     lower: tuple[str, ...],
     upper: str = "",
     work: str = "",
@@ -61,7 +63,7 @@ def _begun() -> Iterator[tuple[int, list[int]]]:
     try:
         yield context, held
     except OSError as error:
-        raise OSError(error.errno, f"{error.strerror}{sc.complaint(context)}") from error
+        raise OSError(error.errno, f"{error.strerror}{sc.fs_context_error(context)}") from error
     finally:
         for fd in (context, *held):
             os.close(fd)
@@ -79,7 +81,7 @@ def _is_since(version: tuple[int, int], release: str) -> bool:
     return tuple(int(number) for number in numbers[:2] if number.isdecimal()) >= version
 
 
-def joined_overlay(
+def create_legacy_overlay(
     lower: tuple[str, ...], upper: str = "", work: str = "", attributes: int = 0
 ) -> int:
     """Create the overlay on older kernels, where one option has the paths of all layers.
@@ -100,7 +102,7 @@ def joined_overlay(
         if len(lower) >= 2 * most:
             raise OSError(errno.E2BIG, f"{len(lower)} layers are too many for Linux before 6.7")
         if len(lower) > most:
-            held.append(joined_overlay(lower[most - 1 :]))
+            held.append(create_legacy_overlay(lower[most - 1 :]))
             lower = (*lower[: most - 1], f"{_DESCRIPTORS}/{held[-1]}")
         with _mounted(_detached((*lower, upper))):
             options = [("lowerdir", ":".join(map(number, lower)))]
@@ -142,7 +144,7 @@ def _mounted(mounts: set[int]) -> Iterator[None]:
         for mount in mounts:
             # Make the mount private. Otherwise, mounts over it would also appear at the mount from
             # which it was copied.
-            sc.mount_propagation(mount, sc.MS_PRIVATE)
+            sc.set_propagation(mount, sc.MS_PRIVATE)
             sc.move_mount(mount, sc.AT_FDCWD, "/")
         yield
     finally:

@@ -32,14 +32,14 @@ class Reactor:
         self._epoll.register(fd, events)
         self._handlers[fd] = handler
 
-    def change(self, fd: int, events: int) -> None:
+    def modify(self, fd: int, events: int) -> None:
         """Change the events for which a descriptor is watched.
 
         With 0, only errors and hangups are reported.
         """
         self._epoll.modify(fd, events)
 
-    def forget(self, fd: int) -> None:
+    def unwatch(self, fd: int) -> None:
         """Stop watching a descriptor. Call this before the descriptor is closed."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
@@ -48,13 +48,13 @@ class Reactor:
         """Reap a child when it has ended, and close its `pidfd`."""
 
         def ended(_: int) -> None:
-            self.forget(pidfd)
+            self.unwatch(pidfd)
             sc.reap(pidfd)
             os.close(pidfd)
 
         self.watch(pidfd, READ, ended)
 
-    def later(self, seconds: float, action: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         self._count += 1
         heapq.heappush(self._timers, (time.monotonic() + seconds, self._count, action))
 

@@ -24,7 +24,13 @@ from common.reasons import Reason
 from common.waiting import at_most
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc
-from worker.runtime.shim_states import SENDING, WAITING, Event, State, step
+from worker.runtime.shim_states import (
+    SENDING,
+    WAITING,
+    ConnectionEvent,
+    ConnectionState,
+    next_transition,
+)
 
 _SHIM = Path(__file__).with_name("shim") / "run.py"
 # Timeout in seconds for the start of a shim process, which is slow while the machine boots.
@@ -84,7 +90,7 @@ class ShimClient:
         self._number = 0
         # Set when the shim process accepts messages again, or when it is lost.
         self._writable = asyncio.Event()
-        self._state = State.DOWN
+        self._state = ConnectionState.DOWN
         self._changed = asyncio.Event()  # set when the state changes, or a request ends
         self.shim_pid = 0
         self.losses = 0
@@ -104,9 +110,9 @@ class ShimClient:
         """Whether requests are served, now or after the shim's replacement."""
         return self._state in (*SENDING, *WAITING)
 
-    def _on(self, event: Event) -> None:
+    def _on(self, event: ConnectionEvent) -> None:
         """Change the state. Nothing else does."""
-        self._state, is_loss = step(self._state, event)
+        self._state, is_loss = next_transition(self._state, event)
         self._changed.set()
         if is_loss:
             self.losses += 1
@@ -122,8 +128,8 @@ class ShimClient:
 
         If possible, a shim with older code changes to the installed code.
         """
-        await self._until(lambda: self._state not in (State.OPENING, *WAITING))
-        self._on(Event.OPEN)
+        await self._until(lambda: self._state not in (ConnectionState.OPENING, *WAITING))
+        self._on(ConnectionEvent.OPEN)
         await self._open()
         self._replace_soon()
 
@@ -133,10 +139,10 @@ class ShimClient:
         except BaseException:
             if self._connection is not None:
                 self._disconnect()
-            self._on(Event.FAILED)
+            self._on(ConnectionEvent.FAILED)
             raise
 
-    async def _meet_in_attempts(self) -> Event:
+    async def _meet_in_attempts(self) -> ConnectionEvent:
         for _ in range(_OPEN_ATTEMPTS - 1):
             # Try again after an error, because a shim process without containers may just be
             # exiting.
@@ -144,17 +150,21 @@ class ShimClient:
                 return await self._meet()
         return await self._meet()
 
-    async def _meet(self) -> Event:
+    async def _meet(self) -> ConnectionEvent:
         hello = await self._greet()
-        plan = shim_version.plan(hello.get("code"), self._code)
-        if plan is shim_version.Plan.RENEW and await self._renew():
+        plan = shim_version.choose_upgrade_action(hello.get("code"), self._code)
+        if plan is shim_version.UpgradeAction.RENEW and await self._renew():
             hello = await self._greet()
-            plan = shim_version.plan(hello.get("code"), self._code)
+            plan = shim_version.choose_upgrade_action(hello.get("code"), self._code)
             _log.info("the container shim now runs the installed code: %s", hello.get("code"))
         if self._connection is None:
             raise Unavailable("the container shim ended right after its start; try again")
         self.shim_pid = hello["pid"]
-        return Event.CURRENT if plan is shim_version.Plan.KEEP else Event.OLD
+        return (
+            ConnectionEvent.CURRENT
+            if plan is shim_version.UpgradeAction.KEEP
+            else ConnectionEvent.OLD
+        )
 
     async def _greet(self) -> dict[str, Any]:
         """Connect to the shim process, and return its description of itself.
@@ -202,7 +212,7 @@ class ShimClient:
 
         Call this again after the end of each container.
         """
-        self._must_check = self._state in (State.OUTDATED, *WAITING)
+        self._must_check = self._state in (ConnectionState.OUTDATED, *WAITING)
         if self._must_check and (self._replacing is None or self._replacing.done()):
             self._replacing = asyncio.get_running_loop().create_task(self._replace())
 
@@ -210,22 +220,23 @@ class ShimClient:
         while self._must_check:  # another container may have ended during the last attempt
             self._must_check = False
             await self._until(lambda: not self._requests)
-            if self._state is State.OUTDATED and not self._attached_early:
+            if self._state is ConnectionState.OUTDATED and not self._attached_early:
                 try:
                     await self._replace_if_empty()
                 except (ShimError, Unavailable) as error:
                     _log.warning("cannot replace the container shim: %s", error)
 
     async def _replace_if_empty(self) -> None:
-        self._on(Event.QUIET)
-        self._is_busy, found = False, Event.BUSY
+        self._on(ConnectionEvent.QUIET)
+        self._is_busy, found = False, ConnectionEvent.BUSY
         try:
             await self._ask("list")
-            found = Event.BUSY if self._is_busy else Event.EMPTY
+            found = ConnectionEvent.BUSY if self._is_busy else ConnectionEvent.EMPTY
         finally:
-            if self._state is State.CHECKING:  # or the shim was lost, perhaps after its answer
+            # In another state, the shim was lost, perhaps after its answer.
+            if self._state is ConnectionState.CHECKING:
                 self._on(found)
-        if self._state is State.REPLACING:
+        if self._state is ConnectionState.REPLACING:
             await self._end_shim()
             await self._open()
 
@@ -247,7 +258,7 @@ class ShimClient:
         # Files of the code may be missing during an installation. Ignore this, because a shim
         # process may still run.
         with contextlib.suppress(OSError):
-            self._code = shim_version.installed()
+            self._code = shim_version.installed_version()
         for _ in range(3):
             with contextlib.suppress(FileNotFoundError, ConnectionRefusedError):
                 return ipc.connect(str(self._run_dir), ipc.SOCKET)
@@ -261,7 +272,7 @@ class ShimClient:
         (CVE-2019-5736).
         """
         ready, theirs = os.pipe()
-        binary = sc.read_only_copy(os.path.realpath(sys.executable))
+        binary = sc.open_on_read_only_mount(os.path.realpath(sys.executable))
         arguments = [sys.executable, "-I", "-S", str(_SHIM)]
         arguments += [str(self._run_dir), str(self._containers), str(theirs)]
         arguments += [str(self._cgroup_root), str(self._open_files), self._code]
@@ -394,7 +405,7 @@ class ShimClient:
             future.set_exception(ShimError(text, message.get("code", 0)))
 
     def _handle_event(self, event: dict[str, Any]) -> None:
-        if self._state is State.CHECKING and event["event"] == "container":
+        if self._state is ConnectionState.CHECKING and event["event"] == "container":
             self._is_busy |= event["running"]
             return
         self._on_event(event)
@@ -406,7 +417,7 @@ class ShimClient:
             return
         self._disconnect()
         self._attached_early.clear()
-        self._on(Event.LOST)
+        self._on(ConnectionEvent.LOST)
 
     def _disconnect(self) -> None:
         assert self._connection is not None
@@ -420,7 +431,7 @@ class ShimClient:
 
     async def close(self) -> None:
         """Close the connection. The shim process continues as long as a container runs."""
-        self._on(Event.CLOSE)
+        self._on(ConnectionEvent.CLOSE)
         if self._replacing is not None:
             self._replacing.cancel()
             await asyncio.wait([self._replacing])
@@ -438,7 +449,7 @@ def _interpreter() -> int:
     See `ShimClient._spawn`.
     """
     path = os.path.realpath(sys.executable)
-    copy = sc.read_only_copy(path)
+    copy = sc.open_on_read_only_mount(path)
     return copy if copy >= 0 else os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 

@@ -15,7 +15,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class State(Enum):
+class ConnectionState(Enum):
     DOWN = "there is no connection; requests fail"
     OPENING = "hello, and perhaps renew and hello again; requests fail"
     READY = "requests are sent"
@@ -25,7 +25,7 @@ class State(Enum):
     CLOSED = "the daemon stops; requests fail"
 
 
-class Event(Enum):
+class ConnectionEvent(Enum):
     OPEN = "the engine wants a connection"
     CURRENT = "the shim has greeted, and can stay"
     OLD = "the shim has greeted, and has to be replaced"
@@ -37,35 +37,44 @@ class Event(Enum):
     CLOSE = "the engine closes"
 
 
-class Step(NamedTuple):
+class Transition(NamedTuple):
     """The next state. `is_loss`: the engine has to open again, and ask for all containers."""
 
-    state: State
+    state: ConnectionState
     is_loss: bool = False
 
 
-_LOSS = Step(State.DOWN, is_loss=True)
-_GREETED = {Event.CURRENT: Step(State.READY), Event.OLD: Step(State.OUTDATED)}
-_SERVING = {Event.OPEN: Step(State.OPENING), Event.LOST: _LOSS}
-
-STEPS: dict[State, dict[Event, Step]] = {
-    State.DOWN: {Event.OPEN: Step(State.OPENING)},
-    State.OPENING: _GREETED | {Event.LOST: Step(State.OPENING), Event.FAILED: Step(State.DOWN)},
-    State.READY: _SERVING,
-    State.OUTDATED: _SERVING | {Event.QUIET: Step(State.CHECKING)},
-    State.CHECKING: {
-        Event.BUSY: Step(State.OUTDATED),
-        Event.EMPTY: Step(State.REPLACING),
-        Event.LOST: _LOSS,
-    },
-    State.REPLACING: _GREETED | {Event.LOST: Step(State.REPLACING), Event.FAILED: _LOSS},
+_LOSS = Transition(ConnectionState.DOWN, is_loss=True)
+_GREETED = {
+    ConnectionEvent.CURRENT: Transition(ConnectionState.READY),
+    ConnectionEvent.OLD: Transition(ConnectionState.OUTDATED),
 }
-SENDING = (State.READY, State.OUTDATED)
-WAITING = (State.CHECKING, State.REPLACING)
+_SERVING = {ConnectionEvent.OPEN: Transition(ConnectionState.OPENING), ConnectionEvent.LOST: _LOSS}
+
+STEPS: dict[ConnectionState, dict[ConnectionEvent, Transition]] = {
+    ConnectionState.DOWN: {ConnectionEvent.OPEN: Transition(ConnectionState.OPENING)},
+    ConnectionState.OPENING: _GREETED
+    | {
+        ConnectionEvent.LOST: Transition(ConnectionState.OPENING),
+        ConnectionEvent.FAILED: Transition(ConnectionState.DOWN),
+    },
+    ConnectionState.READY: _SERVING,
+    ConnectionState.OUTDATED: _SERVING
+    | {ConnectionEvent.QUIET: Transition(ConnectionState.CHECKING)},
+    ConnectionState.CHECKING: {
+        ConnectionEvent.BUSY: Transition(ConnectionState.OUTDATED),
+        ConnectionEvent.EMPTY: Transition(ConnectionState.REPLACING),
+        ConnectionEvent.LOST: _LOSS,
+    },
+    ConnectionState.REPLACING: _GREETED
+    | {ConnectionEvent.LOST: Transition(ConnectionState.REPLACING), ConnectionEvent.FAILED: _LOSS},
+}
+SENDING = (ConnectionState.READY, ConnectionState.OUTDATED)
+WAITING = (ConnectionState.CHECKING, ConnectionState.REPLACING)
 
 
-def step(state: State, event: Event) -> Step:
+def next_transition(state: ConnectionState, event: ConnectionEvent) -> Transition:
     """Return what follows from `event`. Raises KeyError if it cannot happen in this state."""
-    if event is Event.CLOSE or state is State.CLOSED:
-        return Step(State.CLOSED)
+    if event is ConnectionEvent.CLOSE or state is ConnectionState.CLOSED:
+        return Transition(ConnectionState.CLOSED)
     return STEPS[state][event]

@@ -15,7 +15,7 @@ _PACKAGES = ("runtime", "ebpf")  # directories of `worker` with the code of the 
 _DIGITS = 12
 
 
-class Plan(Enum):
+class UpgradeAction(Enum):
     """The ways in which a daemon can treat a running shim."""
 
     KEEP = "the shim runs the installed code, or that of a later release"
@@ -23,7 +23,7 @@ class Plan(Enum):
     REPLACE = "the shim cannot change its code, and is replaced when no container runs"
 
 
-def installed() -> str:
+def installed_version() -> str:
     """Return the version of the installed code for shims.
 
     It consists of the release, and a digest of the code's files and the Python version.
@@ -36,14 +36,14 @@ def installed() -> str:
     return f"{VERSION}+{digest.hexdigest()[:_DIGITS]}"
 
 
-def plan(shim: str | None, installed: str) -> Plan:
+def choose_upgrade_action(shim: str | None, installed: str) -> UpgradeAction:
     """Decide what to do with a running shim process. Does no I/O.
 
     `shim` is the version of the code that the process runs. It is None for shims of release
-    0.1.0, which do not report a version. `installed` is the result of the function `installed`.
+    0.1.0, which do not report a version. `installed` is the result of `installed_version`.
     """
     if shim is None:
-        return Plan.REPLACE
+        return UpgradeAction.REPLACE
     if shim == installed or is_older(installed, shim):
-        return Plan.KEEP
-    return Plan.RENEW
+        return UpgradeAction.KEEP
+    return UpgradeAction.RENEW

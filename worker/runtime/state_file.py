@@ -15,7 +15,7 @@ from worker.runtime import syscalls as sc
 NAME = "keeper.json"
 
 
-class Record(NamedTuple):
+class ProcessRecord(NamedTuple):
     """The record of a container's start and end.
 
     `exit_code` is None if the container runs, or if the code is unknown.
@@ -33,7 +33,7 @@ class Record(NamedTuple):
     oom_pid: int = 0
 
 
-def save(directory: str, record: Record) -> None:
+def save(directory: str, record: ProcessRecord) -> None:
     """Replace the record in one step. If this process is killed, the old or new record remains.
 
     The record is not synced to the disk. After a power cut, the container has ended anyway, and the
@@ -45,7 +45,7 @@ def save(directory: str, record: Record) -> None:
     os.rename(temporary, f"{directory}/{NAME}")
 
 
-def load(directory: str) -> Record | None:
+def load(directory: str) -> ProcessRecord | None:
     """Return the record; None if it is missing or cannot be read. A damaged file is renamed."""
     path = f"{directory}/{NAME}"
     try:
@@ -54,19 +54,19 @@ def load(directory: str) -> Record | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        say(f"cannot read {path}: {error.strerror}")
+        write_shim_log(f"cannot read {path}: {error.strerror}")
         return None
     try:
         return _checked(json.loads(data))
     except (ValueError, TypeError, RecursionError) as error:
         if data:  # after a power cut, the file may be empty; then there is nothing to keep
-            put_aside(path, error)
+            quarantine_file(path, error)
     return None
 
 
-def _checked(fields: dict[str, Any]) -> Record:
+def _checked(fields: dict[str, Any]) -> ProcessRecord:
     """Return a record with these fields. Raises TypeError if they are not those of a record."""
-    kept = Record(**fields)
+    kept = ProcessRecord(**fields)
     for name, value in kept._asdict().items():
         wanted = str if name in ("boot_id", "oom_process") else int
         if not isinstance(value, wanted) and not (name == "exit_code" and value is None):
@@ -76,7 +76,7 @@ def _checked(fields: dict[str, Any]) -> Record:
     return kept
 
 
-def put_aside(path: str, why: object) -> None:
+def quarantine_file(path: str, why: object) -> None:
     """Rename a damaged file, so that nothing overwrites it."""
     aside, number = f"{path}.damaged", 1
     while os.path.lexists(aside):
@@ -84,16 +84,18 @@ def put_aside(path: str, why: object) -> None:
         aside = f"{path}.damaged-{number}"
     with contextlib.suppress(OSError):
         os.rename(path, aside)
-    say(f"{path} is damaged ({why}), and is now called {os.path.basename(aside)}; nothing to do")
+    write_shim_log(
+        f"{path} is damaged ({why}), and is now called {os.path.basename(aside)}; nothing to do"
+    )
 
 
-def say(text: str) -> None:
+def write_shim_log(text: str) -> None:
     """Write a line to the log of the shim process. Do nothing if the disk is full."""
     with contextlib.suppress(OSError):
         sys.stderr.write(f"{text}\n")
 
 
-def forget(directory: str) -> None:
+def delete(directory: str) -> None:
     """Delete the record. If it has to stay, the next shim process reports the end again."""
     with contextlib.suppress(OSError):
         os.unlink(f"{directory}/{NAME}")
@@ -104,7 +106,7 @@ def boot_id() -> str:
         return file.read().strip()
 
 
-def start_time(pid: int) -> int:
+def process_start_ticks(pid: int) -> int:
     """Return the time at which a process started, in ticks since the boot.
 
     Raises FileNotFoundError or ProcessLookupError if the process does not exist.
@@ -122,7 +124,7 @@ def _stat(pid: int) -> list[str]:
         return file.read().rpartition(")")[2].split()
 
 
-def zombie_status(record: Record) -> int | None:
+def zombie_status(record: ProcessRecord) -> int | None:
     """Return the wait status of a process that has ended, but is not reaped yet.
 
     Return None for other processes.
@@ -136,13 +138,13 @@ def zombie_status(record: Record) -> int | None:
     return int(fields[49])
 
 
-def foreign_status(pidfd: int, record: Record | None) -> int | None:
+def non_child_exit_status(pidfd: int, record: ProcessRecord | None) -> int | None:
     """Return the wait status of another process's child; None if it is not known (yet)."""
     known = sc.pidfd_exit_status(pidfd)
     return zombie_status(record) if known is None and record is not None else known
 
 
-def lives(record: Record) -> bool:
+def is_alive(record: ProcessRecord) -> bool:
     """Whether the process in `record` still runs. A zombie does not count as running."""
     if record.finished_ns or record.boot_id != boot_id():
         return False

@@ -235,7 +235,7 @@ def mount_idmap(mount: int, user_namespace: int) -> None:
     _call("mount_setattr", _MOUNT_SETATTR, mount, b"", AT_EMPTY_PATH, attributes, len(attributes))
 
 
-def set_file_ids(uid: int, gid: int) -> None:
+def set_fsuid_fsgid(uid: int, gid: int) -> None:
     """Set the user and group with which this process accesses files.
 
     The calls setfsuid(2) and setfsgid(2) report no errors.
@@ -244,7 +244,7 @@ def set_file_ids(uid: int, gid: int) -> None:
     _libc.setfsuid(uid)
 
 
-def read_only_copy(path: str) -> int:
+def open_on_read_only_mount(path: str) -> int:
     """Return a descriptor of `path` in a detached read-only mount.
 
     Return -1 if the kernel forbids this.
@@ -261,7 +261,7 @@ def read_only_copy(path: str) -> int:
     return fd
 
 
-def mount_propagation(mount: int, kind: int, recursive: bool = True) -> None:
+def set_propagation(mount: int, kind: int, recursive: bool = True) -> None:
     """Set the propagation of a mount to MS_PRIVATE, MS_SLAVE or MS_SHARED.
 
     With `recursive`, this includes the mounts below it.
@@ -288,7 +288,7 @@ def fsconfig_create(context: int) -> None:
     _call("fsconfig", _FSCONFIG, context, FSCONFIG_CMD_CREATE, 0, 0, 0)
 
 
-def complaint(context: int) -> str:
+def fs_context_error(context: int) -> str:
     """Return the kernel's message about a refused option, in brackets; "" if there is none."""
     with contextlib.suppress(OSError):
         text = os.read(context, 512).decode(errors="replace").strip()
@@ -355,7 +355,7 @@ def prctl(option: int, value: int = 0, third: int = 0) -> None:
     _check("prctl", _prctl(option, value, third, 0, 0))
 
 
-def set_name(name: str) -> None:
+def set_process_name(name: str) -> None:
     """Set the name that ps shows for this process. Longer names are cut after 15 bytes."""
     buffer = ctypes.create_string_buffer(name.encode()[:15])
     prctl(PR_SET_NAME, ctypes.addressof(buffer))
@@ -382,12 +382,12 @@ def _address(data: bytes) -> int:
     return ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
 
 
-def is_in_memory(path: str) -> bool:
+def is_on_tmpfs(path: str) -> bool:
     """Whether `path` is in a tmpfs."""
     return _filesystem(path) == _TMPFS_MAGIC
 
 
-def is_of_kernel(path: str) -> bool:
+def is_on_pseudo_fs(path: str) -> bool:
     """Whether `path` is in a file system that only shows the kernel's state, such as /proc."""
     return _filesystem(path) in _OF_KERNEL
 
@@ -399,7 +399,7 @@ def _filesystem(path: str) -> int:
     return kind
 
 
-def trim_allocator() -> None:
+def tune_malloc() -> None:
     """Let the C library keep large buffers in the heap.
 
     Otherwise, it would map new memory for each buffer, with a page fault for every page.

@@ -6,7 +6,7 @@ _IPC = (
 )  # fmt: skip
 
 
-def namespace_of(name: str) -> str:
+def sysctl_namespace(name: str) -> str:
     """Return the type of the namespace that a sysctl belongs to; "" if it is the machine's."""
     if name.startswith("net."):
         return "network"

@@ -7,7 +7,7 @@ class UserError(ValueError):
     """Raised if the image does not define a user or group, or if a number is out of range."""
 
 
-class Account(NamedTuple):
+class ResolvedUser(NamedTuple):
     uid: int
     gid: int
     groups: tuple[int, ...]
@@ -17,7 +17,7 @@ class Account(NamedTuple):
 _HIGHEST = (1 << 31) - 1
 
 
-def resolve(user: str, extra: tuple[str, ...], passwd: str, group: str) -> Account:
+def resolve(user: str, extra: tuple[str, ...], passwd: str, group: str) -> ResolvedUser:
     """Return the ids for `user`, with the user's groups and the `extra` ones. Raises UserError.
 
     The rules are Docker's: A number is always an id, and need not be in the files. A group that is
@@ -37,7 +37,7 @@ def resolve(user: str, extra: tuple[str, ...], passwd: str, group: str) -> Accou
             if login in row[3].split(",") and not row[0].startswith("#")
         ]
     groups += [_group(other, group) for other in extra]
-    return Account(uid, gid, tuple(dict.fromkeys([gid, *groups])), home or "/")
+    return ResolvedUser(uid, gid, tuple(dict.fromkeys([gid, *groups])), home or "/")
 
 
 def _user(name: str, passwd: str) -> tuple[int, int, str, str]:

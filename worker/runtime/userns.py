@@ -12,7 +12,7 @@ import contextlib
 import os
 
 from worker.runtime import syscalls as sc
-from worker.runtime.plan import Ids, Mapping
+from worker.runtime.plan import IdMapping, Ids
 
 NO_SETUID_FIXUP = 4  # secure bit: keep the capabilities if the user for access to files changes
 
@@ -21,9 +21,9 @@ class UserNamespaces:
     """Creates one user namespace for each id mapping, and keeps it open for later containers."""
 
     def __init__(self) -> None:
-        self._held: dict[Mapping, int] = {}
+        self._held: dict[IdMapping, int] = {}
 
-    def get(self, mapping: Mapping) -> int:
+    def get(self, mapping: IdMapping) -> int:
         """Return a descriptor of the user namespace for `mapping`; -1 for an empty mapping.
 
         Raises OSError.
@@ -35,7 +35,7 @@ class UserNamespaces:
         return self._held[mapping]
 
 
-def _make(mapping: Mapping) -> int:
+def _make(mapping: IdMapping) -> int:
     waiting, ours = os.pipe()
     try:
         pid, pidfd = sc.clone3(sc.CLONE_NEWUSER)
@@ -60,7 +60,7 @@ def _make(mapping: Mapping) -> int:
         os.waitpid(pid, 0)
 
 
-def host_id(ids: Ids, number: int) -> int:
+def to_host_id(ids: Ids, number: int) -> int:
     """Return the id on the machine for an id in the container. Does no I/O.
 
     Raises OSError if the id is not mapped.
@@ -73,7 +73,7 @@ def host_id(ids: Ids, number: int) -> int:
     raise OSError(22, f"user or group id {number} is outside of the user namespace's range")
 
 
-def act_as_root(mapping: Mapping) -> None:
+def act_as_container_root(mapping: IdMapping) -> None:
     """Let files that this process creates from now on belong to the container's root."""
     sc.prctl(sc.PR_SET_SECUREBITS, NO_SETUID_FIXUP)
-    sc.set_file_ids(host_id(mapping.uids, 0), host_id(mapping.gids, 0))
+    sc.set_fsuid_fsgid(to_host_id(mapping.uids, 0), to_host_id(mapping.gids, 0))

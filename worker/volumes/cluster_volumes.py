@@ -1,7 +1,7 @@
 """Mounts and unmounts the cluster's volumes on this node, through their plugins.
 
 csi/ID/volume.json   the volume's plugin; written first, so that a later daemon can unmount the
-                     volume; with a copy (common/disk/stored.py)
+                     volume; with a copy (common/disk/state_files.py)
 csi/ID/staged        a directory for the plugin's own use, if it asks for one
 csi/ID/published     the volume: a directory, or a block device
 
@@ -23,16 +23,16 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.csi.client import CSIPlugins
-from common.disk import stored
+from common.disk import state_files
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.node import NodeCSIInfo
 from common.model.task import Task
 from common.model.volume import AccessMode
-from common.protocol.volumes import NodeVolume, NodeVolumes, VolumesUnmounted
-from common.waiting import wait_set
+from common.protocol.cluster_volumes import NodeVolume, NodeVolumes, VolumesUnmounted
+from common.waiting import wait_for_event
 from worker.volumes import csi_node, mount
-from worker.volumes.mount import holds_mounts
-from worker.volumes.unmount_lost import remove_lost
+from worker.volumes.mount import contains_mounts
+from worker.volumes.stale_mounts import remove_stale_mounts
 
 log = logging.getLogger(__name__)
 
@@ -46,21 +46,21 @@ _META = "volume.json"
 Send = Callable[[VolumesUnmounted], Awaitable[None]]
 
 
-class Mounted(msgspec.Struct, frozen=True):
+class MountedVolume(msgspec.Struct, frozen=True):
     """The path of a mounted volume on this node."""
 
     path: str
     is_block: bool
 
 
-class _Meta(msgspec.Struct, frozen=True):
+class _MountRecord(msgspec.Struct, frozen=True):
     """The record of a volume, with the data that is needed to unmount the volume."""
 
     driver: str
     volume_id: str
 
 
-class _Place:
+class _VolumeState:
     """The state of one volume on this node.
 
     `is_mounted` is None until the plugin has mounted or unmounted the volume, and again after the
@@ -95,9 +95,9 @@ class ClusterVolumes:
         self._directory = directory
         self._plugins = plugins
         self._in_use = in_use
-        self._info = csi_node.NodeInfo(plugins)
+        self._info = csi_node.CsiNodeInfoCache(plugins)
         self._plugins_asked = asyncio.Event()  # set when all plugins were asked for this node's id
-        self._places: dict[str, _Place] = {}
+        self._places: dict[str, _VolumeState] = {}
         self._group: asyncio.TaskGroup | None = None
         # Wakes the callers that wait for a volume. At each mount, and at each list from a manager,
         # this event is set, and a new one replaces it.
@@ -108,7 +108,7 @@ class ClusterVolumes:
         self._to_tell = asyncio.Event()
 
     @property
-    def info(self) -> tuple[NodeCSIInfo, ...]:
+    def csi_node_info(self) -> tuple[NodeCSIInfo, ...]:
         """The ids and the location of this node, as reported by the plugins."""
         return self._info.all
 
@@ -121,9 +121,9 @@ class ClusterVolumes:
             self._group = group
             # Volumes of an earlier daemon stay mounted until a manager sends the list of volumes.
             for id, meta in (await read_in_thread(_leftovers, self._directory)).items():
-                self._places.setdefault(id, _Place(_volume(id, meta)))
+                self._places.setdefault(id, _VolumeState(_volume(id, meta)))
             while True:
-                if await self._info.ask_plugins():
+                if await self._info.query_plugins():
                     for place in self._places.values():
                         place.news.set()  # do not delay volumes that waited for the new plugin
                 self._plugins_asked.set()
@@ -132,13 +132,13 @@ class ClusterVolumes:
     async def wait_for_plugins(self) -> None:
         """Wait until all plugins have answered or failed once, but at most PLUGINS_WAIT_S seconds.
 
-        If a plugin is missing in `info`, managers assume that it does not run any more.
+        If a plugin is missing in `csi_node_info`, managers assume that it does not run any more.
         """
-        await wait_set(self._plugins_asked, PLUGINS_WAIT_S)
+        await wait_for_event(self._plugins_asked, PLUGINS_WAIT_S)
 
     # Methods for messages of managers
 
-    def take(self, said: NodeVolumes) -> None:
+    def apply_assignments(self, said: NodeVolumes) -> None:
         """Accept a manager's list of the volumes that this node has to mount or unmount.
 
         Volumes on this node that are not in the list are unmounted, too.
@@ -148,14 +148,14 @@ class ClusterVolumes:
         for id, place in self._places.items():
             told.setdefault(id, place.volume)
         for id, volume in told.items():
-            place = self._places.setdefault(id, _Place(volume))
+            place = self._places.setdefault(id, _VolumeState(volume))
             place.volume, place.is_wanted = volume, id in wanted
             place.news.set()
             self._begin(place)
         self._is_told = True
         self._wake()
 
-    async def report(self, send: Send) -> None:
+    async def report_unmounts(self, send: Send) -> None:
         """Tell the manager which volumes were unmounted, until cancelled.
 
         If the connection ends before such a message arrives, the next manager asks the node to
@@ -170,7 +170,7 @@ class ClusterVolumes:
 
     # Methods for tasks
 
-    async def ready(self, task: Task, most_s: float = WAIT_S) -> None:
+    async def wait_until_mounted(self, task: Task, most_s: float = WAIT_S) -> None:
         """Wait until all volumes of `task` are mounted. Raises Conflict after `most_s` seconds."""
         await self._mount_lost_again(task)
         try:
@@ -182,7 +182,7 @@ class ClusterVolumes:
                 source, why = missing[0]
                 raise Conflict(f"volume {source} was not mounted in time: {why}") from error
 
-    async def ready_again(self, task: Task) -> None:
+    async def wait_until_remounted(self, task: Task) -> None:
         """Wait, without a timeout, for the volumes of a task that already has a container.
 
         After a reboot, the plugins may have to be started first. Raises NotFound if the managers do
@@ -210,15 +210,15 @@ class ClusterVolumes:
                 place.is_mounted = None
                 self._begin(place)
 
-    async def _is_lost(self, place: _Place) -> bool:
+    async def _is_lost(self, place: _VolumeState) -> bool:
         """Return whether the volume's mount is lost. Unmount it if its server is gone."""
         directory = self._directory / place.volume.id
-        if await remove_lost(directory):
+        if await remove_stale_mounts(directory):
             return True
         published = directory / csi_node.PUBLISHED
         return place.has_mount and not await read_in_thread(mount.is_mounted, published)
 
-    def places(self, task: Task) -> dict[str, Mounted]:
+    def mounts_for_task(self, task: Task) -> dict[str, MountedVolume]:
         """Return the mounted volumes of `task`, by their paths in the container.
 
         Raises Conflict if one of them cannot be used now.
@@ -239,9 +239,9 @@ class ClusterVolumes:
             if place is None or not (place.is_wanted and place.is_mounted)
         ]
 
-    def _mounted(self, id: str) -> Mounted:
+    def _mounted(self, id: str) -> MountedVolume:
         is_block = self._places[id].volume.access_mode.block_volume is not None
-        return Mounted(str(self._directory / id / csi_node.PUBLISHED), is_block)
+        return MountedVolume(str(self._directory / id / csi_node.PUBLISHED), is_block)
 
     def _wake(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
@@ -249,13 +249,13 @@ class ClusterVolumes:
 
     # Mounting and unmounting
 
-    def _begin(self, place: _Place) -> None:
+    def _begin(self, place: _VolumeState) -> None:
         assert self._group is not None, "`run` comes before"
         if not place.is_worked_on:
             place.is_worked_on = True
             self._group.create_task(self._work(place), name="cluster volume")
 
-    async def _work(self, place: _Place) -> None:
+    async def _work(self, place: _VolumeState) -> None:
         """Mount or unmount a volume until its state is the one that managers want."""
         backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         while place.is_mounted is not place.is_wanted:
@@ -267,20 +267,20 @@ class ClusterVolumes:
             except (ShoalError, OSError) as error:
                 place.error = str(error)
                 log.warning("volume %s: %s", place.volume.name, error)
-                await wait_set(place.news, backoff.next_s())
+                await wait_for_event(place.news, backoff.next_delay_s())
         place.is_worked_on = False
         if not place.is_wanted:
             del self._places[place.volume.id]
             self._unmounted[place.volume.id] = None
             self._to_tell.set()
 
-    async def _step(self, place: _Place) -> None:
+    async def _step(self, place: _VolumeState) -> None:
         volume, directory = place.volume, self._directory / place.volume.id
         if place.is_wanted:
             place.is_mounted = None
-            await remove_lost(directory)  # otherwise, the plugin would fail
+            await remove_stale_mounts(directory)  # otherwise, the plugin would fail
             await run_in_thread_shielded(
-                _prepare, directory, _Meta(volume.driver, volume.volume_id)
+                _prepare, directory, _MountRecord(volume.driver, volume.volume_id)
             )
             await csi_node.mount(self._plugins, volume, directory)
             published = directory / csi_node.PUBLISHED
@@ -298,17 +298,19 @@ class ClusterVolumes:
         if self._in_use(str(directory / csi_node.PUBLISHED)):
             raise Conflict("a container still uses it")
         place.is_mounted = None
-        await _unmount_and_remove(self._plugins, directory, _Meta(volume.driver, volume.volume_id))
+        await _unmount_and_remove(
+            self._plugins, directory, _MountRecord(volume.driver, volume.volume_id)
+        )
         place.is_mounted = False
 
 
-async def forget(directory: Path, plugins: CSIPlugins) -> None:
+async def unmount_all(directory: Path, plugins: CSIPlugins) -> None:
     """Unmount all volumes in `directory`, because this node has left the cluster.
 
     If a plugin fails now, the volume is unmounted when this node is in a cluster again.
     """
 
-    async def one(id: str, meta: _Meta) -> None:
+    async def one(id: str, meta: _MountRecord) -> None:
         try:
             await _unmount_and_remove(plugins, directory / id, meta)
         except (ShoalError, OSError) as error:
@@ -320,7 +322,7 @@ async def forget(directory: Path, plugins: CSIPlugins) -> None:
     await asyncio.gather(*(one(id, meta) for id, meta in found.items()))
 
 
-async def _unmount_and_remove(plugins: CSIPlugins, directory: Path, meta: _Meta) -> None:
+async def _unmount_and_remove(plugins: CSIPlugins, directory: Path, meta: _MountRecord) -> None:
     """Let the plugin unmount the volume. Then remove the volume's directory.
 
     Raises ShoalError, OSError.
@@ -329,20 +331,20 @@ async def _unmount_and_remove(plugins: CSIPlugins, directory: Path, meta: _Meta)
     await run_in_thread_shielded(_clear, directory)
 
 
-def _why(place: _Place | None) -> str:
+def _why(place: _VolumeState | None) -> str:
     """Return the reason why a task cannot use a volume now."""
     if place is None or not (place.is_wanted or place.error):
         return "no manager has given it to this node"
     return place.error or f"plugin {place.volume.driver} is still mounting it"
 
 
-def _volume(id: str, meta: _Meta) -> NodeVolume:
+def _volume(id: str, meta: _MountRecord) -> NodeVolume:
     return NodeVolume(
         id=id, name=id, driver=meta.driver, volume_id=meta.volume_id, access_mode=AccessMode()
     )
 
 
-def _leftovers(directory: Path) -> dict[str, _Meta]:
+def _leftovers(directory: Path) -> dict[str, _MountRecord]:
     """Return the volumes that an earlier daemon may have mounted, by id.
 
     A corrupt record is renamed. Its volume stays mounted until a manager's list contains it.
@@ -351,21 +353,21 @@ def _leftovers(directory: Path) -> dict[str, _Meta]:
     for each in _inside(directory):
         path = each / _META
         try:
-            found[each.name] = stored.read(path, _parse)
+            found[each.name] = state_files.read(path, _parse)
         except FileNotFoundError:
             continue  # the volume was not mounted yet, or is already unmounted
-        except stored.Damaged as error:
+        except state_files.CorruptFile as error:
             remedy = f"The volume stays mounted under {each} until a manager names it again."
-            for damaged in (path, each / f"{_META}{stored.COPY}"):
+            for damaged in (path, each / f"{_META}{state_files.COPY}"):
                 if damaged.exists():
-                    stored.put_aside(damaged, error, remedy)
+                    state_files.quarantine(damaged, error, remedy)
         except OSError as error:
             log.error("cannot read %s, so that volume stays mounted: %s", path, error)
     return found
 
 
-def _parse(data: bytes) -> _Meta:
-    return stored.decode(data, _Meta)
+def _parse(data: bytes) -> _MountRecord:
+    return state_files.decode(data, _MountRecord)
 
 
 def _inside(directory: Path) -> Iterable[Path]:
@@ -375,14 +377,14 @@ def _inside(directory: Path) -> Iterable[Path]:
         return ()
 
 
-def _prepare(directory: Path, meta: _Meta) -> None:
+def _prepare(directory: Path, meta: _MountRecord) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     for each in (directory.parent, directory):
         each.chmod(0o700)  # other users must not reach the files of volumes
-    stored.create(directory / _META, stored.encode(meta), sync=False)
+    state_files.create(directory / _META, state_files.encode(meta), sync=False)
     # Remove a file or directory from before a reboot, because a plugin could take it for the
     # mounted volume. Do not access a mounted volume, because its server may not answer.
-    if not holds_mounts(directory):
+    if not contains_mounts(directory):
         with contextlib.suppress(OSError):
             _remove(directory / csi_node.PUBLISHED)
 
@@ -404,11 +406,11 @@ def _clear(directory: Path) -> None:
 
     Raises Conflict if something is still mounted there.
     """
-    if holds_mounts(directory):
+    if contains_mounts(directory):
         raise Conflict(f"the plugin has left something mounted in {directory}")
     for name in (csi_node.PUBLISHED, csi_node.STAGED):
         _remove(directory / name)
-    stored.remove(directory / _META)
+    state_files.remove(directory / _META)
     for name in (f".{_META}", f".{_META}.new"):  # a crash may have left these files
         (directory / name).unlink(missing_ok=True)
     try:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.csi.client import CSIPlugins
-from common.csi.messages import STAGES, capability, types
+from common.csi.messages import STAGES, capability_types, volume_capability
 from common.errors import ShoalError
 from common.model.node import NodeCSIInfo, Topology
-from common.model.volume import Sharing
-from common.protocol.volumes import NodeVolume
+from common.model.volume import SharingMode
+from common.protocol.cluster_volumes import NodeVolume
 
 log = logging.getLogger(__name__)
 
@@ -31,12 +31,12 @@ async def mount(plugins: CSIPlugins, volume: NodeVolume, directory: Path) -> Non
     every = {
         "volume_id": volume.volume_id,
         "publish_context": volume.publish_context,
-        "volume_capability": capability(volume.access_mode),
+        "volume_capability": volume_capability(volume.access_mode),
         "secrets": volume.secrets,
         "volume_context": volume.volume_context,
     }
-    async with plugins.connected(volume.driver) as plugin:
-        stages = STAGES in types(await plugin.call("Node/NodeGetCapabilities"), "rpc")
+    async with plugins.connect(volume.driver) as plugin:
+        stages = STAGES in capability_types(await plugin.call("Node/NodeGetCapabilities"), "rpc")
         if stages:
             with contextlib.suppress(FileExistsError):
                 await run_in_thread_shielded(staged.mkdir)
@@ -45,24 +45,24 @@ async def mount(plugins: CSIPlugins, volume: NodeVolume, directory: Path) -> Non
             "Node/NodePublishVolume",
             staging_target_path=str(staged) if stages else "",
             target_path=str(target),
-            readonly=volume.access_mode.sharing is Sharing.READONLY,
+            readonly=volume.access_mode.sharing is SharingMode.READONLY,
             **every,
         )
 
 
 async def unmount(plugins: CSIPlugins, driver: str, volume_id: str, directory: Path) -> None:
     """Let the plugin unmount the volume. Safe to repeat. Raises ShoalError."""
-    async with plugins.connected(driver) as plugin:
+    async with plugins.connect(driver) as plugin:
         target = str(directory / PUBLISHED)
         await plugin.call("Node/NodeUnpublishVolume", volume_id=volume_id, target_path=target)
-        if STAGES in types(await plugin.call("Node/NodeGetCapabilities"), "rpc"):
+        if STAGES in capability_types(await plugin.call("Node/NodeGetCapabilities"), "rpc"):
             staged = str(directory / STAGED)
             await plugin.call(
                 "Node/NodeUnstageVolume", volume_id=volume_id, staging_target_path=staged
             )
 
 
-class NodeInfo:
+class CsiNodeInfoCache:
     """The plugins' reports about this node.
 
     Managers need these reports before they can use a volume on this node.
@@ -78,7 +78,7 @@ class NodeInfo:
     def all(self) -> tuple[NodeCSIInfo, ...]:
         return tuple(self._found[name] for name in sorted(self._found))
 
-    async def ask_plugins(self) -> bool:
+    async def query_plugins(self) -> bool:
         """Ask new plugins, and plugins whose last answer is old, for this node's ids and location.
 
         Return whether a new plugin has answered.
@@ -102,7 +102,7 @@ class NodeInfo:
             self._errors[name] = str(error)
 
     async def _ask(self, name: str) -> NodeCSIInfo:
-        async with self._plugins.connected(name) as plugin:
+        async with self._plugins.connect(name) as plugin:
             answer = await plugin.call("Node/NodeGetInfo")
         place = answer["accessible_topology"]
         return NodeCSIInfo(

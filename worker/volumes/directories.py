@@ -5,15 +5,15 @@ volumes/NAME/mounted      the id of a driver's mount (`plugin_driver.py`)
 volumes/NAME/mounted.lost exists from the removal of a broken mount until it is replaced
 volumes/NAME/filling      exists while an image's files are copied into the empty volume
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
-volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/stored.py`)
-volumes/NAME/mark.json    what the cluster knows of these files, if anything (`mark_file.py`)
+volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/state_files.py`)
+volumes/NAME/mark.json    what the cluster knows of these files (`copy_metadata_file.py`)
 volumes/.N.creating       a new volume until it has `_data`
 volumes/.N.removing       files that are being removed
-volumes/.MOVE.incoming    a volume that is being copied from another node (`incoming.py`)
+volumes/.MOVE.incoming    a volume that is being copied from another node (`move_receiver.py`)
 volumes/NAME/moved-by     the id of the `volume move` that brought the volume here, if any
 
 A volume with a corrupt or missing record is kept, unless its creation did not finish.
-`damaged_record.py` decides how it can be used.
+`corrupt_metadata.py` decides how it can be used.
 """
 
 import contextlib
@@ -28,11 +28,16 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import files, stored
-from common.disk.remove_tree import put_away, remove_tree
+from common.disk import files, state_files
+from common.disk.remove_tree import remove_tree, rename_for_deletion
 from worker.volumes import mount
-from worker.volumes.api_view import Volume
-from worker.volumes.damaged_record import Lost, Traces, judge, warning
+from worker.volumes.api_json import Volume
+from worker.volumes.corrupt_metadata import (
+    LostMetadata,
+    VolumeRemnants,
+    assess_damage,
+    corruption_warning,
+)
 
 RECORD, DATA = "volume.json", "_data"
 _FILLING, _PENDING, _MOUNTED, MOVED_BY = "filling", "pending", "mounted", "moved-by"
@@ -43,13 +48,13 @@ _ANONYMOUS = re.compile(r"^[0-9a-f]{64}\Z")
 _log = logging.getLogger(__name__)
 
 
-class Directories:
+class VolumeDirectories:
     """The directories of all volumes. In all methods, `name` is the name of a volume."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
 
-    def load(self, is_used: Callable[[str], object]) -> dict[str, Volume]:
+    def load_all(self, is_used: Callable[[str], object]) -> dict[str, Volume]:
         """Return all volumes, by name. Remove the files of unfinished operations.
 
         `is_used` returns whether a container uses the volume. Raises OSError if the directory of
@@ -65,7 +70,9 @@ class Directories:
             elif _INCOMING.match(directory.name):
                 # Keep a complete copy until the leader decides about it. It may be the volume's
                 # only copy. Its record can be restored from the copy of the record.
-                if not any((directory / f"{RECORD}{end}").exists() for end in ("", stored.COPY)):
+                if not any(
+                    (directory / f"{RECORD}{end}").exists() for end in ("", state_files.COPY)
+                ):
                     _delete(directory)
             elif volume := self._load(directory, is_used):
                 found[volume.name] = volume
@@ -77,11 +84,11 @@ class Directories:
                 return None
             try:
                 return _read(directory)
-            except (FileNotFoundError, stored.Damaged) as error:
+            except (FileNotFoundError, state_files.CorruptFile) as error:
                 return self._restore(directory, error, bool(is_used(directory.name)))
         except OSError as error:
             _log.error("cannot read volume %s, which cannot be used now: %s", directory, error)
-            return _unknown(directory, Lost.UNREAD)
+            return _unknown(directory, LostMetadata.UNREAD)
 
     def _restore(self, directory: Path, error: Exception, is_used: bool) -> Volume | None:
         """Write a new record for a volume without a readable record, and return the volume.
@@ -95,14 +102,14 @@ class Directories:
                 "ignored %s, which is not a volume: it has no %s and no %s", directory, RECORD, DATA
             )
             return None
-        lost = judge(_traces(directory, is_used))
+        lost = assess_damage(_traces(directory, is_used))
         if lost is None:
             self.remove(directory.name)
             return None
-        text = warning(directory.name, lost)
-        for path in (directory / RECORD, directory / f"{RECORD}{stored.COPY}"):
+        text = corruption_warning(directory.name, lost)
+        for path in (directory / RECORD, directory / f"{RECORD}{state_files.COPY}"):
             if path.exists() and path.stat().st_size:
-                stored.put_aside(path, error, f"Its data is untouched: {text}.")
+                state_files.quarantine(path, error, f"Its data is untouched: {text}.")
         _log.warning("volume %s: %s", directory, text)
         volume = _unknown(directory, lost)
         # Remove the marks of an unfinished volume. With such a mark, the next start of the daemon
@@ -112,11 +119,11 @@ class Directories:
         _write(directory, volume)
         return volume
 
-    def make(self, volume: Volume, pending: bool, sync: bool) -> None:
+    def create(self, volume: Volume, pending: bool, sync: bool) -> None:
         """Create the volume, or write a new record for an existing one.
 
         `pending`: whether to mark the volume. When the daemon starts, it removes marked volumes
-        that no container uses. `keep` removes the mark.
+        that no container uses. `unmark_for_removal` removes the mark.
         """
         directory = self.root / volume.name
         is_new = not directory.exists()
@@ -128,7 +135,7 @@ class Directories:
             if pending:
                 (directory / _PENDING).touch()
             directory.chmod(0o700)
-            stored.create(directory / RECORD, stored.encode(volume), sync=sync)
+            state_files.create(directory / RECORD, state_files.encode(volume), sync=sync)
         except OSError:
             if is_new:  # `rmdir` cannot delete anybody's data
                 with contextlib.suppress(OSError):
@@ -141,34 +148,36 @@ class Directories:
     def remove(self, name: str) -> None:
         """Remove the volume and its data, unless something is mounted there. Safe to repeat."""
         directory = self.root / name
-        if mount.holds_mounts(directory):
+        if mount.contains_mounts(directory):
             return  # the volume was mounted meanwhile; the next start of the daemon finds it again
         try:
-            gone = put_away(directory, self.root / f".{directory.stat().st_ino}.removing")
+            gone = rename_for_deletion(
+                directory, self.root / f".{directory.stat().st_ino}.removing"
+            )
         except FileNotFoundError:
             return
         # With a record, releases before 0.2.0 would treat this directory as a volume.
         with contextlib.suppress(OSError):  # the volume is gone; `_delete` warns of what stays
-            stored.remove(gone / RECORD)
+            state_files.remove(gone / RECORD)
         _delete(gone)
 
-    def place(self, move_id: str) -> Volume | None:
+    def commit_incoming(self, move_id: str) -> Volume | None:
         """Turn the complete copy of a moved volume into a volume of this node, and return it.
 
         Return None if there is no complete copy.
 
-        Raises Damaged, or OSError, for example if the volume already exists.
+        Raises CorruptFile, or OSError, for example if the volume already exists.
         """
         directory = incoming_directory(self.root, move_id)
         try:
-            volume = stored.read(directory / RECORD, _parse)
+            volume = state_files.read(directory / RECORD, _parse)
         except FileNotFoundError:
             return None
         directory.rename(self.root / volume.name)
         files.sync_directory(self.root)
         return volume
 
-    def moved_by(self, name: str) -> str:
+    def read_move_id(self, name: str) -> str:
         """Return the id of the `volume move` that has copied the volume to this node.
 
         Return "" if the volume was not moved.
@@ -185,7 +194,7 @@ class Directories:
         volume = msgspec.structs.replace(volume, name=name)
         try:
             files.sync_directory(self.root)
-            stored.replace(new / RECORD, stored.encode(volume))
+            state_files.replace(new / RECORD, state_files.encode(volume))
         except OSError:
             new.rename(old)
             raise
@@ -193,8 +202,8 @@ class Directories:
 
     # --- files that mark the state of a volume
 
-    def keep(self, name: str) -> None:
-        """Remove the mark of `make` or `mark_for_removal`, so that the volume stays."""
+    def unmark_for_removal(self, name: str) -> None:
+        """Remove the mark of `create` or `mark_for_removal`, so that the volume stays."""
         _unmark(self.root / name / _PENDING)
 
     def mark_for_removal(self, name: str) -> None:
@@ -206,19 +215,19 @@ class Directories:
             if error.errno not in (errno.ENOENT, errno.ENOSPC, errno.EDQUOT):
                 raise
 
-    def is_marked(self, name: str) -> bool:
-        """Whether `make` or `mark_for_removal` has marked the volume for removal."""
+    def is_marked_for_removal(self, name: str) -> bool:
+        """Whether `create` or `mark_for_removal` has marked the volume for removal."""
         return (self.root / name / _PENDING).exists()
 
-    def begin_filling(self, name: str) -> None:
+    def begin_populating(self, name: str) -> None:
         """Mark the empty volume, because an image's files are now copied into it."""
         (self.root / name / _FILLING).touch()
 
-    def end_filling(self, name: str) -> None:
-        """Remove the mark of `begin_filling`, so that the files in the volume are kept."""
+    def end_populating(self, name: str) -> None:
+        """Remove the mark of `begin_populating`, so that the files in the volume are kept."""
         _unmark(self.root / name / _FILLING)
 
-    def empty_half_filled(self, name: str) -> None:
+    def clear_partial_copy(self, name: str) -> None:
         """Remove an unfinished copy of an image's files from the volume.
 
         The next container that uses the volume copies the files again. Call this only while no
@@ -247,7 +256,7 @@ def incoming_directory(root: Path, move_id: str) -> Path:
     return root / f".{move_id}.incoming"
 
 
-def incoming_ids(root: Path) -> tuple[str, ...]:
+def incoming_move_ids(root: Path) -> tuple[str, ...]:
     """Return the ids of the moves that have a copy here. Raises OSError."""
     names = sorted(name for name in os.listdir(root) if _INCOMING.match(name))
     return tuple(name.split(".")[1] for name in names)
@@ -258,8 +267,8 @@ def abandoned_copies(root: Path, name: str) -> list[Path]:
     found = []
     for directory in root.iterdir():
         if _INCOMING.match(directory.name):
-            with contextlib.suppress(FileNotFoundError, stored.Damaged):
-                if stored.read(directory / RECORD, _parse).name == name:
+            with contextlib.suppress(FileNotFoundError, state_files.CorruptFile):
+                if state_files.read(directory / RECORD, _parse).name == name:
                     found.append(directory)
     return found
 
@@ -267,7 +276,7 @@ def abandoned_copies(root: Path, name: str) -> list[Path]:
 def _create(directory: Path) -> None:
     """Create `directory` together with `_data`. Raises OSError.
 
-    If a crash left it empty, `load` could not tell it from a mount point of the user's.
+    If a crash left it empty, `load_all` could not tell it from a mount point of the user's.
     """
     new = directory.with_name(f".{threading.get_native_id()}.creating")
     try:
@@ -280,19 +289,21 @@ def _create(directory: Path) -> None:
 
 
 def _read(directory: Path) -> Volume:
-    """Return the volume in `directory`. Raises Damaged, OSError.
+    """Return the volume in `directory`. Raises CorruptFile, OSError.
 
     If the record has another name than the directory, write the directory's name into the record.
     """
     path = directory / RECORD
     try:
-        volume = stored.read(path, _parse)
+        volume = state_files.read(path, _parse)
     except FileNotFoundError:
         raise
     except OSError as error:
         try:  # the disk may still be able to read the copy, which is at another place
-            volume = stored.read(directory / f"{RECORD}{stored.COPY}", _parse, has_copy=False)
-        except (OSError, stored.Damaged):
+            volume = state_files.read(
+                directory / f"{RECORD}{state_files.COPY}", _parse, has_copy=False
+            )
+        except (OSError, state_files.CorruptFile):
             raise error from None
         _log.error("cannot read %s, so its copy is used: %s", path, error)
     if volume.name == directory.name:
@@ -309,16 +320,16 @@ def _write(directory: Path, volume: Volume) -> None:
     So the daemon can start even if the disk is full. Its next start tries again.
     """
     try:
-        stored.create(directory / RECORD, stored.encode(volume))
+        state_files.create(directory / RECORD, state_files.encode(volume))
     except OSError as error:
         _log.warning("cannot write %s: %s", directory / RECORD, error)
 
 
 def _parse(data: bytes) -> Volume:
-    return stored.decode(data, Volume)
+    return state_files.decode(data, Volume)
 
 
-def _unknown(directory: Path, lost: Lost) -> Volume:
+def _unknown(directory: Path, lost: LostMetadata) -> Volume:
     """Return a volume of which only the name and the approximate time of creation are known."""
     seconds = 0.0
     with contextlib.suppress(OSError):
@@ -328,13 +339,13 @@ def _unknown(directory: Path, lost: Lost) -> Volume:
     )
 
 
-def _traces(directory: Path, is_used: bool) -> Traces:
+def _traces(directory: Path, is_used: bool) -> VolumeRemnants:
     """Return the files and mounts that exist for a volume without a readable record.
 
     Raises OSError.
     """
-    has_mount = mount.holds_mounts(directory) or mount.is_our_link(directory / DATA)
-    return Traces(
+    has_mount = mount.contains_mounts(directory) or mount.is_managed_symlink(directory / DATA)
+    return VolumeRemnants(
         has_record=_records(directory),
         has_data=not has_mount
         and (directory / DATA).is_dir()
@@ -379,7 +390,7 @@ def _unmark(mark: Path) -> None:
 def _delete(directory: Path) -> None:
     """Delete files that are no longer needed, unless something is mounted in `directory`."""
     with contextlib.suppress(OSError):
-        if not mount.holds_mounts(directory):
+        if not mount.contains_mounts(directory):
             remove_tree(directory)
     if os.path.lexists(directory):
         _log.warning(

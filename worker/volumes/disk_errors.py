@@ -7,7 +7,7 @@ from common.errors import DISK_ERRORS, ShoalError
 
 
 @contextlib.contextmanager
-def disk_errors(action: str) -> Iterator[None]:
+def translate_disk_errors(action: str) -> Iterator[None]:
     """Within this context, turn an error of the disk into a ShoalError.
 
     Its text says that `action`, such as "remove web", failed, and why.

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.errors import NotFound
-from common.ids import Ids
+from common.ids import IdGenerator
 from worker.background_tasks import BackgroundTasks
-from worker.volumes import api_view, mount
-from worker.volumes.api_view import LOCAL, Rows, Shown, Volume
+from worker.volumes import api_json, mount
+from worker.volumes.api_json import LOCAL, Rows, Volume, VolumeJson
 
 if TYPE_CHECKING:
-    from worker.volumes.plugin_driver import Drivers
+    from worker.volumes.plugin_driver import PluginDrivers
 
 Action = Callable[[], Awaitable[None]]  # unmounts or removes a volume
-_NO_PROXIES = Proxies()
-_PATIENCE_S = 5.0  # callers wait at most this many seconds for a driver to unmount a volume
+_NO_PROXIES = ProxyConfig()
+_UNMOUNT_WAIT_S = 5.0  # callers wait at most this many seconds for a driver to unmount a volume
 
 
 class DriverRegistry:
@@ -31,10 +31,10 @@ class DriverRegistry:
     def __init__(
         self,
         directories: Sequence[Path],
-        ids: Ids,
+        ids: IdGenerator,
         ours: Sequence[Path],
         background: BackgroundTasks,
-        proxies: Proxies = _NO_PROXIES,
+        proxies: ProxyConfig = _NO_PROXIES,
     ) -> None:
         """Prepare the registry.
 
@@ -42,7 +42,7 @@ class DriverRegistry:
         directories.
         """
         # The directory in which volumes are mounted.
-        self.mounts = mount.directory_of_mounts(ours[1]) if len(ours) > 1 else None
+        self.mounts = mount.mounts_directory(ours[1]) if len(ours) > 1 else None
         if self.mounts is not None:
             ours = (*ours, self.mounts)
         self._directories = directories
@@ -50,16 +50,16 @@ class DriverRegistry:
         self._ids = ids
         self._ours = ours
         self._background = background
-        self._loaded: Drivers | None = None
+        self._loaded: PluginDrivers | None = None
         self._doing: dict[str, Action] = {}  # description -> operation that is being repeated
 
     @property
-    def drivers(self) -> "Drivers":
+    def drivers(self) -> "PluginDrivers":
         if self._loaded is None:
             from common.docker.docker_plugins import DockerPlugins
-            from worker.volumes.plugin_driver import Drivers
+            from worker.volumes.plugin_driver import PluginDrivers
 
-            self._loaded = Drivers(
+            self._loaded = PluginDrivers(
                 DockerPlugins(self._directories, self._proxies), self._ids, self._ours
             )
         return self._loaded
@@ -72,49 +72,49 @@ class DriverRegistry:
     async def names(self) -> tuple[str, ...]:
         return tuple(await self.drivers.names()) if self._present else ()
 
-    async def owner(self, name: str) -> str:
+    async def find_driver(self, name: str) -> str:
         """Return the driver that has volume `name`, or `local` if no driver says so in time."""
-        return (await self.drivers.owner(name) if self._present else "") or LOCAL
+        return (await self.drivers.find_driver(name) if self._present else "") or LOCAL
 
-    async def volumes(self, known: Mapping[str, Volume]) -> tuple[Rows, tuple[str, ...]]:
+    async def list_volumes(self, known: Mapping[str, Volume]) -> tuple[Rows, tuple[str, ...]]:
         """Return the volumes of all drivers, and the errors of drivers that could not list them.
 
         `known` are this node's records of volumes. They replace a missing list, and always give the
         labels and options.
         """
         ours = [volume for volume in known.values() if volume.driver != LOCAL]
-        found, troubles = await self.drivers.volumes() if ours or self._present else ({}, ())
-        shown = [api_view.shown(volume, "") for volume in ours if volume.driver not in found]
+        found, troubles = await self.drivers.list_volumes() if ours or self._present else ({}, ())
+        shown = [api_json.volume_json(volume, "") for volume in ours if volume.driver not in found]
         for driver, volumes in found.items():
             for told in volumes:
                 mine = known.get(told.name)
                 # Ignore a volume whose name this node uses for another driver's volume.
                 if mine is None or mine.driver == driver:
                     scope = await self.drivers.scope(driver)
-                    shown.append(api_view.shown_by_driver(mine, driver, told, scope))
+                    shown.append(api_json.driver_volume_json(mine, driver, told, scope))
         return shown, troubles
 
-    async def inspect(self, driver: str, name: str, known: Volume | None) -> Shown:
+    async def inspect(self, driver: str, name: str, known: Volume | None) -> VolumeJson:
         """Return a driver's volume as Docker's API shows it. Raises NotFound, Unavailable."""
-        told = await self.drivers.describe(driver, name)
+        told = await self.drivers.inspect_volume(driver, name)
         if told is None:
             raise NotFound(f"get {name}: no such volume: its driver {driver} does not know it")
-        return api_view.shown_by_driver(known, driver, told, await self.drivers.scope(driver))
+        return api_json.driver_volume_json(known, driver, told, await self.drivers.scope(driver))
 
     async def unmount(self, name: str, place: Path, unmount: Action) -> None:
         """Let the driver unmount the volume `name` if no container uses it. Retry after an error.
 
-        `unmount` is the function that does this once. After _PATIENCE_S seconds, the retries
+        `unmount` is the function that does this once. After _UNMOUNT_WAIT_S seconds, the retries
         continue in the background. They end if the driver refuses several times.
         """
         unmounting = self._background.start(self._unmount(name, place, unmount), f"unmount {name}")
-        await asyncio.wait([unmounting], timeout=_PATIENCE_S)
+        await asyncio.wait([unmounting], timeout=_UNMOUNT_WAIT_S)
 
     async def _unmount(self, name: str, place: Path, unmount: Action) -> None:
-        from worker.volumes.plugin_driver import forget
+        from worker.volumes.plugin_driver import delete_mount_id
 
         if not await self._retry(unmount, f"unmount volume {name}"):
-            await run_in_thread_shielded(forget, place)
+            await run_in_thread_shielded(delete_mount_id, place)
 
     async def _retry(self, work: Action, what: str) -> bool:
         """Repeat `work` until it succeeds. Return False if the driver refuses it several times.
@@ -137,17 +137,17 @@ class DriverRegistry:
         """
         self._background.start(self._unmount(name, place, unmount), f"unmount {name}")
 
-    async def unmount_once(self, place: Path, unmount: Action) -> None:
+    async def try_unmount(self, place: Path, unmount: Action) -> None:
         """Call `unmount` once, because the volume is being removed. The driver may refuse."""
         from common.docker.docker_plugins import PluginError
-        from worker.volumes.plugin_driver import forget
+        from worker.volumes.plugin_driver import delete_mount_id
 
         try:
             await unmount()
         except PluginError:
-            await run_in_thread_shielded(forget, place)
+            await run_in_thread_shielded(delete_mount_id, place)
 
-    def remove_later(self, name: str, remove: Action) -> None:
+    def retry_removal(self, name: str, remove: Action) -> None:
         """Repeat `remove` until it succeeds, or until the driver has refused it several times."""
         what = f"remove volume {name}"
         self._background.start(self._retry(remove, what), what)

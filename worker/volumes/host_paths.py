@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from common.model.host_paths import PathKind
 
 
-def find(paths: Iterable[str]) -> dict[str, PathKind]:
+def find_existing(paths: Iterable[str]) -> dict[str, PathKind]:
     """Return those of `paths` that exist. Raises OSError. A file server may block this for ever."""
     found: dict[str, PathKind] = {}
     for path in paths:

@@ -23,7 +23,7 @@ import msgspec
 from common.disk.mount_table import read_mounts
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
-from worker.volumes.options import Source
+from worker.volumes.local_driver_options import MountSpec
 
 _MOST_STACKED = 16
 _ASIDE = "-volume-mounts"
@@ -31,14 +31,14 @@ _ASIDE = "-volume-mounts"
 _log = logging.getLogger(__name__)
 
 
-class Failure(msgspec.Struct, frozen=True):
+class MountFailure(msgspec.Struct, frozen=True):
     """The reason why a mount failed."""
 
     errno: int
     text: str
 
 
-def directory_of_mounts(run_dir: Path) -> Path:
+def mounts_directory(run_dir: Path) -> Path:
     """Return the directory in which a daemon mounts volumes.
 
     It is not inside `run_dir`. So users can delete `run_dir` without deleting files of volumes.
@@ -46,7 +46,7 @@ def directory_of_mounts(run_dir: Path) -> Path:
     return run_dir.with_name(f"{run_dir.name}{_ASIDE}")
 
 
-def replace_by_link(place: Path, mounts: Path) -> None:
+def replace_with_symlink(place: Path, mounts: Path) -> None:
     """Replace the empty directory `place` by a link into `mounts`. `detach` undoes this.
 
     If `place` is not empty, it stays a directory, and `attach` mounts over it.
@@ -56,7 +56,7 @@ def replace_by_link(place: Path, mounts: Path) -> None:
         directory.mkdir(exist_ok=True)
         directory.chmod(0o700)  # other users must not reach the files of volumes
     try:
-        if is_our_link(place):
+        if is_managed_symlink(place):
             place.unlink()
         else:
             place.rmdir()
@@ -78,8 +78,8 @@ def _replace_by_directory(place: Path) -> None:
         point.rmdir()
 
 
-def is_our_link(place: Path) -> bool:
-    """Whether `place` is a link that `replace_by_link` has created.
+def is_managed_symlink(place: Path) -> bool:
+    """Whether `place` is a link that `replace_with_symlink` has created.
 
     Users may also replace `place` by a link, for example to a larger disk.
     """
@@ -90,10 +90,10 @@ def is_our_link(place: Path) -> bool:
 
 def mount_point(place: Path) -> Path:
     """Return the path at which the volume with the directory `place` is or would be mounted."""
-    return Path(os.readlink(place)) if is_our_link(place) else place
+    return Path(os.readlink(place)) if is_managed_symlink(place) else place
 
 
-def attach(wanted: Source, target: str) -> Failure | None:
+def attach(wanted: MountSpec, target: str) -> MountFailure | None:
     """Mount `wanted` at `target`, visible on the whole machine.
 
     If this fails, return the reason.
@@ -101,18 +101,18 @@ def attach(wanted: Source, target: str) -> Failure | None:
     try:
         mount = _bind(wanted) if wanted.type == "bind" else _filesystem(wanted)
     except OSError as error:
-        return Failure(error.errno or errno.EIO, error.strerror or str(error))
+        return MountFailure(error.errno or errno.EIO, error.strerror or str(error))
     try:
-        sc.mount_propagation(mount, sc.MS_PRIVATE)
+        sc.set_propagation(mount, sc.MS_PRIVATE)
         sc.move_mount(mount, sc.AT_FDCWD, str(mount_point(Path(target))))
     except OSError as error:
-        return Failure(error.errno or errno.EIO, f"at {target}: {error.strerror}")
+        return MountFailure(error.errno or errno.EIO, f"at {target}: {error.strerror}")
     finally:
         os.close(mount)
     return None
 
 
-def attach_directory(directory: str, target: str, ours: list[str]) -> Failure | None:
+def attach_directory(directory: str, target: str, ours: list[str]) -> MountFailure | None:
     """Make a bind mount of `directory` at `target`. If this fails, return the reason.
 
     `directory` is where a driver has mounted a volume. It is refused if it is one of the daemon's
@@ -122,17 +122,17 @@ def attach_directory(directory: str, target: str, ours: list[str]) -> Failure | 
     for own in map(Path, ours):
         if real == own or own in real.parents or real in own.parents:
             text = f"it overlaps with {own}, which belongs to this daemon"
-            return Failure(errno.EPERM, text)
-    return attach(Source(type="bind", device=str(real), recursive=True), target)
+            return MountFailure(errno.EPERM, text)
+    return attach(MountSpec(type="bind", device=str(real), recursive=True), target)
 
 
-def _bind(wanted: Source) -> int:
+def _bind(wanted: MountSpec) -> int:
     if not stat.S_ISDIR(os.stat(wanted.device).st_mode):
         raise NotADirectoryError(errno.ENOTDIR, "not a directory")
-    return mounts.clone(wanted.device, wanted.attributes, wanted.recursive)
+    return mounts.clone_mount(wanted.device, wanted.attributes, wanted.recursive)
 
 
-def _filesystem(wanted: Source) -> int:
+def _filesystem(wanted: MountSpec) -> int:
     try:
         context = sc.fsopen(wanted.type)
     except OSError as error:
@@ -147,7 +147,7 @@ def _filesystem(wanted: Source) -> int:
         sc.fsconfig_create(context)
         return sc.fsmount(context, wanted.attributes)
     except OSError as error:
-        raise OSError(error.errno, f"{error.strerror}{sc.complaint(context)}") from error
+        raise OSError(error.errno, f"{error.strerror}{sc.fs_context_error(context)}") from error
     finally:
         os.close(context)
 
@@ -155,8 +155,8 @@ def _filesystem(wanted: Source) -> int:
 def detach(target: Path) -> None:
     """Unmount everything at `target`.
 
-    If `replace_by_link` has replaced this directory, create the directory again. Programs can still
-    use the files that they have opened there.
+    If `replace_with_symlink` has replaced this directory, create the directory again. Programs can
+    still use the files that they have opened there.
     """
     point = mount_point(target)
     for _ in range(_MOST_STACKED):
@@ -172,11 +172,11 @@ def detach(target: Path) -> None:
 
 
 def is_mounted(target: Path) -> bool:
-    """Whether anything is mounted at `target`, which may be a link made by `replace_by_link`."""
+    """Whether anything is mounted at `target`, which may be a link of `replace_with_symlink`."""
     return _place(mount_point(target)) in mount_points()
 
 
-def holds_mounts(directory: Path) -> bool:
+def contains_mounts(directory: Path) -> bool:
     """Whether anything is mounted at `directory` or under it."""
     place = _place(directory)
     return any(f == place or f.startswith(place + b"/") for f in mount_points())

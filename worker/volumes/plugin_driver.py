@@ -21,14 +21,14 @@ import msgspec
 
 from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
-from common.disk import stored
+from common.disk import state_files
 from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError
 from common.errors import Invalid, ShoalError, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.to_process import run_in_process
 from worker.volumes import mount
-from worker.volumes.api_view import DriverVolume
-from worker.volumes.mount_refs import MountSource
+from worker.volumes.api_json import DriverVolume
+from worker.volumes.mount_refcounts import MountSource
 
 _MARK = "mounted"
 _ID = re.compile(rb"^[0-9a-f]{64}\Z")
@@ -47,19 +47,19 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class _Answer(msgspec.Struct, frozen=True, rename="pascal"):
+class _EmptyResponse(msgspec.Struct, frozen=True, rename="pascal"):
     """A driver's answer that contains no data."""
 
 
-class _Got(msgspec.Struct, frozen=True, rename="pascal"):
+class _GetResponse(msgspec.Struct, frozen=True, rename="pascal"):
     volume: DriverVolume | None = None
 
 
-class _Listed(msgspec.Struct, frozen=True, rename="pascal"):
+class _ListResponse(msgspec.Struct, frozen=True, rename="pascal"):
     volumes: tuple[DriverVolume, ...] | None = None
 
 
-class _Mounted(msgspec.Struct, frozen=True, rename="pascal"):
+class _MountResponse(msgspec.Struct, frozen=True, rename="pascal"):
     mountpoint: str | None = None
 
 
@@ -71,13 +71,13 @@ class _Capabilities(msgspec.Struct, frozen=True, rename="pascal"):
     capabilities: _Capability | None = None
 
 
-class Drivers:
+class PluginDrivers:
     """Calls the volume drivers that are plugins.
 
     Methods for a single driver raise Unavailable if this driver does not answer.
     """
 
-    def __init__(self, plugins: DockerPlugins, ids: Ids, ours: Sequence[Path]) -> None:
+    def __init__(self, plugins: DockerPlugins, ids: IdGenerator, ours: Sequence[Path]) -> None:
         """Prepare the calls.
 
         `ours` are the daemon's own directories, which a driver cannot give to containers.
@@ -90,46 +90,48 @@ class Drivers:
     async def names(self) -> list[str]:
         return await self._plugins.names(VOLUME_DRIVER)
 
-    async def create(self, driver: str, name: str, options: Mapping[str, str]) -> None:
+    async def create_volume(self, driver: str, name: str, options: Mapping[str, str]) -> None:
         """Let the driver create a volume. Raises Invalid if the driver refuses."""
         asked = {"Name": name, "Opts": options}
         try:
-            await self._ask(driver, "Create", asked, _Answer, _MOUNT_S)
+            await self._ask(driver, "Create", asked, _EmptyResponse, _MOUNT_S)
         except PluginError as error:
             raise Invalid(f"create {name}: {error}") from error
 
-    async def describe(self, driver: str, name: str, *, soon: bool = False) -> DriverVolume | None:
+    async def inspect_volume(
+        self, driver: str, name: str, *, soon: bool = False
+    ) -> DriverVolume | None:
         """Return the driver's description of a volume; None if it has no such volume.
 
         With `soon`, do not wait long for the driver's answer, or for a missing driver to start.
         """
         deadline_s = _PROBE_S if soon else _ASK_S
         try:
-            return (await self._ask(driver, "Get", {"Name": name}, _Got, deadline_s)).volume
+            return (await self._ask(driver, "Get", {"Name": name}, _GetResponse, deadline_s)).volume
         except PluginError:  # drivers answer with an error if they do not have the volume
             return None
 
-    async def owner(self, name: str) -> str:
+    async def find_driver(self, name: str) -> str:
         """Return the driver that has the volume `name`; "" if no driver says so in time."""
         found: list[str] = []
 
         async def ask(driver: str) -> None:
             with contextlib.suppress(ShoalError):
-                if await self.describe(driver, name, soon=True) is not None:
+                if await self.inspect_volume(driver, name, soon=True) is not None:
                     found.append(driver)
 
         awake = await self._plugins.names(VOLUME_DRIVER, awake=True)
         await gather_or_cancel(ask(driver) for driver in awake)
         return min(found, default="")
 
-    async def volumes(self) -> tuple[dict[str, tuple[DriverVolume, ...]], tuple[str, ...]]:
+    async def list_volumes(self) -> tuple[dict[str, tuple[DriverVolume, ...]], tuple[str, ...]]:
         """Return the volumes of each driver, and the errors of drivers that could not list them."""
         found: dict[str, tuple[DriverVolume, ...]] = {}
         troubles: list[str] = []
 
         async def ask(driver: str) -> None:
             try:
-                answer = await self._ask(driver, "List", {}, _Listed, _PROBE_S)
+                answer = await self._ask(driver, "List", {}, _ListResponse, _PROBE_S)
                 await self.scope(driver)
             except ShoalError as error:
                 troubles.append(f"list: {error}")
@@ -150,18 +152,18 @@ class Drivers:
             self._scopes[driver] = "global" if scope == "global" else "local"
         return self._scopes[driver]
 
-    async def remove(self, driver: str, name: str) -> None:
+    async def remove_volume(self, driver: str, name: str) -> None:
         """Let the driver remove a volume.
 
         Raises PluginError if the driver refuses, and may still have the volume.
         """
         try:
-            await self._ask(driver, "Remove", {"Name": name}, _Answer, _MOUNT_S)
+            await self._ask(driver, "Remove", {"Name": name}, _EmptyResponse, _MOUNT_S)
         except PluginError:
-            if await self.describe(driver, name) is not None:
+            if await self.inspect_volume(driver, name) is not None:
                 raise
-            # `describe` cannot tell a missing volume from a failure of the driver's storage.
-            listed = await self._ask(driver, "List", {}, _Listed, _ASK_S)
+            # `inspect_volume` cannot tell a missing volume from a failure of the driver's storage.
+            listed = await self._ask(driver, "List", {}, _ListResponse, _ASK_S)
             if any(volume.name == name for volume in listed.volumes or ()):
                 raise
 
@@ -182,42 +184,42 @@ class Drivers:
 
     # --- what is mounted
 
-    def content(self, driver: str, name: str) -> MountSource:
+    def as_mount_source(self, driver: str, name: str) -> MountSource:
         return _Volume(self, driver, name)
 
-    async def attach(self, driver: str, name: str, place: Path, held: bool) -> None:
+    async def mount_volume(self, driver: str, name: str, place: Path, held: bool) -> None:
         """Let the driver mount the volume, and make a bind mount of it at `place`.
 
         `held`: containers use the volume, so the driver has already mounted it. Only the bind mount
         is made again.
         """
         # If the driver does not run, this request fails sooner than a request to mount.
-        told = await self.describe(driver, name)
+        told = await self.inspect_volume(driver, name)
         if held:
             where = (told.mountpoint if told is not None else "") or ""
             await _bind(driver, where, place, self._ours)
             return
         try:
-            # An earlier try may have mounted the volume. `detach` would also remove the link that
-            # keeps the new mount out of the state directory.
+            # An earlier try may have mounted the volume. `unmount_volume` would also remove the
+            # link that keeps the new mount out of the state directory.
             await self._unmount(driver, name, place)
         except PluginError:
-            await run_in_thread_shielded(forget, place)
-        asked = {"Name": name, "ID": self._ids.hex()}
+            await run_in_thread_shielded(delete_mount_id, place)
+        asked = {"Name": name, "ID": self._ids.new_hex()}
         await run_in_thread_shielded(_write, place.with_name(_MARK), asked["ID"])
         try:
-            said = await self._ask(driver, "Mount", asked, _Mounted, _MOUNT_S)
+            said = await self._ask(driver, "Mount", asked, _MountResponse, _MOUNT_S)
         except PluginError:
-            await run_in_thread_shielded(forget, place)
+            await run_in_thread_shielded(delete_mount_id, place)
             raise
         try:
             await _bind(driver, said.mountpoint or "", place, self._ours)
         except BaseException:
-            await self.detach(driver, name, place)
+            await self.unmount_volume(driver, name, place)
             raise
 
-    async def detach(self, driver: str, name: str, place: Path) -> None:
-        """Undo `attach`, even if that failed in the middle.
+    async def unmount_volume(self, driver: str, name: str, place: Path) -> None:
+        """Undo `mount_volume`, even if that failed in the middle.
 
         Safe to repeat. Raises PluginError, OSError.
         """
@@ -225,12 +227,12 @@ class Drivers:
         await self._unmount(driver, name, place)
 
     async def _unmount(self, driver: str, name: str, place: Path) -> None:
-        if id := await read_in_thread(mounted_as, place):
-            await self._ask(driver, "Unmount", {"Name": name, "ID": id}, _Answer, _MOUNT_S)
-            await run_in_thread_shielded(forget, place)
+        if id := await read_in_thread(read_mount_id, place):
+            await self._ask(driver, "Unmount", {"Name": name, "ID": id}, _EmptyResponse, _MOUNT_S)
+            await run_in_thread_shielded(delete_mount_id, place)
 
 
-def mounted_as(place: Path) -> str:
+def read_mount_id(place: Path) -> str:
     """Return the stored id of the driver's mount at `place`; "" if there is none.
 
     If the file with the id is corrupt, it is renamed. This function blocks: call it in a thread.
@@ -242,12 +244,12 @@ def mounted_as(place: Path) -> str:
         return ""
     if id and not _ID.match(id):
         remedy = "The volume's driver may keep it mounted until that driver is restarted."
-        stored.put_aside(mark, "it holds no id", remedy)
+        state_files.quarantine(mark, "it holds no id", remedy)
         return ""
     return id.decode()
 
 
-def forget(place: Path) -> None:
+def delete_mount_id(place: Path) -> None:
     """Delete the stored id of the driver's mount at `place`.
 
     Call this if the driver has no such mount, or refuses to remove it. This function blocks: call
@@ -287,16 +289,16 @@ async def _bind(driver: str, said: str, place: Path, ours: Sequence[Path]) -> No
 class _Volume:
     """A volume of a driver, in the form that `MountRefs` uses."""
 
-    def __init__(self, drivers: Drivers, driver: str, name: str) -> None:
+    def __init__(self, drivers: PluginDrivers, driver: str, name: str) -> None:
         self._drivers = drivers
         self._driver = driver
         self._name = name
 
-    async def attach(self, place: Path, *, held: bool) -> None:
-        await self._drivers.attach(self._driver, self._name, place, held)
+    async def mount_volume(self, place: Path, *, held: bool) -> None:
+        await self._drivers.mount_volume(self._driver, self._name, place, held)
 
-    async def detach(self, place: Path) -> None:
-        await self._drivers.detach(self._driver, self._name, place)
+    async def unmount_volume(self, place: Path) -> None:
+        await self._drivers.unmount_volume(self._driver, self._name, place)
 
 
 async def retry(work: Callable[[], Awaitable[None]], what: str, wanted: Callable[[], bool]) -> bool:
@@ -318,6 +320,6 @@ async def retry(work: Callable[[], Awaitable[None]], what: str, wanted: Callable
                 is_told = True
         else:
             return True
-        await asyncio.sleep(backoff.next_s())
+        await asyncio.sleep(backoff.next_delay_s())
         if not wanted():
             return True

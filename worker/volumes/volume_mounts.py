@@ -7,14 +7,14 @@ from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, ShoalError
-from worker.volumes import mount, options
-from worker.volumes.api_view import (
+from worker.volumes import local_driver_options, mount
+from worker.volumes.api_json import (
     LOCAL,
     Volume,
 )
 from worker.volumes.directories import DATA
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.mount_refs import Mounted, MountRefs, MountSource
+from worker.volumes.mount_refcounts import LocalMount, MountRefs, MountSource
 
 _log = logging.getLogger(__name__)
 
@@ -32,34 +32,34 @@ class VolumeMounts:
 
     def _content(self, volume: Volume) -> MountSource | None:
         """Return the source to mount as the volume; None if nothing has to be mounted."""
-        if volume.plain:
+        if volume.is_plain_directory:
             return None
         if volume.driver != LOCAL:
-            return self._plugged.drivers.content(volume.driver, volume.name)
-        wanted = options.source(volume.options)
-        return Mounted(volume.name, wanted) if wanted is not None else None
+            return self._plugged.drivers.as_mount_source(volume.driver, volume.name)
+        wanted = local_driver_options.parse_mount_spec(volume.options)
+        return LocalMount(volume.name, wanted) if wanted is not None else None
 
-    def note_all(self, users: dict[str, Iterable[str]]) -> None:
+    def restore_holders(self, users: dict[str, Iterable[str]]) -> None:
         """Record the volumes of each running container. Nothing is unmounted before this call."""
         for holder, names in users.items():
             for name in names:
-                self._holds.note(name, holder)
-        self._holds.complete()
+                self._holds.add_holder(name, holder)
+        self._holds.allow_unmounts()
 
-    async def take(self, volume: Volume, holder: str) -> None:
+    async def acquire(self, volume: Volume, holder: str) -> None:
         """Keep the volume mounted for `holder`. Raises ShoalError, OSError."""
         if content := self._content(volume):
-            await self._holds.take(volume.name, holder, content, self._place(volume))
+            await self._holds.acquire(volume.name, holder, content, self._place(volume))
         else:
-            self._holds.note(volume.name, holder)
+            self._holds.add_holder(volume.name, holder)
 
     def holders(self, name: str) -> frozenset[str]:
         """Return the containers and operations that can reach the volume's files now."""
         return self._holds.holders(name)
 
-    async def give_back(self, volume: Volume, holder: str) -> None:
-        """Undo `take`, and unmount the volume if it has no other holder. Raises OSError."""
-        self._holds.give_back(volume.name, holder)
+    async def release(self, volume: Volume, holder: str) -> None:
+        """Undo `acquire`, and unmount the volume if it has no other holder. Raises OSError."""
+        self._holds.release(volume.name, holder)
         if self._content(volume) is None:
             return
         unmount = partial(self._unmount_unused, volume)
@@ -73,24 +73,24 @@ class VolumeMounts:
         unmount = partial(self._unmount_unused, volume)
         self._plugged.unmount_later(volume.name, self._place(volume), unmount)
 
-    async def unmount_once(self, volume: Volume) -> None:
+    async def try_unmount(self, volume: Volume) -> None:
         """Try once to unmount a driver's volume, unless it has a holder. Raises ShoalError."""
-        await self._plugged.unmount_once(self._place(volume), partial(self._unmount_unused, volume))
+        await self._plugged.try_unmount(self._place(volume), partial(self._unmount_unused, volume))
 
     async def _unmount_unused(self, volume: Volume) -> None:
         if content := self._content(volume):
             await self._holds.unmount_unused(volume.name, content, self._place(volume))
 
-    async def move_old_bind(self, volume: Volume) -> None:
+    async def migrate_legacy_bind(self, volume: Volume) -> None:
         """Move the volume's bind mount, made by release 0.1.0, out of the state directory."""
         content = self._content(volume)
-        if isinstance(content, Mounted) and content.is_bind:
+        if isinstance(content, LocalMount) and content.is_bind:
             try:
-                await self._holds.move_mount(volume.name, content, self._place(volume))
+                await self._holds.migrate_legacy_mount(volume.name, content, self._place(volume))
             except (ShoalError, OSError) as error:
                 _log.error("cannot mount volume %s again: %s", volume.name, error)
 
-    async def free_place(self, volume: Volume) -> None:
+    async def clear_stale_mount(self, volume: Volume) -> None:
         """Remove the mount that was made before the record of `volume` was lost.
 
         If containers use the mount, it stays. Raises Conflict if it stays, and the new `volume` is
@@ -99,18 +99,18 @@ class VolumeMounts:
         place = self._place(volume)
         if not self.holders(volume.name):
             await run_in_thread_shielded(mount.detach, place)
-        elif volume.plain and await read_in_thread(mount.is_mounted, place):
+        elif volume.is_plain_directory and await read_in_thread(mount.is_mounted, place):
             raise Conflict(
                 f"containers that run have volume {volume.name}, which may have options or a "
                 "driver: give these with -o and --driver, or stop the containers first"
             )
 
-    def clear(self, name: str) -> None:
+    def unmount_for_removal(self, name: str) -> None:
         """Unmount the volume, so that removing it does not delete mounted files.
 
         Raises Conflict. This function blocks: call it in a thread.
         """
         directory = self._root / name
         mount.detach(directory / DATA)
-        if mount.holds_mounts(directory):
+        if mount.contains_mounts(directory):
             raise Conflict(f"remove {name}: something is mounted in {directory}; unmount it first")

@@ -9,11 +9,11 @@ from urllib.parse import quote, urlsplit
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.output import format as fmt
-from cli.output.command import for_each, output_option, pass_client, quiet_option
-from cli.output.new_file import new_file
+from cli.output.command_helpers import for_each_ref, output_option, pass_client, quiet_option
+from cli.output.output_file import open_atomic
 
 _ROLES = ("discover", "view", "deploy", "admin")
 _FILES = {"ca.pem": "CA", "cert.pem": "Certificate", "key.pem": "Key"}
@@ -96,7 +96,7 @@ def _write(directory: Path, made: dict[str, Any]) -> None:
     except OSError as error:
         raise CliError(f"cannot create {directory}: {error.strerror}") from error
     for file, field in _FILES.items():
-        with new_file(str(directory / file), private=field == "Key") as target:
+        with open_atomic(str(directory / file), private=field == "Key") as target:
             target.write(made[field].encode())
 
 
@@ -123,7 +123,7 @@ def list_accesses(client: Client, quiet: bool, output: str) -> None:
         (one["Name"], one["Role"], ",".join(one["Stacks"]), end(one["ExpiresAt"])) for one in found
     ]
     headings = ("NAME", "ROLE", "STACKS", "EXPIRES")
-    fmt.show(headings, rows, found, quiet=quiet, output=output, whole=True)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, whole=True)
 
 
 @access.command("rm")
@@ -131,4 +131,4 @@ def list_accesses(client: Client, quiet: bool, output: str) -> None:
 @pass_client
 def remove(client: Client, names: tuple[str, ...]) -> None:
     """Revoke certificates, and end their open requests."""
-    for_each(names, lambda name: client.delete(f"/shoal/access/{quote(name, safe='')}"))
+    for_each_ref(names, lambda name: client.delete(f"/shoal/access/{quote(name, safe='')}"))

@@ -9,33 +9,33 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
 from cli.commands.volumes.volume_moves import (
     allow_empty_option,
     detach_option,
-    not_empty,
+    require_non_empty,
     to_option,
 )
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.output.command import output_option, pass_client
-from cli.output.progress.volume_move import Follower, follow_steps
+from cli.output.command_helpers import output_option, pass_client
 from cli.output.views.backup_lists import (
-    say,
+    print_indented,
+    show_not_backed_up,
     show_overview,
-    show_uncovered,
     show_versions,
-    try_overview,
+    try_fetch_overview,
 )
-from cli.output.views.local_volumes import is_too_old
+from cli.output.views.local_volumes import is_unknown_endpoint
+from cli.waiting.volume_move import OperationWatcher, run_with_progress
 
 if TYPE_CHECKING:
-    from common.model.backups import Kit
+    from common.model.backups import RecoveryKit
 
 _PATH = "/shoal/backups"
 _version = click.option(
     "--version",
     default="latest",
-    callback=not_empty,
+    callback=require_non_empty,
     show_default=True,
     help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
     "of a snapshot.",
@@ -106,26 +106,26 @@ def enable(
     from msgspec.structs import replace
 
     from cli.backups.choose_kit import choose_kit
-    from cli.backups.credentials import check_address, with_credentials
-    from cli.backups.kit_file import kit_text, read_kit, write_kit
-    from common.model.backups import NewBackupPlan
+    from cli.backups.recovery_kit import encode_kit, read_kit, write_kit
+    from cli.backups.repository_credentials import check_repository_url, with_credentials
+    from common.model.backups import BackupPlanCreate
     from common.model.base import to_json
 
-    check_address(address)
+    check_repository_url(address)
     in_file = read_kit(file) if os.path.exists(file) else None
     in_cluster = _kit_of_cluster(client)
     known = choose_kit(address, file, in_file, in_cluster, random.SystemRandom())
     guards_key = known is in_cluster and not replace_key
     repository = with_credentials(known.repository, guards_key=guards_key, **files)
     kit = replace(known, repository=repository)
-    kit_text(kit)  # refuses credentials that could not be written afterwards
+    encode_kit(kit)  # refuses credentials that could not be written afterwards
     if in_file is None:
         # From the next request on, the repository may have this password.
         write_kit(file, known if known is in_cluster else kit)
-        say(f"wrote the recovery kit {file}")
+        print_indented(f"wrote the recovery kit {file}")
     try:
-        plan = NewBackupPlan(kit=kit, schedule=schedule, keep=keep)
-        follow_steps(client, _PATH, {}, to_json(plan))
+        plan = BackupPlanCreate(kit=kit, schedule=schedule, keep=keep)
+        run_with_progress(client, _PATH, {}, to_json(plan))
     except CliError as error:
         raise CliError(
             f"{error}\nKeep {file}: the repository may have its password already. The same "
@@ -134,31 +134,33 @@ def enable(
         ) from error
     write_kit(file, kit)
     if known is in_cluster and (kit != known or in_file not in (None, kit)):
-        say(f"the kit {file} has changed; replace each copy that you keep of it")
+        print_indented(f"the kit {file} has changed; replace each copy that you keep of it")
     try:
-        follow_steps(client, f"{_PATH}/run", {})
+        run_with_progress(client, f"{_PATH}/run", {})
     except CliError as error:
         raise CliError(
             f"{error}\nBackups are enabled, but this one is not complete. To try again: shoal "
             "backup run"
         ) from error
     finally:
-        show_uncovered(try_overview(client).get("Uncovered", []))
+        show_not_backed_up(try_fetch_overview(client).get("Uncovered", []))
         click.echo()
-        say(f"Keep {file} away from the cluster, such as in a password manager.", indent="")
+        print_indented(
+            f"Keep {file} away from the cluster, such as in a password manager.", indent=""
+        )
         click.echo("Nobody can read the backups without it. If all machines are lost, run:\n")
         click.echo(f"    shoal node add --new-cluster --restore {shlex.quote(file)} root@HOST...")
 
 
-def _kit_of_cluster(client: Client) -> "Kit | None":
+def _kit_of_cluster(client: Client) -> "RecoveryKit | None":
     import msgspec
 
-    from common.model.backups import Kit
+    from common.model.backups import RecoveryKit
 
-    client.check_shoal()
+    client.require_shoal_daemon()
     try:
         with _needs_release():
-            return msgspec.convert(client.get(f"{_PATH}/kit"), Kit)
+            return msgspec.convert(client.get(f"{_PATH}/kit"), RecoveryKit)
     except ApiError as error:
         if error.status != 404:
             raise
@@ -212,7 +214,7 @@ def run(client: Client, allow_empty: tuple[str, ...], names: tuple[str, ...]) ->
     to a volume are paused for a moment. Ctrl-C stops the backup.
     """
     with _needs_release():
-        follow_steps(client, f"{_PATH}/run", _query(names) | {"allowEmpty": list(allow_empty)})
+        run_with_progress(client, f"{_PATH}/run", _query(names) | {"allowEmpty": list(allow_empty)})
 
 
 @backup.command()
@@ -226,14 +228,14 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     stack, or /cluster (default: everything). The cluster does this each week by itself.
     """
     with _needs_release():
-        follow_steps(client, f"{_PATH}/check", _query(names))
+        run_with_progress(client, f"{_PATH}/check", _query(names))
 
 
 @backup.command()
 @_version
 @click.option(
     "--path",
-    callback=not_empty,
+    callback=require_non_empty,
     metavar="PATH",
     help="Replace only this file or directory: as a container sees it, or without the first /, "
     "from the top of the volume.",
@@ -243,7 +245,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     "--from",
     "source",
     metavar="STACK|VOLUME",
-    callback=not_empty,
+    callback=require_non_empty,
     help="Take the backup of this other stack or volume, such as for staging.",
 )
 @allow_empty_option
@@ -274,7 +276,7 @@ def restore(
     query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
     route, more = ("restore-path", {"path": path}) if path else ("restore", {})
     with _needs_release("0.5.0" if path else "0.4.0"):
-        Follower(client, name).start(
+        OperationWatcher(client, name).start(
             "POST", f"{_PATH}/{route}", {**_query([name]), **query, **more}, detach=detach
         )
 
@@ -290,13 +292,13 @@ def copy(client: Client, version: str, source: str, target: str) -> None:
     NAME is a volume, a service or a stack. PATH is as a container sees it; without the first /, it
     starts at the top of the volume. TARGET - prints a tar archive. No service is stopped.
     """
-    from cli.daemon.exec_stream import ExecStream
-    from cli.output.progress.download import check_target, save_archive
+    from cli.client.exec_stream import ExecStream
+    from cli.waiting.download import check_destination, save_archive
 
     name, _, path = source.partition(":")
     if not path or not target:
         raise click.UsageError("give NAME:PATH and a target, as in: web:/data/logo.png .")
-    check_target(target)
+    check_destination(target)
     query = _query([name]) | {"version": version, "path": path}
     with _needs_release("0.5.0"):
         found = client.call("POST", f"{_PATH}/copy-from", query=query, patient=True)
@@ -316,6 +318,6 @@ def _needs_release(release: str = "0.4.0") -> Iterator[None]:
     try:
         yield
     except ApiError as error:
-        if is_too_old(error):
+        if is_unknown_endpoint(error):
             raise CliError(f"shoal backup needs release {release} of Shoal on all nodes") from error
         raise

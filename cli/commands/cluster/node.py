@@ -8,32 +8,32 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cli.commands.lazy import LazyCommands
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.daemon.status_reasons import node_reason
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.client.status_reasons import node_reason
+from cli.commands.lazy_loading import LazyCommands
 from cli.flags import types
 from cli.flags.types import DURATION
 from cli.output import format as fmt
-from cli.output.command import (
-    for_each,
+from cli.output.command_helpers import (
+    for_each_ref,
+    inspect_each,
     list_options,
     pass_client,
     pretty_option,
-    show_each,
     template_option,
 )
-from cli.output.progress.drain import wait_drained
-from cli.output.views.local_volumes import note_staying, show_staying
-from cli.output.views.plan import dry_run_option, show_plan, warn_of
-from cli.output.views.pretty import pretty_node
+from cli.output.views.dry_run_plan import dry_run_option, show_plan, show_plan_warnings
+from cli.output.views.inspect_pretty import pretty_node
+from cli.output.views.local_volumes import note_remaining_volumes, show_remaining_volumes
 from cli.output.views.tasks import show_tasks, task_list_options
-from common.node_labels import slips
+from cli.waiting.drain import wait_drained
+from common.node_label_typos import find_label_typos
 from common.reasons import Reason
-from common.releases import release_of
+from common.releases import release_from_engine
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import ListedNode, Node
+    from cli.client.api_types import ListedNode, Node
 
 
 @click.group(
@@ -57,12 +57,12 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
     here, trusted = swarm["NodeID"], (swarm.get("Cluster") or {}).get("TLSInfo")
     nodes = [
         item | {"Self": item["ID"] == here, "TLSStatus": _tls_status(item, trusted)}
-        for item in client.get("/nodes", filters=types.filters(wanted))
+        for item in client.get("/nodes", filters=types.parse_filters(wanted))
     ]
     nodes.sort(key=lambda item: (_hostname(item), item["ID"]))
     rows = [_row(item, mark=output == "table" and not quiet) for item in nodes]
     headings = ("ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION")
-    fmt.show(headings, rows, nodes, quiet=quiet, output=output)
+    fmt.show_list(headings, rows, nodes, quiet=quiet, output=output)
     if output == "table" and not quiet:
         for item in nodes:
             if node_reason(item) in (Reason.DISK_FULL, Reason.MANAGER_PAUSED):
@@ -79,7 +79,7 @@ def inspect(client: Client, output: str, pretty: bool, nodes: tuple[str, ...]) -
 
     `self` is the node that `shoal` is connected to.
     """
-    show_each(nodes, lambda ref: _find(client, ref), output, pretty_node if pretty else None)
+    inspect_each(nodes, lambda ref: _find(client, ref), output, pretty_node if pretty else None)
 
 
 @node.command()
@@ -119,10 +119,10 @@ def update(
     for name in label_rm:
         if labels.pop(name, None) is None:
             raise CliError(f"node {ref} has no label {name}")
-    added = types.pairs(label_add, "--label-add")
+    added = types.parse_key_values(label_add, "--label-add")
     labels |= added
-    for slip in slips(added):
-        meant = shlex.join(["shoal", "node", "update", *slip.flags, ref])
+    for slip in find_label_typos(added):
+        meant = shlex.join(["shoal", "node", "update", *slip.fix_flags, ref])
         click.echo(f"Warning: {slip.text}. To correct it: {meant}", err=True)
     spec |= {"Availability": availability} if availability else {}
     spec |= {"Role": role} if role else {}
@@ -175,7 +175,7 @@ def activate(client: Client, nodes: tuple[str, ...]) -> None:
         spec = found["Spec"] | {"Availability": "active"}
         client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
 
-    for_each(nodes, activate_one)
+    for_each_ref(nodes, activate_one)
 
 
 @node.command()
@@ -183,7 +183,7 @@ def activate(client: Client, nodes: tuple[str, ...]) -> None:
 @pass_client
 def promote(client: Client, nodes: tuple[str, ...]) -> None:
     """Turn workers into managers."""
-    for_each(
+    for_each_ref(
         nodes,
         lambda ref: _change(client, ref, {"Role": "manager"}),
         say="Node {ref} promoted to a manager in the swarm.",
@@ -195,7 +195,7 @@ def promote(client: Client, nodes: tuple[str, ...]) -> None:
 @pass_client
 def demote(client: Client, nodes: tuple[str, ...]) -> None:
     """Turn managers into workers."""
-    for_each(
+    for_each_ref(
         nodes,
         lambda ref: _change(client, ref, {"Role": "worker"}),
         say="Manager {ref} demoted in the swarm.",
@@ -215,7 +215,7 @@ def remove(client: Client, force: bool, nodes: tuple[str, ...]) -> None:
     def remove_one(ref: str) -> None:
         fmt.show_warnings(client.delete(f"/nodes/{_find(client, ref)['ID']}", force=force) or {})
 
-    for_each(nodes, remove_one)
+    for_each_ref(nodes, remove_one)
 
 
 @node.command()
@@ -224,9 +224,9 @@ def remove(client: Client, force: bool, nodes: tuple[str, ...]) -> None:
 @pass_client
 def ps(client: Client, /, wanted: tuple[str, ...], nodes: tuple[str, ...], **choices: Any) -> None:
     """List the tasks on nodes (default: this node)."""
-    wishes = types.filters(wanted) or {}
-    wishes["node"] = [_find(client, ref)["ID"] for ref in nodes or ("self",)]
-    tasks = client.get("/tasks", filters=wishes)
+    filters = types.parse_filters(wanted) or {}
+    filters["node"] = [_find(client, ref)["ID"] for ref in nodes or ("self",)]
+    tasks = client.get("/tasks", filters=filters)
     show_tasks(client, tasks, **choices)
 
 
@@ -259,7 +259,7 @@ def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -
         show_plan(plan | {"LocalVolumes": volumes}, output)
         return
     show_plan(plan, output)
-    show_staying(volumes, name)
+    show_remaining_volumes(volumes, name)
 
 
 def _change(client: Client, ref: str, fields: dict[str, str]) -> None:
@@ -273,7 +273,7 @@ def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = 
     path, version = f"/nodes/{found['ID']}/update", found["Version"]["Index"]
     waiting: set[str] = set()
     try:
-        waiting = warn_of(client.post(path, spec, version=version, dryRun=True))
+        waiting = show_plan_warnings(client.post(path, spec, version=version, dryRun=True))
     except ApiError as error:
         if error.status < HTTPStatus.INTERNAL_SERVER_ERROR:
             raise
@@ -282,7 +282,7 @@ def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = 
     if drains:
         name = _hostname(found) or found["ID"]
         try:
-            note_staying(client, found["ID"], name)
+            note_remaining_volumes(client, found["ID"], name)
         except ApiError as error:
             click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
     client.post(path, spec, version=version)
@@ -304,12 +304,14 @@ def _tls_status(item: Node, trusted: Any) -> str:
 
 def _row(item: ListedNode, *, mark: bool) -> tuple[str, ...]:
     manager = item.get("ManagerStatus") or {}
-    status = "Leader" if manager.get("Leader") else fmt.state(manager.get("Reachability", ""))
+    status = (
+        "Leader" if manager.get("Leader") else fmt.capitalize_state(manager.get("Reachability", ""))
+    )
     return (
         item["ID"] + (" *" if mark and item["Self"] else ""),
         _hostname(item),
-        fmt.state(item["Status"]["State"]),
-        fmt.state(item["Spec"]["Availability"]),
+        fmt.capitalize_state(item["Status"]["State"]),
+        fmt.capitalize_state(item["Spec"]["Availability"]),
         status,
-        release_of(item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")),
+        release_from_engine(item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")),
     )

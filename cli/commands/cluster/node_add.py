@@ -7,9 +7,9 @@ from pathlib import Path
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
-from cli.output.command import pass_client
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.output.command_helpers import pass_client
 
 _MACHINES_MAX = 50
 
@@ -91,11 +91,11 @@ def add(
     After an error or Ctrl-C, run it again to continue.
     """
     # Imported here, because the other commands of `shoal node` should start quickly.
-    from cli.backups.kit_file import read_kit
-    from cli.daemon.ssh import parse
-    from cli.machines.adding import Adding, Wishes
-    from cli.machines.login import Login
-    from cli.machines.restoring import Restoring
+    from cli.backups.recovery_kit import read_kit
+    from cli.client.ssh import parse_ssh_url
+    from cli.machines.cluster_restore import ClusterRestore
+    from cli.machines.provisioner import NodeAddOptions, NodeProvisioner
+    from cli.machines.ssh_session import SshSession
 
     if kit_file is not None and not new_cluster:
         raise click.UsageError(
@@ -105,21 +105,21 @@ def add(
         raise click.UsageError("--restore-version needs --restore")
     if drill and kit_file is None:
         raise click.UsageError("--drill needs --restore")
-    restoring = None if kit_file is None else Restoring(read_kit(kit_file), versions, drill)
+    restoring = None if kit_file is None else ClusterRestore(read_kit(kit_file), versions, drill)
     names = [name.removeprefix("ssh://") for name in machines]
     _check(names, advertise)
     advertise *= len(names) if len(advertise) == 1 else 1
-    destinations = [parse(f"ssh://{name}") for name in names]
+    destinations = [parse_ssh_url(f"ssh://{name}") for name in names]
     if not new_cluster:
         _check_manager(client)
     with tempfile.TemporaryDirectory(prefix="shoal-") as sockets, contextlib.ExitStack() as stack:
         logins = [
-            Login(name=name, destination=destination, control=Path(sockets, str(number)))
+            SshSession(name=name, destination=destination, control=Path(sockets, str(number)))
             for number, (name, destination) in enumerate(zip(names, destinations, strict=True))
         ]
-        wishes = Wishes(new_cluster, manager, packages, advertise, restoring)
-        adding = Adding(
-            logins=logins, wishes=wishes, client=client, say=click.echo, confirm=_confirm
+        options = NodeAddOptions(new_cluster, manager, packages, advertise, restoring)
+        adding = NodeProvisioner(
+            logins=logins, options=options, client=client, say=click.echo, confirm=_confirm
         )
         try:
             for login in logins:  # one after the other, because ssh and sudo may ask questions
@@ -127,14 +127,14 @@ def add(
                 login.open(_password)
             adding.plan()
             if dry_run:
-                adding.try_backup()
+                adding.check_backup_access()
         except CliError as error:
             raise CliError(f"{error}\nNothing was changed.") from error
         if dry_run:
             click.echo("Nothing was changed.")
             return
         try:
-            adding.carry_out()
+            adding.apply()
         except CliError as error:
             error.args = (f"{error}\nThen run this command again; it continues from here.",)
             raise
@@ -142,7 +142,7 @@ def add(
             click.echo("\nInterrupted. Run this command again to continue.", err=True)
             raise
     if new_cluster:
-        hosts = ",".join(f"ssh://{name}" for name in adding.managers)
+        hosts = ",".join(f"ssh://{name}" for name in adding.planned_managers)
         click.echo(f"\nTo use the cluster: export SHOAL_HOST={hosts}")
 
 
@@ -164,7 +164,7 @@ def _check(names: list[str], advertise: tuple[str, ...]) -> None:
 def _check_manager(client: Client) -> None:
     remedy = "To create a cluster, add --new-cluster; to use one, set SHOAL_HOST=ssh://USER@MANAGER"
     try:
-        client.check_shoal()
+        client.require_shoal_daemon()
         is_manager = client.get("/info")["Swarm"]["ControlAvailable"]
     except CliError as error:
         raise CliError(f"{error}\n{remedy}") from error

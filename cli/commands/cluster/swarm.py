@@ -7,21 +7,21 @@ from typing import Any
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
 from cli.commands.cluster.swarm_backup import (
     backup,
     backup_key,
     ensure_backup_key,
-    explain_backups,
+    print_backup_hint,
     restore,
 )
 from cli.commands.cluster.swarm_ca import ca
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
 from cli.flags.node_options import node_options
 from cli.flags.option_groups import GroupedCommand, option_group
-from cli.flags.swarm_settings import put, settings
+from cli.flags.swarm_settings import apply_settings, settings
 from cli.flags.types import read_pem
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 from cli.output.views import force_new_cluster as recovery
 
 
@@ -116,10 +116,10 @@ def init(
             if dry_run or error.status != HTTPStatus.CONFLICT:
                 raise
     if dry_run:
-        click.echo(recovery.text(found))
+        click.echo(recovery.describe_dry_run(found))
         return
     spec: dict[str, Any] = {}
-    put(spec, given)
+    apply_settings(spec, given)
     for name, file, flag in (("Cert", ca_cert, "--ca-cert"), ("Key", ca_key, "--ca-key")):
         if file:
             spec.setdefault("CAConfig", {})[f"SigningCA{name}"] = read_pem(file, flag)
@@ -152,7 +152,7 @@ def init(
     click.echo("To add a manager, run: shoal swarm join-token manager")
     if given["backup"] not in (None, "0"):
         click.echo()
-        explain_backups(client)
+        print_backup_hint(client)
     if autolock:
         click.echo()
         _show_unlock_key(client)
@@ -249,12 +249,12 @@ def leave(client: Client, force: bool) -> None:
     The node's tasks are stopped, and other nodes replace them. Its volumes stay on this machine,
     and services that need them wait.
     """
-    from cli.output.views.local_volumes import warn_leaving
+    from cli.output.views.local_volumes import warn_before_leave
 
-    client.check_shoal()
+    client.require_shoal_daemon()
     with contextlib.suppress(ApiError):  # a node has to be able to leave a broken cluster
         if client.get("/info")["Swarm"]["LocalNodeState"] != "inactive":
-            warn_leaving(client)
+            warn_before_leave(client)
     # The answer waits for the stop grace periods of the tasks.
     client.call("POST", "/swarm/leave", query={"force": force}, patient=True)
     click.echo("Node left the swarm.")
@@ -277,7 +277,7 @@ def update(client: Client, /, autolock: bool | None, **given: Any) -> None:
 
     Options that you do not give stay as they are.
     """
-    if not put({}, given) and autolock is None:
+    if not apply_settings({}, given) and autolock is None:
         raise click.UsageError("no setting is given; `shoal swarm update --help` lists them")
     keeps_backups = given["backup"] not in (None, "0")
     if keeps_backups:  # managers need the key for their first scheduled backup
@@ -285,13 +285,13 @@ def update(client: Client, /, autolock: bool | None, **given: Any) -> None:
     found = client.get("/swarm")
     spec = found["Spec"]
     was_locked = spec["EncryptionConfig"]["AutoLockManagers"]
-    put(spec, given)
+    apply_settings(spec, given)
     if autolock is not None:
         spec["EncryptionConfig"]["AutoLockManagers"] = autolock
     client.post("/swarm/update", spec, version=found["Version"]["Index"])
     click.echo("Swarm updated.")
     if keeps_backups:
-        explain_backups(client)
+        print_backup_hint(client)
     if autolock and not was_locked:
         _show_unlock_key(client)
 

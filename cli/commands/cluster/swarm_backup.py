@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.flags.backup_key import key_option, read_key
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.flags.backup_key import key_option, read_backup_key
 from cli.flags.node_options import address_options
 from cli.output import format as fmt
-from cli.output.command import pass_client, text_option
-from cli.output.new_file import new_file
-from cli.output.views import backup as texts
+from cli.output.command_helpers import pass_client, text_format_option
+from cli.output.output_file import open_atomic
+from cli.output.views import state_backup
 from common.config import BACKUPS_DIRECTORY
 from common.errors import ShoalError
 from common.model.base import to_builtins
 
 if TYPE_CHECKING:
-    from common.backup.backup_file import Summary
     from common.crypto.encryption import DataKey
+    from common.state_backups.backup_file import BackupSummary
 
 _PIECE_BYTES = 256 << 10
 
@@ -40,7 +40,7 @@ _PIECE_BYTES = 256 << 10
     help="Make no backup; read the backup FILE and show what it contains (-: standard input).",
 )
 @key_option
-@text_option()
+@text_format_option()
 @pass_client
 def backup(
     client: Client, file: str | None, check: str | None, key_file: str | None, output: str
@@ -67,7 +67,7 @@ def backup(
     with (
         contextlib.nullcontext(sys.stdout.buffer)
         if file is None
-        else new_file(file, private=True) as target
+        else open_atomic(file, private=True) as target
     ):
         while piece := response.read(_PIECE_BYTES):
             target.write(piece)
@@ -90,27 +90,27 @@ def _open(client: Client) -> Any:
 
 
 def _check(name: str, key_file: str | None, output: str) -> None:
-    _, key = read_key(key_file)
+    _, key = read_backup_key(key_file)
     with open_backup(name) as (file, title):
         summary, size = _read_all(file, title, key)
     found = to_builtins(summary)
     if output != "text":
-        fmt.show_one(found | {"StateBytes": size}, output)
+        fmt.show_object(found | {"StateBytes": size}, output)
         return
     click.echo(f"{title} is complete and was not changed.\n")
-    click.echo("\n".join(texts.contents(found)))
+    click.echo("\n".join(state_backup.describe_contents(found)))
 
 
-def _read_all(file: BinaryIO, title: str, key: "DataKey") -> "tuple[Summary, int]":
+def _read_all(file: BinaryIO, title: str, key: "DataKey") -> "tuple[BackupSummary, int]":
     """Check a whole backup. Return its summary, and the size of its state in bytes.
 
     Raises CliError.
     """
-    from common.backup.backup_file import BackupReader
+    from common.state_backups.backup_file import BackupReader
 
     try:
         reader = BackupReader(file, title, key)
-        return reader.summary, reader.check()
+        return reader.summary, reader.verify()
     except (ShoalError, OSError) as error:
         raise CliError(str(error)) from error
 
@@ -156,7 +156,7 @@ def restore(
     This node becomes the only manager. It must not belong to a cluster yet. FILE is the backup (-:
     standard input).
     """
-    key, opener = read_key(key_file)
+    key, opener = read_backup_key(key_file)
     with open_backup(file) as (source, title):
         if source.seekable():  # check the file before it is sent
             _read_all(source, title, opener)
@@ -175,9 +175,9 @@ def restore(
             headers={"X-Shoal-Backup-Key": key},
             patient=True,
         )
-    found = client.result(response)
+    found = client.read_json(response)
     if dry_run:
-        click.echo(texts.plan(found))
+        click.echo(state_backup.describe_restore(found))
         if found["Against"]:
             sys.exit(1)
         return
@@ -204,7 +204,7 @@ def backup_key(client: Client, rotate: bool, quiet: bool) -> None:
         _show_key(client, rotate=rotate, err=False)
 
 
-def explain_backups(client: Client) -> None:
+def print_backup_hint(client: Client) -> None:
     """Print where managers keep their backups. On a terminal, print the backup key, too.
 
     Creates the key if there is none.

@@ -5,11 +5,11 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
-from cli.flags.swarm_settings import external
+from cli.client.client import Client
+from cli.client.errors import ApiError
+from cli.flags.swarm_settings import parse_external_ca
 from cli.flags.types import Duration, read_pem
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 
 POLL_S = 0.5
 
@@ -70,7 +70,7 @@ def ca(
     if cert_expiry is not None:
         config["NodeCertExpiry"] = cert_expiry
     if external_ca:
-        config["ExternalCAs"] = [external(text) for text in external_ca]
+        config["ExternalCAs"] = [parse_external_ca(text) for text in external_ca]
     if ca_cert:
         config["SigningCACert"] = read_pem(ca_cert, "--ca-cert")
         config["SigningCAKey"] = read_pem(ca_key, "--ca-key") if ca_key else ""
@@ -93,7 +93,7 @@ def _wait(client: Client, *, quiet: bool) -> None:
                 raise
             time.sleep(POLL_S)
             continue
-        text, done = progress(cluster, nodes)
+        text, done = rotation_progress(cluster, nodes)
         if text != shown and not quiet:
             click.echo(text)
         if done:
@@ -102,7 +102,7 @@ def _wait(client: Client, *, quiet: bool) -> None:
         time.sleep(POLL_S)
 
 
-def progress(cluster: dict[str, Any], nodes: list[dict[str, Any]]) -> tuple[str, bool]:
+def rotation_progress(cluster: dict[str, Any], nodes: list[dict[str, Any]]) -> tuple[str, bool]:
     """Return a text about the replacement of the root certificate, and whether it is complete."""
     wanted = cluster["TLSInfo"]
     told = [(node, (node.get("Description") or {}).get("TLSInfo") or {}) for node in nodes]

@@ -7,29 +7,29 @@ from typing import Any
 
 import click
 
-from cli.commands.lazy import LazyCommands
-from cli.daemon.client import Client
-from cli.daemon.terminal import (
-    Output,
+from cli.client.client import Client
+from cli.client.terminal import (
+    OutputPrinter,
     detach_option,
-    exit_code,
-    follow_size,
+    exec_exit_code,
+    forward_resizes,
     raw_terminal,
     relay_terminal,
 )
+from cli.commands.lazy_loading import LazyCommands
 from cli.flags import types
 from cli.flags.exec_options import exec_options
-from cli.flags.resolve_image import short_image
+from cli.flags.resolve_image import short_image_name
 from cli.output import format as fmt
-from cli.output.command import (
+from cli.output.command_helpers import (
     CONTAINER,
-    for_each,
+    for_each_ref,
+    inspect_each,
     list_options,
     pass_client,
-    show_each,
     template_option,
 )
-from cli.output.logs import log_options, moment, show_container_logs
+from cli.output.logs import log_options, parse_timestamp, show_container_logs
 
 _MODULES = {
     "container_run": "run create start attach",
@@ -83,7 +83,7 @@ def list_containers(
         all=everything,
         limit=1 if latest else last if last > 0 else None,
         size=with_size,
-        filters=types.filters(wanted),
+        filters=types.parse_filters(wanted),
     )
     headings = ["CONTAINER ID", "IMAGE", "COMMAND", "CREATED", "STATUS", "PORTS", "NAMES"]
     rows = [_row(item, whole=no_trunc) for item in containers]
@@ -92,7 +92,7 @@ def list_containers(
     if with_size:
         headings.append("SIZE")
         rows = [(*row, _size(item)) for row, item in zip(rows, containers, strict=True)]
-    fmt.show(headings, rows, containers, quiet=quiet, output=output, whole=no_trunc)
+    fmt.show_list(headings, rows, containers, quiet=quiet, output=output, whole=no_trunc)
 
 
 @container.command()
@@ -102,7 +102,7 @@ def list_containers(
 @pass_client
 def inspect(client: Client, output: str, size: bool, containers: tuple[str, ...]) -> None:
     """Show all details of containers."""
-    show_each(containers, lambda ref: client.get(f"/containers/{ref}/json", size=size), output)
+    inspect_each(containers, lambda ref: client.get(f"/containers/{ref}/json", size=size), output)
 
 
 @container.command()
@@ -133,8 +133,8 @@ def logs(
         "restarts": follow,
         "tail": tail,
         "timestamps": timestamps,
-        "since": moment(since, "--since"),
-        "until": moment(until, "--until"),
+        "since": parse_timestamp(since, "--since"),
+        "until": parse_timestamp(until, "--until"),
         "details": details,
     }
     show_container_logs(client, found["Id"], tty=found["Config"]["Tty"], query=query)
@@ -155,7 +155,7 @@ def logs(
 @click.argument("ref", type=CONTAINER, metavar="CONTAINER")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @pass_client
-def run_in(
+def exec_in_container(
     client: Client,
     interactive: bool,
     tty: bool,
@@ -184,7 +184,7 @@ def run_in(
             "Tty": tty,
             "Privileged": privileged,
             "DetachKeys": keys,
-            "Env": types.environment(env, env_file, dict(os.environ)),
+            "Env": types.parse_environment(env, env_file, dict(os.environ)),
             "User": user,
             "WorkingDir": workdir,
             "Cmd": list(command),
@@ -196,13 +196,13 @@ def run_in(
         return 0
     raw, started = client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
-        follow_size(client, f"/exec/{exec_id}/resize")
-    output = Output(tty)
+        forward_resizes(client, f"/exec/{exec_id}/resize")
+    output = OutputPrinter(tty)
     with contextlib.closing(raw), raw_terminal(tty and interactive):
         has_left = relay_terminal(
             raw, started, stdin=interactive, is_tty=tty, keys=keys, output=output
         )
-    return exit_code(client.get(f"/exec/{exec_id}/json"), output.size, has_left=has_left)
+    return exec_exit_code(client.get(f"/exec/{exec_id}/json"), output.size, has_left=has_left)
 
 
 @container.command("rm")
@@ -214,7 +214,7 @@ def run_in(
 @pass_client
 def remove(client: Client, force: bool, volumes: bool, containers: tuple[str, ...]) -> None:
     """Remove containers."""
-    for_each(
+    for_each_ref(
         containers,
         lambda ref: client.call(
             "DELETE", f"/containers/{ref}", query={"force": force, "v": volumes}, patient=volumes
@@ -226,10 +226,10 @@ def remove(client: Client, force: bool, volumes: bool, containers: tuple[str, ..
 def _row(item: dict[str, Any], *, whole: bool) -> tuple[str, ...]:
     command = item["Command"]
     return (
-        item["Id"] if whole else fmt.short(item["Id"]),
-        item["Image"] if whole else short_image(item["Image"]),
+        item["Id"] if whole else fmt.short_id(item["Id"]),
+        item["Image"] if whole else short_image_name(item["Image"]),
         f'"{command[:19]}…"' if len(command) > 20 and not whole else f'"{command}"',
-        f"{fmt.ago(item['Created'])} ago",
+        f"{fmt.time_since(item['Created'])} ago",
         item["Status"],
         ", ".join(_port(port) for port in item.get("Ports") or []),
         ",".join(name.lstrip("/") for name in item["Names"]),
@@ -248,7 +248,7 @@ def _named(item: dict[str, Any]) -> dict[str, Any]:
 
 def _size(item: dict[str, Any]) -> str:
     """Return the size of a container's own files, and the size including its image."""
-    return f"{fmt.size(item['SizeRw'])} (virtual {fmt.size(item['SizeRootFs'])})"
+    return f"{fmt.human_size(item['SizeRw'])} (virtual {fmt.human_size(item['SizeRootFs'])})"
 
 
 def _port(port: dict[str, Any]) -> str:

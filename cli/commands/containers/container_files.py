@@ -13,13 +13,13 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.connection import Response
-from cli.daemon.errors import ApiError, CliError
-from cli.output.command import CONTAINER, pass_client
-from cli.output.new_file import CHUNK, write_archive
-from cli.output.progress.download import check_target, local_destination
-from cli.output.unpack import unpack
+from cli.client.client import Client
+from cli.client.connection import Response
+from cli.client.errors import ApiError, CliError
+from cli.output.command_helpers import CONTAINER, pass_client
+from cli.output.extract_tar import unpack_archive
+from cli.output.output_file import CHUNK, write_archive
+from cli.waiting.download import check_destination, local_destination
 
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
 # Bits of `mode` in the API's answer, as in Go's os.FileMode.
@@ -27,7 +27,7 @@ _GO_DIRECTORY, _GO_LINK = 1 << 31, 1 << 27
 _KINDS = ("C", "A", "D")
 
 
-class How(NamedTuple):
+class CopyOptions(NamedTuple):
     """How to copy files.
 
     `owners`: files that root copies out of a container keep their owners, and files that are copied
@@ -67,18 +67,18 @@ def cp(client: Client, owners: bool, follow: bool, source: str, target: str) -> 
     """
     if not source or not target:
         raise click.UsageError("a path is empty; for the current directory, write .")
-    from_container, to_container = place(source), place(target)
+    from_container, to_container = parse_container_path(source), parse_container_path(target)
     if bool(from_container) == bool(to_container):
         raise click.UsageError(
             "give CONTAINER:PATH for one side, and a local path or - for the other"
         )
     if from_container:
-        _copy_out(client, *from_container, target, How(owners, follow))
+        _copy_out(client, *from_container, target, CopyOptions(owners, follow))
     elif to_container:
-        _copy_in(client, source, *to_container, How(owners, follow))
+        _copy_in(client, source, *to_container, CopyOptions(owners, follow))
 
 
-def place(text: str) -> tuple[str, str] | None:
+def parse_container_path(text: str) -> tuple[str, str] | None:
     """Return the container and the path in CONTAINER:PATH.
 
     Returns None for a path on this machine, such as ./a:b or /a, and for -.
@@ -89,20 +89,20 @@ def place(text: str) -> tuple[str, str] | None:
     return ref, path or "/"
 
 
-def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> None:
-    check_target(target)
+def _copy_out(client: Client, ref: str, path: str, target: str, how: CopyOptions) -> None:
+    check_destination(target)
     source = _followed(client, ref, path)[0] if how.follow else path
     response = client.open("GET", f"/containers/{ref}/archive", query={"path": source})
     if target == "-":
         shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
         return
-    is_directory = bool(_told(response)["mode"] & _GO_DIRECTORY)
+    is_directory = bool(_path_stat(response)["mode"] & _GO_DIRECTORY)
     parent, name = local_destination(path, target, is_directory=is_directory)
     with tarfile.open(fileobj=response, mode="r|") as archive:
-        unpack(archive, parent, name, owners=how.owners)
+        unpack_archive(archive, parent, name, owners=how.owners)
 
 
-def _copy_in(client: Client, source: str, ref: str, path: str, how: How) -> None:
+def _copy_in(client: Client, source: str, ref: str, path: str, how: CopyOptions) -> None:
     if source == "-":
         if sys.stdin.isatty():
             raise click.UsageError("send a tar archive to standard input")
@@ -166,7 +166,7 @@ def _stat(client: Client, ref: str, path: str) -> dict[str, Any] | None:
     Raises ApiError.
     """
     try:
-        return _told(client.open("HEAD", f"/containers/{ref}/archive", query={"path": path}))
+        return _path_stat(client.open("HEAD", f"/containers/{ref}/archive", query={"path": path}))
     except ApiError as error:
         # If there is no such container, this request raises an error that says so.
         client.get(f"/containers/{ref}/json")
@@ -175,7 +175,7 @@ def _stat(client: Client, ref: str, path: str) -> dict[str, Any] | None:
         return None
 
 
-def _send(client: Client, ref: str, directory: str, packed: IO[bytes], how: How) -> None:
+def _send(client: Client, ref: str, directory: str, packed: IO[bytes], how: CopyOptions) -> None:
     client.open(
         "PUT",
         f"/containers/{ref}/archive",
@@ -191,7 +191,7 @@ def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
         yield piece
 
 
-def _told(response: Response) -> dict[str, Any]:
+def _path_stat(response: Response) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(base64.b64decode(response.headers[_STAT_HEADER.lower()]))
     return found
 

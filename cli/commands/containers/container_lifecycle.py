@@ -5,10 +5,10 @@ from typing import Any, TypeVar
 
 import click
 
-from cli.daemon.client import Client
-from cli.flags.limits import limit_options, limits
+from cli.client.client import Client
+from cli.flags.resource_limits import limit_options, parse_limits
 from cli.output import format as fmt
-from cli.output.command import CONTAINER, explicit_flags, for_each, pass_client
+from cli.output.command_helpers import CONTAINER, explicit_flags, for_each_ref, pass_client
 
 F = TypeVar("F", bound=Callable[..., Any])
 _TIME = click.option(
@@ -42,7 +42,7 @@ def stop(
 
     Each container gets its stop signal. If it still runs after the timeout, it is killed.
     """
-    for_each(containers, lambda ref: _end(client, ref, "stop", seconds, signal))
+    for_each_ref(containers, lambda ref: _end(client, ref, "stop", seconds, signal))
 
 
 @click.command()
@@ -54,7 +54,7 @@ def restart(
     client: Client, seconds: int | None, signal: str | None, containers: tuple[str, ...]
 ) -> None:
     """Restart containers."""
-    for_each(containers, lambda ref: _end(client, ref, "restart", seconds, signal))
+    for_each_ref(containers, lambda ref: _end(client, ref, "restart", seconds, signal))
 
 
 @click.command()
@@ -70,7 +70,7 @@ def restart(
 @pass_client
 def kill(client: Client, signal: str, containers: tuple[str, ...]) -> None:
     """Send a signal to containers."""
-    for_each(containers, lambda ref: client.post(f"/containers/{ref}/kill", signal=signal))
+    for_each_ref(containers, lambda ref: client.post(f"/containers/{ref}/kill", signal=signal))
 
 
 @click.command()
@@ -78,7 +78,7 @@ def kill(client: Client, signal: str, containers: tuple[str, ...]) -> None:
 @pass_client
 def pause(client: Client, containers: tuple[str, ...]) -> None:
     """Pause all processes of containers."""
-    for_each(containers, lambda ref: client.post(f"/containers/{ref}/pause"))
+    for_each_ref(containers, lambda ref: client.post(f"/containers/{ref}/pause"))
 
 
 @click.command()
@@ -86,7 +86,7 @@ def pause(client: Client, containers: tuple[str, ...]) -> None:
 @pass_client
 def unpause(client: Client, containers: tuple[str, ...]) -> None:
     """Resume the processes of paused containers."""
-    for_each(containers, lambda ref: client.post(f"/containers/{ref}/unpause"))
+    for_each_ref(containers, lambda ref: client.post(f"/containers/{ref}/unpause"))
 
 
 @click.command()
@@ -96,10 +96,10 @@ def wait(client: Client, containers: tuple[str, ...]) -> None:
     """Wait until containers stop, and print their exit codes."""
 
     def ended(ref: str) -> None:
-        answer = client.result(client.open("POST", f"/containers/{ref}/wait"))
+        answer = client.read_json(client.open("POST", f"/containers/{ref}/wait"))
         click.echo(answer["StatusCode"])
 
-    for_each(containers, ended, say=None)
+    for_each_ref(containers, ended, say=None)
 
 
 @click.command()
@@ -146,13 +146,13 @@ def update(ctx: click.Context, /, containers: tuple[str, ...], **_: Any) -> None
     flags.pop("containers")
     if not flags:
         raise click.UsageError("nothing to change: give at least one option")
-    request = limits(flags)
+    request = parse_limits(flags)
 
     def change(ref: str) -> None:
         answer = client.post(f"/containers/{ref}/update", request)
         fmt.show_warnings(answer)
 
-    for_each(containers, change)
+    for_each_ref(containers, change)
 
 
 def _end(client: Client, ref: str, how: str, seconds: int | None, signal: str | None) -> None:

@@ -11,22 +11,22 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.commands.images.image import fetch
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.daemon.terminal import (
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.client.terminal import (
     detach_option,
-    follow_size,
-    pass_signals,
+    forward_resizes,
+    forward_signals,
     raw_terminal,
     relay_terminal,
 )
-from cli.flags.container_create import request
+from cli.commands.images.image import pull_with_progress
+from cli.flags.container_create import build_create_request
 from cli.flags.container_options import STREAMS, create_options
-from cli.flags.meant import options_first
 from cli.flags.option_groups import GroupedCommand
+from cli.flags.suggestions import move_options_before_image
 from cli.output import format as fmt
-from cli.output.command import CONTAINER, explicit_flags, for_each, pass_client
+from cli.output.command_helpers import CONTAINER, explicit_flags, for_each_ref, pass_client
 
 # Exit code if the container cannot start. If its program is missing or cannot be executed, the code
 # is 127 or 126, as in a shell.
@@ -40,7 +40,7 @@ _proxy_option = click.option(
 )
 
 
-class Joined(NamedTuple):
+class AttachOptions(NamedTuple):
     """How `shoal` is attached to a container.
 
     `streams` are some of stdin, stdout and stderr. `keys` are the keys that detach the user from
@@ -96,16 +96,16 @@ def run(ctx: click.Context, /, **_: Any) -> int:
             client.post(f"/containers/{made}/start")
             click.echo(made)
             return 0
-        how = Joined(streams, tty, ctx.params["keys"], ctx.params["proxy"])
+        how = AttachOptions(streams, tty, ctx.params["keys"], ctx.params["proxy"])
         return start_attached(client, made, how)
     except CliError as error:
         click.echo(f"Error: {error}", err=True)
-        right = options_first(ctx.command, flags["image"], flags.get("command", ()))
+        right = move_options_before_image(ctx.command, flags["image"], flags.get("command", ()))
         # matches text: runc's, which names the program
         if right and 'exec: "-' in str(error):
             others = "… " if flags.keys() - {"image", "command"} else ""
             click.echo(f"Options go before the image: shoal run {others}{right}", err=True)
-        return exit_code(str(error))
+        return exit_code_for_error(str(error))
 
 
 def _attached_streams(flags: dict[str, Any]) -> tuple[str, ...]:
@@ -114,7 +114,7 @@ def _attached_streams(flags: dict[str, Any]) -> tuple[str, ...]:
     return ("stdin", *chosen) if flags.get("interactive") else chosen
 
 
-def exit_code(message: str) -> int:
+def exit_code_for_error(message: str) -> int:
     """Return the exit code of `docker run` for an error with the text `message`."""
     # matches text: runc's and the kernel's, by the rules of Docker's client
     if "executable file not found" in message or "no such file or directory" in message:
@@ -128,13 +128,13 @@ def _create(client: Client, flags: dict[str, Any], streams: tuple[str, ...]) -> 
 
     `streams` are the standard streams to attach to.
     """
-    asked = request(flags, dict(os.environ), streams)
+    asked = build_create_request(flags, dict(os.environ), streams)
     query = {"name": flags.get("name"), "platform": flags.get("platform")}
     image, when = flags["image"], flags.get("pull", "missing")
 
     def pull() -> None:
         quiet = bool(flags.get("quiet"))
-        fetch(client, image, flags.get("platform"), quiet=quiet, err=True)
+        pull_with_progress(client, image, flags.get("platform"), quiet=quiet, err=True)
 
     with _id_file(flags.get("cidfile")) as write:
         if when == "always":
@@ -178,7 +178,7 @@ def _id_file(path: str | None) -> Iterator[Any]:
                 Path(path).unlink(missing_ok=True)
 
 
-def start_attached(client: Client, ref: str, how: Joined) -> int:
+def start_attached(client: Client, ref: str, how: AttachOptions) -> int:
     """Attach to a container, start it, and return its exit code when it ends.
 
     If the user detaches from the terminal, return 0 at once. If a container with --rm cannot start,
@@ -199,24 +199,24 @@ def start_attached(client: Client, ref: str, how: Joined) -> int:
     return _stay(client, ref, how, raw, begun, waiting)
 
 
-def _attach(client: Client, ref: str, how: Joined) -> tuple[socket.socket, bytes]:
+def _attach(client: Client, ref: str, how: AttachOptions) -> tuple[socket.socket, bytes]:
     query: dict[str, object] = {name: name in how.streams for name in STREAMS}
     query |= {"stream": True, "marks": True, "detachKeys": how.keys or None}
     return client.hijack(f"/containers/{ref}/attach", None, **query)
 
 
 def _stay(
-    client: Client, ref: str, how: Joined, raw: socket.socket, begun: bytes, waiting: Any
+    client: Client, ref: str, how: AttachOptions, raw: socket.socket, begun: bytes, waiting: Any
 ) -> int:
     terminal = how.tty and sys.stdout.isatty()
     if how.proxy:
-        pass_signals(lambda name: _kill(client, ref, name))
+        forward_signals(lambda name: _kill(client, ref, name))
     if terminal:
-        follow_size(client, f"/containers/{ref}/resize")
+        forward_resizes(client, f"/containers/{ref}/resize")
     with contextlib.closing(raw), raw_terminal(terminal and how.stdin):
         if relay_terminal(raw, begun, stdin=how.stdin, is_tty=how.tty, keys=how.keys):
             return 0
-    return client.result(waiting)["StatusCode"]  # type: ignore[no-any-return]
+    return client.read_json(waiting)["StatusCode"]  # type: ignore[no-any-return]
 
 
 def _kill(client: Client, ref: str, name: str) -> None:
@@ -240,7 +240,7 @@ def start(
     With -a or -i, give only one container. This command then exits with the container's exit code.
     """
     if not watch and not interactive:
-        for_each(containers, lambda ref: client.post(f"/containers/{ref}/start"))
+        for_each_ref(containers, lambda ref: client.post(f"/containers/{ref}/start"))
         return 0
     if len(containers) > 1:
         raise click.UsageError("--attach and --interactive are for one container at a time")
@@ -269,11 +269,11 @@ def attach(client: Client, no_stdin: bool, keys: str, proxy: bool, ref: str) -> 
     return _stay(client, found["Id"], how, raw, begun, waiting)
 
 
-def _joined(found: dict[str, Any], keys: str, *, stdin: bool, proxy: bool) -> Joined:
+def _joined(found: dict[str, Any], keys: str, *, stdin: bool, proxy: bool) -> AttachOptions:
     """Return how to attach to an existing container.
 
     A container with a terminal gets keys such as Ctrl-C itself, so signals are not forwarded to it.
     """
     config = found["Config"]
     streams = STREAMS if stdin and config["OpenStdin"] else STREAMS[1:]
-    return Joined(streams, config["Tty"], keys, proxy and not config["Tty"])
+    return AttachOptions(streams, config["Tty"], keys, proxy and not config["Tty"])

@@ -9,12 +9,12 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.output import format as fmt
-from cli.output.command import CONTAINER, output_option, pass_client
-from cli.output.safe_terminal import draw
-from cli.output.streams import end_with_reader
+from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.command_helpers import CONTAINER, output_option, pass_client
+from cli.output.safe_terminal import print_unfiltered
 
 _KINDS = {
     "Images": "ImageUsage",
@@ -65,7 +65,7 @@ def stats(
     Without CONTAINERS, show all running ones.
     """
     live = sys.stdout.isatty() and not no_stream and output == "table"
-    end_with_reader()
+    exit_on_broken_pipe()
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         while True:
             refs = list(containers) or [
@@ -75,8 +75,8 @@ def stats(
             figures = [item for item in found if item is not None]
             rows = [stats_row(item, whole=no_trunc) for item in figures]
             if live:
-                draw("\033[H\033[J", nl=False)
-            fmt.show(_STATS, rows, figures, quiet=False, output=output, whole=no_trunc)
+                print_unfiltered("\033[H\033[J", nl=False)
+            fmt.show_list(_STATS, rows, figures, quiet=False, output=output, whole=no_trunc)
             if no_stream:
                 return
             if not refs:  # otherwise, the daemon has measured for a second, so do not wait again
@@ -104,7 +104,7 @@ def stats_row(item: dict[str, Any], *, whole: bool = False) -> tuple[str, ...]:
     The row has dashes if the container does not run.
     """
     identifier = item.get("id", "")
-    names = (identifier if whole else fmt.short(identifier), item.get("name", "").lstrip("/"))
+    names = (identifier if whole else fmt.short_id(identifier), item.get("name", "").lstrip("/"))
     memory = item.get("memory_stats") or {}
     if not memory.get("usage"):
         return (*names, *["--"] * 6)
@@ -119,7 +119,7 @@ def stats_row(item: dict[str, Any], *, whole: bool = False) -> tuple[str, ...]:
     return (
         *names,
         f"{cpu_percent(item):.2f}%",
-        f"{fmt.binary_size(used)} / {fmt.binary_size(limit)}",
+        f"{fmt.human_size_binary(used)} / {fmt.human_size_binary(limit)}",
         f"{100 * used / limit if limit else 0:.2f}%",
         _two(sum(n["rx_bytes"] for n in networks), sum(n["tx_bytes"] for n in networks)),
         _two(*(_bytes(blocks, operation) for operation in ("read", "write"))),
@@ -137,7 +137,7 @@ def cpu_percent(item: dict[str, Any]) -> float:
 
 
 def _two(first: float, second: float) -> str:
-    return f"{fmt.size(first)} / {fmt.size(second)}"
+    return f"{fmt.human_size(first)} / {fmt.human_size(second)}"
 
 
 def _bytes(entries: list[dict[str, Any]], operation: str) -> int:
@@ -162,7 +162,7 @@ def df(client: Client, verbose: bool, output: str) -> None:
         click.echo("\n\n".join(f"{title}\n{table}" for title, table in df_tables(found).items()))
     else:
         headings = ("TYPE", "TOTAL", "ACTIVE", "SIZE", "RECLAIMABLE")
-        fmt.show(headings, df_rows(found), [], quiet=False, output=output)
+        fmt.show_list(headings, df_rows(found), [], quiet=False, output=output)
     if output == "table" and "SharedImageUsage" in found:
         click.echo("\nShared images are removed a day after no service or rollback needs them.")
     if output == "table" and found.get("Largest"):
@@ -188,20 +188,20 @@ _DETAILS: dict[str, tuple[tuple[str, ...], Callable[[dict[str, Any]], tuple[obje
     "Images": (
         ("IMAGE ID", "NAMES", "SIZE", "SHARED", "CONTAINERS"),
         lambda item: (
-            fmt.short(item["Id"]),
+            fmt.short_id(item["Id"]),
             ", ".join(item["RepoTags"] or ["<none>"]),
-            fmt.size(item["Size"]),
-            fmt.size(item["SharedSize"]),
+            fmt.human_size(item["Size"]),
+            fmt.human_size(item["SharedSize"]),
             item["Containers"],
         ),
     ),
     "Containers": (
         ("CONTAINER ID", "NAMES", "IMAGE", "SIZE", "STATUS"),
         lambda item: (
-            fmt.short(item["Id"]),
+            fmt.short_id(item["Id"]),
             ", ".join(name.lstrip("/") for name in item["Names"]),
             item["Image"],
-            fmt.size(item["SizeRw"]),
+            fmt.human_size(item["SizeRw"]),
             item["Status"],
         ),
     ),
@@ -209,26 +209,26 @@ _DETAILS: dict[str, tuple[tuple[str, ...], Callable[[dict[str, Any]], tuple[obje
         ("NAME", "SIZE", "CONTAINERS"),
         lambda item: (
             item["Name"],
-            fmt.size(item["UsageData"]["Size"]),
+            fmt.human_size(item["UsageData"]["Size"]),
             item["UsageData"]["RefCount"],
         ),
     ),
     "Build cache": (
         ("ID", "SIZE", "LAST USED", "STEP"),
         lambda item: (
-            fmt.short(item["ID"]),
-            fmt.size(item["Size"]),
-            f"{fmt.ago(item['LastUsedAt'])} ago",
+            fmt.short_id(item["ID"]),
+            fmt.human_size(item["Size"]),
+            f"{fmt.time_since(item['LastUsedAt'])} ago",
             item["Description"],
         ),
     ),
     "Shared images": (
         ("DIGEST", "SIZE"),
-        lambda item: (fmt.short(item["Id"]), fmt.size(item["Size"])),
+        lambda item: (fmt.short_id(item["Id"]), fmt.human_size(item["Size"])),
     ),
     "Logs": (
         ("CONTAINER ID", "NAME", "SIZE"),
-        lambda item: (fmt.short(item["Id"]), item["Name"], fmt.size(item["Size"])),
+        lambda item: (fmt.short_id(item["Id"]), item["Name"], fmt.human_size(item["Size"])),
     ),
 }
 
@@ -237,4 +237,4 @@ def _kind(name: str, usage: dict[str, int]) -> tuple[str, ...]:
     free, size = usage["Reclaimable"], usage["TotalSize"]
     share = f" ({100 * free // size}%)" if size else ""
     counts = str(usage["TotalCount"]), str(usage["ActiveCount"])
-    return (name, *counts, fmt.size(size), f"{fmt.size(free)}{share}")
+    return (name, *counts, fmt.human_size(size), f"{fmt.human_size(free)}{share}")

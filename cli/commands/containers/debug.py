@@ -17,12 +17,12 @@ from typing import Any
 
 import click
 
-from cli.commands.containers.container_run import Joined, start_attached
-from cli.commands.images.image import fetch
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, if_found
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, ignore_not_found
+from cli.commands.containers.container_run import AttachOptions, start_attached
+from cli.commands.images.image import pull_with_progress
 from cli.flags.container_options import STREAMS
-from cli.output.command import CONTAINER, pass_client
+from cli.output.command_helpers import CONTAINER, pass_client
 
 TOOLS = "shoal-debug"  # name of the image that is made from this machine's busybox
 LABEL = "org.shoal.debug"
@@ -58,12 +58,12 @@ def debug(client: Client, image: str, user: str, ref: str, command: tuple[str, .
     target = client.get(f"/containers/{ref}/json")
     if not target["State"]["Running"]:
         raise CliError(f"container {ref} is not running: start it first")
-    if image and not if_found(lambda: client.get(f"/images/{image}/json")):
-        fetch(client, image, err=True)
+    if image and not ignore_not_found(lambda: client.get(f"/images/{image}/json")):
+        pull_with_progress(client, image, err=True)
     tools = image or _tools(client)
     interactive = sys.stdin.isatty() and sys.stdout.isatty()
     created = client.post("/containers/create", _request(target, tools, user, command, interactive))
-    return start_attached(client, created["Id"], Joined(STREAMS, interactive))
+    return start_attached(client, created["Id"], AttachOptions(STREAMS, interactive))
 
 
 def _link_command(target: dict[str, Any]) -> str:
@@ -113,13 +113,13 @@ def _tools(client: Client) -> str:
     if (architecture := client.get("/info")["Architecture"]) != os.uname().machine:
         raise CliError(f"this host has no busybox for {architecture}: add --image busybox")
     found = shutil.which("busybox")
-    if found is None or not is_static(Path(found).read_bytes()):
+    if found is None or not is_static_binary(Path(found).read_bytes()):
         raise CliError("this host has no static busybox: install busybox-static, or use --image")
     query: dict[str, object] = {"fromSrc": "-", "repo": TOOLS, "changes": 'CMD ["/bin/sh"]'}
-    for item in client.objects(
+    for item in client.stream_json(
         "POST",
         "/images/create",
-        body=tools_archive(Path(found)),
+        body=busybox_archive(Path(found)),
         query=query,
         content_type="application/x-tar",
     ):
@@ -128,7 +128,7 @@ def _tools(client: Client) -> str:
     return TOOLS
 
 
-def is_static(program: bytes) -> bool:
+def is_static_binary(program: bytes) -> bool:
     """Whether a program is a 64-bit ELF file that needs no shared libraries."""
     if program[:5] != b"\x7fELF\x02":
         return False
@@ -138,7 +138,7 @@ def is_static(program: bytes) -> bool:
     return _INTERPRETER not in kinds
 
 
-def tools_archive(busybox: Path) -> bytes:
+def busybox_archive(busybox: Path) -> bytes:
     """Return a tar archive with busybox, and a link for each of its commands."""
     listed = subprocess.run([busybox, "--list"], capture_output=True, check=True).stdout
     out = io.BytesIO()

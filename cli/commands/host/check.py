@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
-from cli.commands.host.linux import need_linux
-from cli.daemon.errors import CliError
-from cli.host_check.facts import Settings
-from cli.host_check.read_facts import read_facts
-from cli.host_check.rules import Finding, findings
-from common.config import load
+from cli.client.errors import CliError
+from cli.commands.host.require_linux import require_linux
+from cli.host_check.facts import DaemonSettings
+from cli.host_check.read_facts import read_host_facts
+from cli.host_check.rules import HostCheckResult, run_host_checks
+from common.config import load_config
 from common.errors import Invalid
 
 _CONFIG = Path("/etc/shoal/shoald.toml")
@@ -41,24 +41,26 @@ def check(config: Path | None, output: str) -> None:
 
     The exit code is 1 if something would fail. Warnings alone do not count.
     """
-    need_linux("check")
-    found = findings(read_facts(settings_in(config)))
+    require_linux("check")
+    found = run_host_checks(read_host_facts(read_daemon_settings(config)))
     for finding in found:
-        click.echo(json.dumps(finding._asdict()) if output == "json" else _shown(finding))
+        click.echo(json.dumps(finding._asdict()) if output == "json" else _format_finding(finding))
     sys.exit(any(finding.level == "error" for finding in found))
 
 
-def settings_in(path: Path | None) -> Settings:
+def read_daemon_settings(path: Path | None) -> DaemonSettings:
     """Return the settings in a configuration file (default: `_CONFIG`). Raises CliError."""
     file = path or (_CONFIG if _CONFIG.exists() else None)
     try:
         # Only root may be able to read the default file. Then the default settings are checked.
-        known = load(file if path is not None or os.access(_CONFIG, os.R_OK) else None)
+        known = load_config(file if path is not None or os.access(_CONFIG, os.R_OK) else None)
     except Invalid as error:
         raise CliError(str(error)) from error
-    return Settings(known.cluster_port, known.data_path_port, str(known.state_dir), str(file or ""))
+    return DaemonSettings(
+        known.cluster_port, known.data_path_port, str(known.state_dir), str(file or "")
+    )
 
 
-def _shown(finding: Finding) -> str:
+def _format_finding(finding: HostCheckResult) -> str:
     head = f"{finding.level:<9}{finding.subject}: {finding.text}"
     return "\n".join([head, *(f"{'':9}# {command}" for command in finding.remedy)])

@@ -8,9 +8,9 @@ import threading
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.multiplex import HELLO, WELCOME, Multiplexer, write_all
-from cli.output.command import pass_client
+from cli.client.client import Client
+from cli.client.multiplex import HELLO, WELCOME, Multiplexer, write_all
+from cli.output.command_helpers import pass_client
 
 _CHUNK = 65536
 
@@ -31,7 +31,7 @@ def dial_stdio(client: Client) -> None:
                 write_all(1, data)
             return
     write_all(1, WELCOME)
-    Multiplexer(0, 1).run_node(client.dial)
+    Multiplexer(0, 1).run_server(client.dial)
 
 
 def _beginning(daemon: socket.socket) -> bytes:

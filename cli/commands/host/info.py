@@ -4,27 +4,27 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.output import format as fmt
-from cli.output.command import pass_client, text_option
-from common.releases import release_of
+from cli.output.command_helpers import pass_client, text_format_option
+from common.releases import release_from_engine
 from common.version import VERSION
 
 
 @click.command()
-@text_option("-f")
+@text_format_option("-f")
 @pass_client
 def info(client: Client, output: str) -> None:
     """Show details of this node and its cluster."""
     found: dict[str, Any] = client.get("/info")
     if output != "text":
-        fmt.show_one(found, output)
+        fmt.show_object(found, output)
         return
     swarm = found["Swarm"]
     lines = [
         ("Name", found["Name"]),
-        ("Version", release_of(found["ServerVersion"])),
+        ("Version", release_from_engine(found["ServerVersion"])),
         ("Containers", f"{found['Containers']} ({found['ContainersRunning']} running)"),
         ("Images", found["Images"]),
         ("State directory", found["DockerRootDir"]),
@@ -32,7 +32,7 @@ def info(client: Client, output: str) -> None:
         ("System", f"{found['OperatingSystem']} ({found['Architecture']})"),
         ("Cgroups", f"v{found['CgroupVersion']}"),
         ("CPUs", found["NCPU"]),
-        ("Memory", fmt.binary_size(found["MemTotal"])),
+        ("Memory", fmt.human_size_binary(found["MemTotal"])),
         ("Swarm", swarm["LocalNodeState"]),
     ]
     if swarm["LocalNodeState"] != "inactive":
@@ -53,7 +53,7 @@ def info(client: Client, output: str) -> None:
 
 
 @click.command("version")
-@text_option("-f")
+@text_format_option("-f")
 @pass_client
 def show_version(client: Client, output: str) -> None:
     """Show the versions of this command and of the daemon."""
@@ -64,12 +64,12 @@ def show_version(client: Client, output: str) -> None:
         if output == "text":
             click.echo(f"Client: {ours['Version']}")
         else:
-            fmt.show_one({"Client": ours, "Server": None}, output)
+            fmt.show_object({"Client": ours, "Server": None}, output)
         raise
     if output != "text":
-        fmt.show_one({"Client": ours, "Server": server}, output)
+        fmt.show_object({"Client": ours, "Server": server}, output)
         return
     assert server is not None
     click.echo(f"Client: {ours['Version']}")
-    release = release_of(server["Version"])
+    release = release_from_engine(server["Version"])
     click.echo(f"Server: {release} (API {server['ApiVersion']}, {server['GoVersion']})")

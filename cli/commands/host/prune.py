@@ -5,11 +5,11 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.flags import types
 from cli.output import format as fmt
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 
 _Gone = tuple[list[str], int]  # names of the removed objects, and freed bytes (-1: unknown)
 _filter = click.option(
@@ -22,13 +22,13 @@ _filter = click.option(
 _force = click.option("-f", "--force", is_flag=True, help="Do not ask before removing.")
 
 
-def _can_ask() -> bool:
+def _can_prompt() -> bool:
     """Whether the command can ask the user for confirmation."""
     return sys.stdin.isatty()
 
 
 def _confirm(force: bool, what: str) -> None:
-    if not force and not _can_ask():
+    if not force and not _can_prompt():
         raise CliError(f"there is no terminal to ask on; add --force to remove {what}")
     if not force and not click.confirm(f"Remove {what}?"):
         click.get_current_context().exit()
@@ -53,12 +53,14 @@ def _image(item: dict[str, Any]) -> str:
     return ", ".join(f"{what}: {name}" for what, name in item.items())
 
 
-def _tell(found: list[_Gone]) -> None:
+def _print_removed(found: list[_Gone]) -> None:
     for names, _ in found:
         for name in names:
             click.echo(name)
     if any(freed >= 0 for _, freed in found):
-        click.echo(f"Total reclaimed space: {fmt.size(sum(max(freed, 0) for _, freed in found))}")
+        click.echo(
+            f"Total reclaimed space: {fmt.human_size(sum(max(freed, 0) for _, freed in found))}"
+        )
 
 
 def _command(kind: str, what: str) -> click.Command:
@@ -68,7 +70,7 @@ def _command(kind: str, what: str) -> click.Command:
     @pass_client
     def command(client: Client, force: bool, wanted: tuple[str, ...]) -> None:
         _confirm(force, what)
-        _tell([_prune(client, kind, types.filters(wanted))])
+        _print_removed([_prune(client, kind, types.parse_filters(wanted))])
 
     return command
 
@@ -82,12 +84,12 @@ def _with_all(kind: str, what: str, every: str, name: str, value: str) -> click.
     @_filter
     @pass_client
     def command(client: Client, everything: bool, force: bool, wanted: tuple[str, ...]) -> None:
-        filters = types.filters(wanted) or {}
+        filters = types.parse_filters(wanted) or {}
         if everything:
             filters[name] = [value]
         is_all = {value, "1" if value == "true" else "0"}.intersection(filters.get(name, ()))
         _confirm(force, every if is_all else what)
-        _tell([_prune(client, kind, filters or None)])
+        _print_removed([_prune(client, kind, filters or None)])
 
     return command
 
@@ -125,7 +127,7 @@ def system(
     directories of RUN --mount=type=cache, and the results of builds that are a part of an image.
     """
     kinds = ["containers", "networks", "images"] + (["volumes"] if with_volumes else [])
-    chosen = types.filters(wanted) or {}
+    chosen = types.parse_filters(wanted) or {}
     # Refuse the filter now. The daemon would refuse it only after other objects were removed.
     if with_volumes and "until" in chosen:
         raise CliError("volumes have no filter until: leave out --volumes or --filter until=…")
@@ -142,4 +144,4 @@ def system(
     # Build cache has no labels. Daemons of earlier releases refuse this filter for it.
     if "label" not in chosen:
         found.append(_prune_build_cache(client, {"filters": chosen or None, "all": everything}))
-    _tell(found)
+    _print_removed(found)

@@ -16,13 +16,13 @@ from typing import Any
 
 import click
 
-from cli.commands.host.check import settings_in
-from cli.commands.host.linux import need_linux
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
-from cli.host_check.read_facts import read_facts
-from cli.host_check.rules import findings
-from cli.output.command import pass_client
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.commands.host.check import read_daemon_settings
+from cli.commands.host.require_linux import require_linux
+from cli.host_check.read_facts import read_host_facts
+from cli.host_check.rules import run_host_checks
+from cli.output.command_helpers import pass_client
 
 LOG_LINES = 10_000
 _JOURNAL_S = 30.0
@@ -70,11 +70,11 @@ def report(client: Client, output: Path | None) -> None:
     messages, so check it before you send it.
     """
     path = output or Path(f"shoal-report-{time.strftime('%Y%m%d-%H%M%S')}.tar.gz")
-    parts = collect(client)
+    parts = collect_report(client)
     try:
         with path.open("xb") as file:
             os.fchmod(file.fileno(), 0o600)
-            file.write(packed(parts, time.time()))
+            file.write(pack_report(parts, time.time()))
     except OSError as error:
         raise CliError(
             f"cannot write {path}: {error.strerror}; name another file with --output"
@@ -84,26 +84,26 @@ def report(client: Client, output: Path | None) -> None:
     click.echo(path)
 
 
-def collect(client: Client) -> dict[str, bytes]:
+def collect_report(client: Client) -> dict[str, bytes]:
     """Return the files of a report by name.
 
     If the data for a file is not available, the file contains the error instead.
     """
     return {
-        "version.json": _asked(client, "/version"),
-        "info.json": _asked(client, "/info", _INFO),
-        "problems.json": _asked(client, "/shoal/problems"),
-        "history.json": _asked(client, "/shoal/history"),
-        "nodes.json": _asked(client, "/nodes", _NODE),
-        "services.json": _asked(client, "/services", _SERVICE, status=True),
-        "tasks.json": _asked(client, "/tasks", _TASK),
-        "metrics.txt": _asked(client, "/metrics"),
+        "version.json": _fetch_section(client, "/version"),
+        "info.json": _fetch_section(client, "/info", _INFO),
+        "problems.json": _fetch_section(client, "/shoal/problems"),
+        "history.json": _fetch_section(client, "/shoal/history"),
+        "nodes.json": _fetch_section(client, "/nodes", _NODE),
+        "services.json": _fetch_section(client, "/services", _SERVICE, status=True),
+        "tasks.json": _fetch_section(client, "/tasks", _TASK),
+        "metrics.txt": _fetch_section(client, "/metrics"),
         "check.txt": _checked(),
         "daemon.log": _journal(),
     }
 
 
-def packed(parts: Mapping[str, bytes], now: float) -> bytes:
+def pack_report(parts: Mapping[str, bytes], now: float) -> bytes:
     """Return `parts` as a compressed tar archive."""
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
@@ -114,13 +114,13 @@ def packed(parts: Mapping[str, bytes], now: float) -> bytes:
     return archive.getvalue()
 
 
-def picked(value: Any, paths: Iterable[str]) -> Any:
+def select_fields(value: Any, paths: Iterable[str]) -> Any:
     """Return the fields of `value` at `paths`, without all others. In a list, do this in each item.
 
     Returns None if `value` is neither an object nor a list.
     """
     if isinstance(value, list):
-        return [picked(item, paths) for item in value]
+        return [select_fields(item, paths) for item in value]
     if not isinstance(value, dict):
         return None
     found: dict[str, Any] = {}
@@ -131,26 +131,26 @@ def picked(value: Any, paths: Iterable[str]) -> Any:
             deeper.setdefault(name, []).append(rest)
         elif name in value:
             found[name] = value[name]
-    return found | {name: picked(value[name], rest) for name, rest in deeper.items()}
+    return found | {name: select_fields(value[name], rest) for name, rest in deeper.items()}
 
 
-def _asked(client: Client, path: str, fields: Iterable[str] = (), **query: object) -> bytes:
+def _fetch_section(client: Client, path: str, fields: Iterable[str] = (), **query: object) -> bytes:
     try:
         answer = client.get(path, **query)
     except CliError as error:
         return f"not available: {error}\n".encode()
     if isinstance(answer, str):
         return answer.encode()
-    return json.dumps(picked(answer, fields) if fields else answer, indent=1).encode()
+    return json.dumps(select_fields(answer, fields) if fields else answer, indent=1).encode()
 
 
 def _checked() -> bytes:
     try:
-        need_linux("check")
-        settings = settings_in(None)
+        require_linux("check")
+        settings = read_daemon_settings(None)
     except CliError as error:
         return f"error: {error}\n".encode()
-    found = findings(read_facts(settings))
+    found = run_host_checks(read_host_facts(settings))
     return "".join(f"{one.level}: {one.subject}: {one.text}\n" for one in found).encode()
 
 

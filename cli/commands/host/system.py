@@ -8,16 +8,16 @@ from typing import Any
 
 import click
 
-from cli.commands.lazy import LazyCommands
-from cli.daemon.client import Client
-from cli.daemon.errors import HttpError
-from cli.daemon.following import follow
+from cli.client.client import Client
+from cli.client.errors import HttpError
+from cli.client.reconnect import stream_with_reconnect
+from cli.commands.lazy_loading import LazyCommands
 from cli.flags import types
 from cli.output import format as fmt
-from cli.output.command import filter_option, pass_client, text_option
-from cli.output.logs import moment
-from cli.output.streams import end_with_reader
-from cli.output.times import moment_of
+from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.command_helpers import filter_option, pass_client, text_format_option
+from cli.output.logs import parse_timestamp
+from cli.output.timestamps import parse_api_time
 
 
 @click.command()
@@ -34,27 +34,30 @@ from cli.output.times import moment_of
     help="Show only events before this time, or older than this duration: 2024-05-01T10:00:00 or "
     "10m (default: keep waiting for events).",
 )
-@text_option()
+@text_format_option()
 @filter_option
 @pass_client
 def events(client: Client, since: str, until: str, output: str, wanted: tuple[str, ...]) -> None:
     """Show events of the cluster and this node as they happen."""
     query: dict[str, object] = {
-        "since": moment(since, "--since"),
-        "until": moment(until, "--until"),
-        "filters": types.filters(wanted),
+        "since": parse_timestamp(since, "--since"),
+        "until": parse_timestamp(until, "--until"),
+        "filters": types.parse_filters(wanted),
     }
-    end_with_reader()
+    exit_on_broken_pipe()
     for event in _events(client, query):
         if output != "text":
-            fmt.show_one(event, output)
+            fmt.show_object(event, output)
             continue
         actor = event["Actor"]
-        attributes = fmt.printable(fmt.label_text(actor["Attributes"])).replace(",", ", ")
-        moment_text = moment_of(event["timeNano"] / 1_000_000_000)
+        attributes = fmt.replace_control_chars(fmt.format_labels(actor["Attributes"])).replace(
+            ",", ", "
+        )
+        moment_text = parse_api_time(event["timeNano"] / 1_000_000_000)
         assert moment_text is not None
         click.echo(
-            f"{moment_text.isoformat()} {event['Type']} {fmt.printable(event['Action'])} "
+            f"{moment_text.isoformat()} {event['Type']} "
+            f"{fmt.replace_control_chars(event['Action'])} "
             f"{actor['ID']} "
             f"({attributes})"
         )
@@ -63,7 +66,7 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
 def _events(client: Client, query: dict[str, object]) -> Iterator[dict[str, Any]]:
     """Yield events. Each manager has those of the cluster, so another one can take over."""
     if len(client.hosts) == 1:
-        return client.objects("GET", "/events", query=query)
+        return client.stream_json("GET", "/events", query=query)
     recent = deque[dict[str, Any]](maxlen=100)
 
     def read(lines: Iterable[bytes], shown: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
@@ -77,11 +80,11 @@ def _events(client: Client, query: dict[str, object]) -> Iterator[dict[str, Any]
 
     def connect() -> Iterator[dict[str, Any]]:
         response = client.open("GET", "/events", query=query)
-        response.remove_time_limit()
+        response.disable_timeout()
         query["since"] = query["since"] or f"{time.time():.6f}"
         return read(response, [*recent])
 
-    return follow(client, "the stream of events", connect)
+    return stream_with_reconnect(client, "the stream of events", connect)
 
 
 def _is_same(event: dict[str, Any], other: dict[str, Any]) -> bool:

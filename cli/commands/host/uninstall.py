@@ -20,9 +20,9 @@ from pathlib import Path
 
 import click
 
-from cli.commands.host.linux import need_linux
-from cli.daemon.errors import CliError
-from common.config import DaemonConfig, load
+from cli.client.errors import CliError
+from cli.commands.host.require_linux import require_linux
+from common.config import DaemonConfig, load_config
 from common.disk.mount_table import read_mounts
 from common.disk.remove_tree import remove_tree
 from common.errors import Invalid
@@ -61,7 +61,7 @@ def uninstall(
 
     With --keep-data, you can start shoald again later, and it continues with its old data.
     """
-    need_linux("uninstall")
+    require_linux("uninstall")
     if os.geteuid() != 0:
         raise CliError("uninstall works on this machine, and needs root: run it with sudo")
     config = config or (_CONFIG if _CONFIG.exists() else None)
@@ -73,7 +73,7 @@ def uninstall(
     run_dir = settings.run_dir
     data = () if keep_data else (settings.state_dir,)
     # Volumes are mounted in two directories next to `run_dir`: see `mount.py` and
-    # `cluster_mounts.py` in worker/volumes.
+    # `cluster_mount_dir.py` in worker/volumes.
     mounts = ("volume-mounts", "cluster-volumes")
     beside = (run_dir.with_name(f"{run_dir.name}-{name}") for name in mounts)
     directories = (*data, run_dir, *beside)
@@ -98,7 +98,9 @@ def uninstall(
         _clean_up(settings, config, keep_data)
     with _without_daemon(settings):
         left = [
-            path for directory in directories for path in delete(directory, mount_points(), kept)
+            path
+            for directory in directories
+            for path in delete_directory(directory, mount_points(), kept)
         ]
         remove_sockets(settings.api_hosts)
     for path in left:
@@ -112,7 +114,7 @@ def uninstall(
 
 def _settings(path: Path | None) -> DaemonConfig:
     try:
-        return load(path)
+        return load_config(path)
     except Invalid as error:
         raise CliError(str(error)) from error
 
@@ -240,7 +242,9 @@ def _run(host: str, *command: str) -> str:
 # --- directories
 
 
-def delete(directory: Path, mounts: frozenset[Path], kept: Iterable[Path] = ()) -> list[Path]:
+def delete_directory(
+    directory: Path, mounts: frozenset[Path], kept: Iterable[Path] = ()
+) -> list[Path]:
     """Delete `directory` with its contents, except for the file systems mounted in it, and `kept`.
 
     `mounts` are all mount points. Returns the paths that are left, without `kept`.

@@ -12,14 +12,14 @@ from typing import Any, TypeVar
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.client.registry_auth import registry_config_header
 from cli.commands.images import build_caches, build_context
-from cli.daemon.client import Client
-from cli.daemon.credentials import every_login
-from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.option_groups import GroupedCommand, option_group
-from cli.output.command import pass_client
-from cli.output.safe_terminal import draw
+from cli.output.command_helpers import pass_client
+from cli.output.safe_terminal import print_unfiltered
 
 F = TypeVar("F", bound=Callable[..., Any])
 _STEP = re.compile(r"Step (\d+/\d+) : (.*)", re.DOTALL)
@@ -182,25 +182,25 @@ def build(
     else:
         context = build_context.from_directory(Path(path), dockerfile, stdin)
     built: list[str] = []
-    targets = build_caches.read(given["cache_to"], "--cache-to")
-    sources = build_caches.read(given["cache_from"], "--cache-from")
+    targets = build_caches.parse_locations(given["cache_to"], "--cache-to")
+    sources = build_caches.parse_locations(given["cache_from"], "--cache-from")
     with (
-        build_caches.loaded(client, sources, built) as images,
+        build_caches.import_caches(client, sources, built) as images,
         _session(client, given["secrets"], given["agents"]) as session,
     ):
         given["cache_from"] = images
-        objects = client.objects(
+        objects = client.stream_json(
             "POST",
             "/build",
             query={**_query(given, context.dockerfile, quiet), "session": session},
             body=context.chunks,
             content_type="application/x-tar",
-            headers=every_login(),
+            headers=registry_config_header(),
         )
-        code = show(objects, quiet=quiet, built=built)
+        code = show_build_progress(objects, quiet=quiet, built=built)
     if code:
         return code
-    build_caches.save(client, targets, built)
+    build_caches.export_caches(client, targets, built)
     if iidfile is not None and built:
         try:
             Path(iidfile).write_text(built[-1], encoding="utf-8")
@@ -223,18 +223,18 @@ def _session(
     # Imported only when needed, because the import takes long.
     from cli.commands.images import build_session
 
-    found = build_session.secrets(secrets), build_session.agents(agents)
-    with build_session.opened(client, *found) as id:
+    found = build_session.read_secrets(secrets), build_session.parse_ssh_agents(agents)
+    with build_session.open_session(client, *found) as id:
         yield id
 
 
 def _query(given: dict[str, Any], dockerfile: str, quiet: bool) -> dict[str, object]:
-    ulimits = [types.ulimit(text) for text in given["ulimit"]]
+    ulimits = [types.parse_ulimit(text) for text in given["ulimit"]]
     return {
         "t": list(given["tags"]) or None,
         "dockerfile": dockerfile,
         "buildargs": _arguments(given["arguments"]) or None,
-        "labels": types.pairs(given["labels"], "--label") or None,
+        "labels": types.parse_key_values(given["labels"], "--label") or None,
         "cachefrom": json.dumps(given["cache_from"]) if given["cache_from"] else None,
         "target": given["target"] or None,
         "nocache": given["no_cache"],
@@ -243,7 +243,7 @@ def _query(given: dict[str, Any], dockerfile: str, quiet: bool) -> dict[str, obj
         "allow": list(given["allow"]) or None,
         "extrahosts": list(given["hosts"]) or None,
         "ulimits": json.dumps(ulimits) if ulimits else None,
-        "securityopt": [types.security(text) for text in given["security_opt"]] or None,
+        "securityopt": [types.parse_security_opt(text) for text in given["security_opt"]] or None,
         **{field: given[flag] for flag, (field, _) in _LIMITS.items()},
         "platform": given["platform"] or None,
         "q": quiet,
@@ -259,7 +259,7 @@ def _arguments(given: tuple[str, ...]) -> dict[str, str | None]:
     return {name: value if equals else os.environ.get(name) for name, equals, value in pairs}
 
 
-def show(objects: Iterator[dict[str, Any]], *, quiet: bool, built: list[str]) -> int:
+def show_build_progress(objects: Iterator[dict[str, Any]], *, quiet: bool, built: list[str]) -> int:
     """Print the progress of a build, and return the exit code of `shoal build`.
 
     If a RUN command fails, this is the exit code of that command. The ids of the stages' images are
@@ -306,7 +306,7 @@ class _Progress:
                 self.line(f"      {spent:.1f} s")
         elif not text.startswith("Removing intermediate"):
             plain = _COLOURS.sub("", text)
-            draw(text if sys.stdout.isatty() else plain, nl=False)
+            print_unfiltered(text if sys.stdout.isatty() else plain, nl=False)
             self._in_line = not plain.endswith("\n")
 
     def line(self, text: str, end: str = "\n") -> None:

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.credentials import credentials
-from cli.daemon.errors import ApiError, CliError
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.client.registry_auth import registry_auth_header
 from common.docker.image_reference import parse
 from common.errors import Invalid
 
@@ -23,7 +23,7 @@ _NAME = "shoal-build-cache"  # name of images that exist only while a cache is s
 _CHUNK = 1024 * 1024
 
 
-class Cache(NamedTuple):
+class CacheLocation(NamedTuple):
     """A place for a build cache: the image named `image`, or an archive in `directory`.
 
     If both are empty, the built image itself is the cache.
@@ -34,14 +34,14 @@ class Cache(NamedTuple):
     every_stage: bool = False  # whether to save the images of all build stages (mode=max)
 
 
-def read(given: Sequence[str], option: str) -> list[Cache]:
+def parse_locations(given: Sequence[str], option: str) -> list[CacheLocation]:
     """Return the caches in the values of `option`, such as --cache-from. Raises CliError."""
     return [_one(text, option) for text in given]
 
 
-def _one(text: str, option: str) -> Cache:
+def _one(text: str, option: str) -> CacheLocation:
     if "=" not in text:
-        return Cache(image=text)
+        return CacheLocation(image=text)
     options = dict(part.partition("=")[::2] for part in text.split(","))
     kind, mode = options.pop("type", ""), options.pop("mode", "min")
     place = {"registry": "ref", "local": "src" if option == "--cache-from" else "dest"}.get(kind)
@@ -55,18 +55,19 @@ def _one(text: str, option: str) -> Cache:
     if mode == "max" and kind != "local":
         raise CliError(f"{option} {text}: mode=max is for type=local only; leave it out")
     if kind == "local":
-        return Cache(directory=Path(value), every_stage=mode == "max")
-    return Cache(image=value)
+        return CacheLocation(directory=Path(value), every_stage=mode == "max")
+    return CacheLocation(image=value)
 
 
 @contextlib.contextmanager
-def loaded(
-    client: Client, caches: Sequence[Cache], stages: Sequence[str] = ()
+def import_caches(
+    client: Client, caches: Sequence[CacheLocation], stages: Sequence[str] = ()
 ) -> Iterator[list[str]]:
     """Yield the names of the images that serve as caches.
 
     Caches in directories are loaded into the daemon, and removed from it when this context ends. A
-    directory without a cache is left out. By then, `stages` is as for `save`. Raises CliError.
+    directory without a cache is left out. By then, `stages` is as for `export_caches`. Raises
+    CliError.
     """
     names, found = [cache.image for cache in caches if cache.image], list[str]()
     try:
@@ -91,7 +92,7 @@ def _load(client: Client, archive: Path) -> list[str]:
         raise CliError(f"--cache-from {archive.parent}: {error.strerror}") from error
     with file:
         chunks = iter(lambda: file.read(_CHUNK), b"")
-        answer = client.objects(
+        answer = client.stream_json(
             "POST", "/images/load", body=chunks, content_type="application/x-tar"
         )
         items = list(answer)
@@ -104,7 +105,7 @@ def _load(client: Client, archive: Path) -> list[str]:
     return [name for name in marks if name]
 
 
-def save(client: Client, caches: Sequence[Cache], stages: Sequence[str]) -> None:
+def export_caches(client: Client, caches: Sequence[CacheLocation], stages: Sequence[str]) -> None:
     """Save the results of a build in `caches`.
 
     `stages` are the ids of the images of the built stages. The last one is the built image. Raises
@@ -124,12 +125,12 @@ def _push(client: Client, name: str, image: str) -> None:
         raise CliError(f"--cache-to {name}: {error}") from error
     tag = {"repo": reference.repository, "tag": reference.tag}
     client.post(f"/images/{image}/tag", **tag)
-    for item in client.objects(
+    for item in client.stream_json(
         "POST",
         f"/images/{reference.repository}/push",
         query={"tag": reference.tag},
         body=b"",
-        headers=credentials(name),
+        headers=registry_auth_header(name),
     ):
         if "error" in item:
             raise CliError(f"--cache-to {name}: {item['error']}")

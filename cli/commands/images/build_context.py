@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from cli.daemon.errors import CliError
-from cli.flags import small_files
-from common.docker.dockerignore import FILE, DockerIgnore, names
+from cli.client.errors import CliError
+from cli.flags import bounded_read
+from common.docker.dockerignore import FILE, DockerIgnore, ignore_file_names
 
 CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile from standard input, from another directory, or behind a link
@@ -22,7 +22,7 @@ _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
 Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
 
 
-class Context(NamedTuple):
+class ContextArchive(NamedTuple):
     """The build context as a tar archive, and the name of the Dockerfile in it.
 
     After the last chunk of a directory, `digest` returns a digest of its files without their times.
@@ -33,7 +33,7 @@ class Context(NamedTuple):
     digest: Callable[[], str] = str
 
 
-class Files:
+class ContextFiles:
     """The files of a directory that belong to a build context, and `more` by name."""
 
     def __init__(
@@ -42,10 +42,10 @@ class Files:
         self._directory, self._ignored = directory, ignored
         self.dockerfile, self.more = dockerfile, more
         # The daemon needs these files, and removes them itself if they are ignored.
-        self.always = {dockerfile, FILE, *names(dockerfile)}
+        self.always = {dockerfile, FILE, *ignore_file_names(dockerfile)}
         self.ending = b"".join(_text(name, data) for name, data in more.items()) + _END
 
-    def members(self, paths: Iterable[str] = ()) -> Iterator[Piece]:
+    def tar_members(self, paths: Iterable[str] = ()) -> Iterator[Piece]:
         """Yield the files at `paths`, or all. In a tar, `ending` follows. Raises CliError."""
         linked: dict[tuple[int, int], str] = {}
         prefix = os.path.join(self._directory, "").removeprefix("./")
@@ -56,28 +56,28 @@ class Files:
             name = error.filename or self._directory
             raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
 
-    def context(self) -> Context:
+    def to_archive(self) -> ContextArchive:
         total = hashlib.sha256()
 
         def chunks() -> Iterator[bytes]:
             waiting = bytearray()  # each chunk costs a frame of HTTP, and one of the multiplexer
-            for piece in self.members():
-                total.update(for_digest(piece))
-                waiting += for_tar(piece)
+            for piece in self.tar_members():
+                total.update(encode_for_digest(piece))
+                waiting += encode_for_tar(piece)
                 if len(waiting) >= CHUNK // 16:
                     yield bytes(waiting)
                     waiting.clear()
             total.update(self.ending)
             yield bytes(waiting + self.ending)
 
-        return Context(chunks(), self.dockerfile, total.hexdigest)
+        return ContextArchive(chunks(), self.dockerfile, total.hexdigest)
 
 
-def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
-    return select_files(directory, dockerfile, stdin).context()
+def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> ContextArchive:
+    return select_files(directory, dockerfile, stdin).to_archive()
 
 
-def select_files(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Files:
+def select_files(directory: Path, dockerfile: str, stdin: IO[bytes]) -> ContextFiles:
     """Return the files of a directory's build context. Raises CliError.
 
     `dockerfile` is a path, "" for the Dockerfile in the directory, or "-" for standard input.
@@ -113,14 +113,14 @@ def select_files(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Files:
     if extra:
         own = f"{name}{FILE}"
         more = {name: extra, own: f"{text}\n{name}\n{own}\n".encode()}
-    return Files(directory, DockerIgnore(text), name, more)
+    return ContextFiles(directory, DockerIgnore(text), name, more)
 
 
-def for_tar(piece: Piece) -> bytes:
+def encode_for_tar(piece: Piece) -> bytes:
     return piece if isinstance(piece, bytes) else _head(piece)
 
 
-def for_digest(piece: Piece) -> bytes:
+def encode_for_digest(piece: Piece) -> bytes:
     if isinstance(piece, bytes):
         return piece
     fields = piece.name, piece.type, _counted(piece.mode), piece.size, piece.linkname
@@ -132,7 +132,7 @@ def _counted(mode: int) -> int:
     return mode if mode & stat.S_IWOTH else mode & ~stat.S_IWGRP
 
 
-def from_stream(source: IO[bytes], dockerfile: str) -> Context:
+def from_stream(source: IO[bytes], dockerfile: str) -> ContextArchive:
     """Return the build context from standard input. Raises CliError.
 
     If the input is not a tar archive, it is used as a Dockerfile without other files.
@@ -141,11 +141,11 @@ def from_stream(source: IO[bytes], dockerfile: str) -> Context:
     is_tar = begin[257:262] == b"ustar" or begin.startswith(_PACKED)
     if is_tar:
         rest = iter(lambda: source.read(CHUNK), b"")
-        return Context(_chain(begin, rest), dockerfile or "Dockerfile")
+        return ContextArchive(_chain(begin, rest), dockerfile or "Dockerfile")
     if not begin.strip():
         raise CliError("standard input is empty: send a Dockerfile, or a tar with one in it")
     text = begin + _dockerfile_from(source)
-    return Context(_chain(_text("Dockerfile", text), iter([_END])), "Dockerfile")
+    return ContextArchive(_chain(_text("Dockerfile", text), iter([_END])), "Dockerfile")
 
 
 _END = bytes(2 * tarfile.BLOCKSIZE)
@@ -158,14 +158,14 @@ def _chain(begin: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
 
 def _dockerfile_from(stdin: IO[bytes]) -> bytes:
     try:
-        return small_files.read_all(stdin)
+        return bounded_read.read_all(stdin)
     except OSError as error:
         raise CliError(f"cannot read a Dockerfile from standard input: {error.strerror}") from error
 
 
 def _read(path: Path) -> bytes:
     try:
-        return small_files.read_bytes(path)
+        return bounded_read.read_bytes(path)
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from error
 

@@ -13,9 +13,9 @@ import uuid
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from cli.daemon.client import TIMEOUT_S, Client
-from cli.daemon.errors import CliError
-from cli.flags import small_files
+from cli.client.client import TIMEOUT_S, Client
+from cli.client.errors import CliError
+from cli.flags import bounded_read
 from common.wire.build_session import (
     AGENT,
     AGENT_ID,
@@ -35,7 +35,7 @@ SECRET_MAX = 500 * 1024  # maximum size of a secret in bytes, as in Docker
 _PIECE = 32 * 1024  # maximum number of bytes to read at once
 
 
-def secrets(given: tuple[str, ...]) -> dict[str, bytes]:
+def read_secrets(given: tuple[str, ...]) -> dict[str, bytes]:
     """Return the secrets in the values of --secret, by id. Raises CliError."""
     found = {}
     for text in given:
@@ -57,12 +57,12 @@ def secrets(given: tuple[str, ...]) -> dict[str, bytes]:
 
 def _read(path: str, option: str) -> bytes:
     try:
-        return small_files.read_bytes(path)
+        return bounded_read.read_bytes(path)
     except OSError as error:
         raise CliError(f"--secret {option}: cannot read {path}: {error.strerror}") from error
 
 
-def agents(given: tuple[str, ...]) -> dict[str, str]:
+def parse_ssh_agents(given: tuple[str, ...]) -> dict[str, str]:
     """Return the socket paths of the SSH agents in the values of --ssh, by id. Raises CliError."""
     found = {}
     for text in given:
@@ -89,7 +89,7 @@ def agents(given: tuple[str, ...]) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def opened(
+def open_session(
     client: Client, secrets: Mapping[str, bytes], agents: Mapping[str, str]
 ) -> Iterator[str]:
     """Offer `secrets` and `agents` to the daemon, and yield the session's id. Raises CliError."""

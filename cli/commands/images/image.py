@@ -7,23 +7,23 @@ from typing import IO, Any
 
 import click
 
-from cli.commands.lazy import LazyCommands
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.commands.lazy_loading import LazyCommands
 from cli.flags import resolve_image, types
 from cli.output import format as fmt
-from cli.output.command import (
-    for_each,
+from cli.output.command_helpers import (
+    for_each_ref,
+    inspect_each,
     list_options,
     output_option,
     pass_client,
     quiet_option,
-    show_each,
     template_option,
 )
-from cli.output.new_file import write_archive
-from cli.output.safe_terminal import draw, printable
-from cli.output.times import date
+from cli.output.output_file import write_archive
+from cli.output.safe_terminal import print_unfiltered, replace_control_chars
+from cli.output.timestamps import format_timestamp
 
 CHUNK = 1024 * 1024  # maximum number of bytes to send at once
 
@@ -50,10 +50,10 @@ def pull(client: Client, all_tags: bool, platform: str | None, quiet: bool, refe
     """Pull an image from its registry."""
     if all_tags and _split(reference, default="")[1]:
         raise click.UsageError("--all-tags takes a name without a tag")
-    fetch(client, reference, platform, quiet=quiet, all_tags=all_tags)
+    pull_with_progress(client, reference, platform, quiet=quiet, all_tags=all_tags)
 
 
-def fetch(
+def pull_with_progress(
     client: Client,
     reference: str,
     platform: str | None = None,
@@ -71,7 +71,7 @@ def fetch(
     query: dict[str, object] = {"fromImage": name, "tag": tag, "platform": platform}
     headers = _credentials(reference)
     _follow(
-        client.objects("POST", "/images/create", query=query, body=b"", headers=headers),
+        client.stream_json("POST", "/images/create", query=query, body=b"", headers=headers),
         quiet=quiet,
         err=err,
     )
@@ -80,7 +80,7 @@ def fetch(
 _platform = click.option(
     "--platform",
     metavar="OS/ARCH",
-    callback=lambda _, __, text: types.platform(text),
+    callback=lambda _, __, text: types.parse_platform(text),
     help="Fail if the image is for a different platform, such as linux/arm64.",
 )
 
@@ -98,7 +98,7 @@ def push(client: Client, all_tags: bool, quiet: bool, platform: str | None, refe
         raise click.UsageError("--all-tags takes a name without a tag")
     query: dict[str, object] = {"tag": None if all_tags else tag or "latest"}
     query["platform"] = platform
-    objects = client.objects(
+    objects = client.stream_json(
         "POST", f"/images/{name}/push", query=query, body=b"", headers=_credentials(reference)
     )
     _follow(objects, quiet=quiet)
@@ -125,7 +125,7 @@ def load(
             f"both {file} and --input {source} name an archive; give only one of them"
         )
     with _source(source or file) as stream:
-        objects = client.objects(
+        objects = client.stream_json(
             "POST",
             "/images/load",
             query={"platform": platform, "quiet": quiet},
@@ -160,11 +160,11 @@ def import_archive(
         "changes": list(change) or None,
     }
     if is_url:  # the daemon downloads the archive
-        _follow(client.objects("POST", "/images/create", query=query))
+        _follow(client.stream_json("POST", "/images/create", query=query))
         return
     with _source(None if file == "-" else file) as stream:
         _follow(
-            client.objects(
+            client.stream_json(
                 "POST",
                 "/images/create",
                 query=query,
@@ -200,7 +200,7 @@ def list_images(
 
     With NAME, list only images of that name, which may contain * as a wildcard.
     """
-    chosen = types.filters((*wanted, *([f"reference={reference}"] if reference else [])))
+    chosen = types.parse_filters((*wanted, *([f"reference={reference}"] if reference else [])))
     images: list[dict[str, Any]] = client.get("/images/json", all=everything, filters=chosen)
     headings = ["REPOSITORY", "TAG", "DIGEST", "IMAGE ID", "CREATED", "SIZE"]
     found = [(row, item) for item in images for row in _rows(item, whole=no_trunc)]
@@ -211,7 +211,7 @@ def list_images(
     if quiet:
         identifiers = dict.fromkeys(row[headings.index("IMAGE ID")] for row in rows)
         headings, rows = ["IMAGE ID"], [[each] for each in identifiers]
-    fmt.show(headings, rows, images if output == "json" else items, quiet=quiet, output=output)
+    fmt.show_list(headings, rows, images if output == "json" else items, quiet=quiet, output=output)
 
 
 def _rows(item: dict[str, Any], *, whole: bool) -> Iterator[tuple[str, ...]]:
@@ -224,9 +224,9 @@ def _rows(item: dict[str, Any], *, whole: bool) -> Iterator[tuple[str, ...]]:
             repository,
             tag,
             digests.get(repository, "<none>"),
-            item["Id"] if whole else fmt.short(item["Id"]),
-            f"{fmt.ago(item['Created'])} ago",
-            fmt.size(item["Size"]),
+            item["Id"] if whole else fmt.short_id(item["Id"]),
+            f"{fmt.time_since(item['Created'])} ago",
+            fmt.human_size(item["Size"]),
         )
 
 
@@ -279,16 +279,18 @@ def history(
     found: list[dict[str, Any]] = client.get(f"/images/{ref}/history", platform=platform)
     rows = [
         (
-            item["Id"] if no_trunc else fmt.short(item.get("Id") or "<missing>"),
-            f"{fmt.ago(item['Created'])} ago" if human else date(item["Created"]),
+            item["Id"] if no_trunc else fmt.short_id(item.get("Id") or "<missing>"),
+            f"{fmt.time_since(item['Created'])} ago"
+            if human
+            else format_timestamp(item["Created"]),
             item["CreatedBy"] if no_trunc else _cut(item["CreatedBy"]),
-            fmt.size(item["Size"]) if human else str(item["Size"]),
+            fmt.human_size(item["Size"]) if human else str(item["Size"]),
             item["Comment"],
         )
         for item in found
     ]
     headings = ("IMAGE", "CREATED", "CREATED BY", "SIZE", "COMMENT")
-    fmt.show(headings, rows, found, quiet=quiet, output=output, whole=no_trunc)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, whole=no_trunc)
 
 
 def _cut(text: str, width: int = 45) -> str:
@@ -302,7 +304,7 @@ def _cut(text: str, width: int = 45) -> str:
 @pass_client
 def inspect(client: Client, output: str, platform: str | None, images: tuple[str, ...]) -> None:
     """Show all details of images."""
-    show_each(images, lambda ref: client.get(f"/images/{ref}/json", platform=platform), output)
+    inspect_each(images, lambda ref: client.get(f"/images/{ref}/json", platform=platform), output)
 
 
 @image.command("rm")
@@ -322,7 +324,7 @@ def remove(client: Client, force: bool, images: tuple[str, ...]) -> None:
             for what, name in gone.items():
                 click.echo(f"{what}: {name}")
 
-    for_each(images, delete, say=None, may_lack=force)
+    for_each_ref(images, delete, say=None, may_lack=force)
 
 
 def _split(reference: str, default: str = "latest") -> tuple[str, str]:
@@ -366,10 +368,11 @@ def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool = False, err: bool
         prefix = f"{item['id']}: " if "id" in item else ""
         line = f"{prefix}{text.rstrip()} {item.get('progress', '')}".rstrip()
         if moving:
-            draw(f"\r\033[K{printable(line)}", nl=False, err=err)
+            print_unfiltered(f"\r\033[K{replace_control_chars(line)}", nl=False, err=err)
         else:
             if live:
-                draw("\r\033[K", nl=False, err=err)  # the line may still have a progress bar
+                # The line may still have a progress bar.
+                print_unfiltered("\r\033[K", nl=False, err=err)
             click.echo(line, err=err)
 
 
@@ -386,13 +389,14 @@ def share(client: Client, reference: str) -> None:
     tags = client.get(f"/images/{reference}/json")["RepoTags"] or ()
     if not tags:
         raise CliError(f"{reference} has no tag; give it one: shoal tag {reference} NAME:TAG")
-    named = [tag for tag in tags if tag == parse(reference).familiar] or tags
+    named = [tag for tag in tags if tag == parse(reference).familiar_name] or tags
     name = parse(named[0])
     path = f"{name.path.removeprefix('library/')}:{name.tag}"
-    click.echo(resolve_image.share(client, [named[0]], path)["Image"])
+    click.echo(resolve_image.share_with_cluster(client, [named[0]], path)["Image"])
 
 
 def _credentials(reference: str) -> dict[str, str]:
-    from cli.daemon.credentials import credentials  # imported here, because the import is slow
+    # Imported here, because the import is slow.
+    from cli.client.registry_auth import registry_auth_header
 
-    return credentials(reference)
+    return registry_auth_header(reference)

@@ -5,12 +5,12 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.credentials import credentials, forget_login, keep_login
+from cli.client.client import Client
+from cli.client.registry_auth import registry_auth_header, remove_login, store_login
 from cli.flags import types
 from cli.output import format as fmt
-from cli.output.command import output_option, pass_client
-from common.docker.image_reference import registry_of, server_key
+from cli.output.command_helpers import output_option, pass_client
+from common.docker.image_reference import auth_config_key, registry_host
 
 _DESCRIPTION = 45  # number of characters of a description to show
 
@@ -41,11 +41,11 @@ def login(
             raise click.UsageError("standard input is empty: send the password")
     username = username or click.prompt("Username")
     password = password or click.prompt("Password", hide_input=True)
-    host = registry_of(server)
-    asked = {"username": username, "password": password, "serveraddress": server_key(host)}
+    host = registry_host(server)
+    asked = {"username": username, "password": password, "serveraddress": auth_config_key(host)}
     answer = client.post("/auth", asked)
     token = answer.get("IdentityToken")
-    keep_login(host, username, password, token)
+    store_login(host, username, password, token)
     click.echo(answer["Status"])
 
 
@@ -53,8 +53,8 @@ def login(
 @click.argument("server", required=False, default="")
 def logout(server: str) -> None:
     """Log out from a registry (default: Docker Hub)."""
-    host = registry_of(server)
-    forget_login(host)
+    host = registry_host(server)
+    remove_login(host)
     click.echo(f"Removed the credentials for {host}")
 
 
@@ -87,8 +87,8 @@ def search(
     found: list[dict[str, Any]] = client.call(
         "GET",
         "/images/search",
-        query={"term": term, "limit": limit, "filters": types.filters(wanted)},
-        headers=credentials(term),
+        query={"term": term, "limit": limit, "filters": types.parse_filters(wanted)},
+        headers=registry_auth_header(term),
     )
     rows = [
         (
@@ -100,4 +100,4 @@ def search(
         for item in found
     ]
     headings = ("NAME", "DESCRIPTION", "STARS", "OFFICIAL")
-    fmt.show(headings, rows, found, quiet=False, output=output, whole=no_trunc)
+    fmt.show_list(headings, rows, found, quiet=False, output=output, whole=no_trunc)

@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.output import format as fmt
-from cli.output.command import for_each, output_option, pass_client, quiet_option
+from cli.output.command_helpers import for_each_ref, output_option, pass_client, quiet_option
 
 _INPUT_MAX = 10_000
 
@@ -56,18 +56,18 @@ def list_alerts(client: Client, quiet: bool, output: str) -> None:
         for one in found
     ]
     headings = ("NAME", "SENDS", "HOST", "ERROR")
-    fmt.show(headings, rows, found, quiet=quiet, output=output, below=("ERROR",))
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, below=("ERROR",))
 
 
 @alert.command("test")
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @pass_client
-def try_out(client: Client, names: tuple[str, ...]) -> None:
+def send_test_alert(client: Client, names: tuple[str, ...]) -> None:
     """Let the leader call the URLs of alerts now (default: all)."""
     wanted = _checked(names) or [one["Name"] for one in client.get("/shoal/alerts")]
     if not wanted:
         raise CliError("there are no alerts; add one: shoal alert add URL")
-    for_each(wanted, lambda name: client.post(f"/shoal/alerts/{quote(name, safe='')}/test"))
+    for_each_ref(wanted, lambda name: client.post(f"/shoal/alerts/{quote(name, safe='')}/test"))
 
 
 @alert.command("rm")
@@ -75,7 +75,9 @@ def try_out(client: Client, names: tuple[str, ...]) -> None:
 @pass_client
 def remove(client: Client, names: tuple[str, ...]) -> None:
     """Remove alerts."""
-    for_each(_checked(names), lambda name: client.delete(f"/shoal/alerts/{quote(name, safe='')}"))
+    for_each_ref(
+        _checked(names), lambda name: client.delete(f"/shoal/alerts/{quote(name, safe='')}")
+    )
 
 
 def _checked(names: Sequence[str]) -> Sequence[str]:

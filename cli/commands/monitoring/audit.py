@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
+from cli.client.client import Client
 from cli.output import format as fmt
-from cli.output.command import output_option, pass_client
-from cli.output.fit_table import without_shared_host
-from cli.output.logs import moment
-from cli.output.times import moment_of
+from cli.output.command_helpers import output_option, pass_client
+from cli.output.fit_table import strip_internal_registry
+from cli.output.logs import parse_timestamp
+from cli.output.timestamps import parse_api_time
 
 
 @click.command()
@@ -60,20 +60,20 @@ def audit(
         "/shoal/audit",
         object=ref,
         refused=None if refused is None else str(refused).lower(),
-        since=moment(since, "--since"),
-        until=moment(until, "--until"),
+        since=parse_timestamp(since, "--since"),
+        until=parse_timestamp(until, "--until"),
         limit=last,
         **wanted,
     )
     headings = ("TIME", "WHO", "ACTION", "OBJECT", "STACK", "NODE", "DETAILS")
     rows, below = [_row(one) for one in found], ("DETAILS", "NODE", "STACK", "OBJECT")
-    fmt.show(headings, rows, found, quiet=False, output=output, below=below)
+    fmt.show_list(headings, rows, found, quiet=False, output=output, below=below)
     if len(found) == last and output == "table":
         click.echo(f"These are the newest {last}; for more, use --last or --until.", err=True)
 
 
 def _row(record: dict[str, Any]) -> tuple[str, ...]:
-    time = moment_of(record["Time"])
+    time = parse_api_time(record["Time"])
     details = [record["Error"]] if record["Error"] else []
     times = f" ({record['Count']} times)" if record["Count"] > 1 else ""
     return (
@@ -83,5 +83,5 @@ def _row(record: dict[str, Any]) -> tuple[str, ...]:
         f"{record['Kind']} {record['Name']}".rstrip(),
         record["Stack"],
         record["Node"],
-        without_shared_host("; ".join(details + record["Changes"])),
+        strip_internal_registry("; ".join(details + record["Changes"])),
     )

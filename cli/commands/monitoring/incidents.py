@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from cli.commands.monitoring.why_subject import Subject, find_subject
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
+from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
 from cli.output import format as fmt
-from cli.output.command import Output, pass_client
-from cli.output.logs import moment
+from cli.output.command_helpers import OutputFormat, pass_client
+from cli.output.logs import parse_timestamp
 
 _DAY_S = 86400
 
@@ -27,7 +27,7 @@ _DAY_S = 86400
 @click.option(
     "--format",
     "output",
-    type=Output("table"),
+    type=OutputFormat("table"),
     default="table",
     metavar="table|json|TEMPLATE",
     help="Print readable text (table), one JSON object for each incident, or a Go template such as "
@@ -41,20 +41,20 @@ def incidents(client: Client, since: str, output: str, name: str | None) -> None
     Shows silent and rebooted nodes, lost paths between nodes, a lost quorum, services without a
     task, and tasks that failed or ran out of memory. Times are local.
     """
-    found = client.get("/shoal/incidents", since=moment(since, "--since"))
+    found = client.get("/shoal/incidents", since=parse_timestamp(since, "--since"))
     if name:  # a removed service or node is still found by its name
         named = [one for one in found if name in (one["Name"], one["Stack"])]
-        found = named or _concerning(find_subject(client, name), found)
+        found = named or _concerning(find_diagnosis_target(client, name), found)
     for one in found:
         if output == "table":
-            click.echo(incident_line(one))
+            click.echo(format_incident(one))
         else:
-            fmt.show_one(one, output)
+            fmt.show_object(one, output)
     if not found and output == "table":
         click.echo("No incidents were recorded.")
 
 
-def fetch_last_day(client: Client, subject: Subject | None) -> list[dict[str, Any]]:
+def fetch_recent_incidents(client: Client, subject: DiagnosisTarget | None) -> list[dict[str, Any]]:
     """Return the incidents of the last 24 hours. Clusters before release 0.5.0 have none."""
     try:
         found: list[dict[str, Any]] = client.get(
@@ -67,11 +67,13 @@ def fetch_last_day(client: Client, subject: Subject | None) -> list[dict[str, An
     return _concerning(subject, found) if subject else found
 
 
-def incident_line(incident: dict[str, Any]) -> str:
+def format_incident(incident: dict[str, Any]) -> str:
     start = dt.datetime.fromisoformat(incident["Start"]).astimezone()
-    return fmt.printable(f"{start:%b %d %H:%M:%S}  {incident['Name']} {incident['Text']}")
+    return fmt.replace_control_chars(
+        f"{start:%b %d %H:%M:%S}  {incident['Name']} {incident['Text']}"
+    )
 
 
-def _concerning(subject: Subject, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _concerning(subject: DiagnosisTarget, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ids = {*subject.services, subject.node} - {""}
     return [one for one in found if one["SubjectID"] in ids]

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError
 from cli.commands.containers.container_stats import top as container_top
-from cli.commands.services.service import replicas
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
-from cli.flags.resolve_image import short_image
+from cli.commands.services.service import format_replicas
+from cli.flags.resolve_image import short_image_name
 from cli.flags.types import DURATION
 from cli.output import format as fmt
-from cli.output.fit_table import without_shared_host
-from cli.output.progress.drain import GONE
-from cli.output.screen import Screen, screen
-from cli.output.views.tasks import slot
+from cli.output.fit_table import strip_internal_registry
+from cli.output.full_screen import Screen, alternate_screen
+from cli.output.views.tasks import task_slot
+from cli.waiting.drain import GONE
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Node, Service, Task
+    from cli.client.api_types import Node, Service, Task
 
 PERIOD_NS = 2 * fmt.SECOND_NS
 # Seconds between the first requests. The managers know the CPU use only after several requests.
@@ -72,15 +72,15 @@ def top(
         return
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         for _ in range(2):
-            read_state(client)
+            fetch_cluster_state(client)
             time.sleep(_FIRST_S)
-        click.echo("\n".join(lines(read_state(client), "name")))
+        click.echo("\n".join(render_view(fetch_cluster_state(client), "name")))
         return
-    with screen() as terminal:
+    with alternate_screen() as terminal:
         _watch(client, terminal, max(interval, fmt.SECOND_NS // 5) / fmt.SECOND_NS)
 
 
-def read_state(client: Client) -> ClusterState:
+def fetch_cluster_state(client: Client) -> ClusterState:
     """Return the present state of the cluster. Raises CliError, OSError and HttpError."""
     # The desired state of a job's task is complete, both while it runs and afterwards.
     tasks = client.get("/tasks", filters={"desired-state": ["running", "ready", "complete"]})
@@ -96,7 +96,9 @@ def read_state(client: Client) -> ClusterState:
     )
 
 
-def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = False) -> list[str]:
+def render_view(
+    state: ClusterState, order: str, *, width: int = 0, colours: bool = False
+) -> list[str]:
     """Return the whole view as lines.
 
     `order` says how to sort the tasks: "cpu", "memory" or "name". `width` is the number of columns
@@ -108,14 +110,14 @@ def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = Fa
     ready = sum(node["Status"]["State"] == "ready" for node in nodes)
     running = [task for task in tasks if task["Status"]["State"] == "running"]
     head = (
-        f"{ready} of {len(nodes)} nodes ready, {fmt.counted(len(services), 'service')}, "
+        f"{ready} of {len(nodes)} nodes ready, {fmt.pluralize(len(services), 'service')}, "
         f"{len(running)} of {len(tasks)} tasks running"
     )
     node_rows = [
         (
             hosts[node["ID"]],
-            fmt.state(node["Status"]["State"]),
-            fmt.state(node["Spec"]["Availability"]),
+            fmt.capitalize_state(node["Status"]["State"]),
+            fmt.capitalize_state(node["Spec"]["Availability"]),
             len(own := [task for task in running if task.get("NodeID") == node["ID"]]),
             *_used(own, usage),
             _total_memory(node),
@@ -131,7 +133,7 @@ def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = Fa
     ]
     text = [head]
     for headings, rows in ((_NODES, node_rows), (_SERVICES, service_rows), (_TASKS, task_rows)):
-        table = fmt.for_terminal(headings, rows, width, colours=colours)
+        table = fmt.terminal_table(headings, rows, width, colours=colours)
         text += ["", *table.split("\n")]
     return text
 
@@ -146,8 +148,14 @@ def _service_row(
     update = "" if state in ("completed", "rollback_completed") else state.replace("_", " ")
     if update and update != "updating":  # add the reason why the update was paused or rolled back
         update += f": {status.get('Message', '')}"
-    image = short_image(spec["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""))
-    return spec["Name"], replicas(service), *_used(own, usage), without_shared_host(image), update
+    image = short_image_name(spec["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""))
+    return (
+        spec["Name"],
+        format_replicas(service),
+        *_used(own, usage),
+        strip_internal_registry(image),
+        update,
+    )
 
 
 def _task_row(
@@ -160,16 +168,16 @@ def _task_row(
     return (
         _task_name(task, names, hosts),
         hosts.get(task.get("NodeID", ""), "-"),
-        fmt.state(status["State"]),
+        fmt.capitalize_state(status["State"]),
         *_used([task], usage),
-        fmt.ago(status["Timestamp"]),
+        fmt.time_since(status["Timestamp"]),
         status.get("Err", ""),
     )
 
 
 def _task_name(task: Task, names: dict[str, str], hosts: dict[str, str]) -> str:
     service = names.get(task.get("ServiceID", ""), "?")
-    return f"{service}.{slot(task) or hosts.get(task.get('NodeID', ''), '?')}"
+    return f"{service}.{task_slot(task) or hosts.get(task.get('NodeID', ''), '?')}"
 
 
 def _sorted(
@@ -200,13 +208,13 @@ def _used(tasks: list[Task], usage: dict[str, dict[str, Any]]) -> tuple[str, str
     cpus = [figure["CPUs"] for figure in figures if figure["CPUs"] is not None]
     if not figures:
         return "-", "-"
-    memory = fmt.binary_size(sum(figure["MemoryBytes"] for figure in figures))
+    memory = fmt.human_size_binary(sum(figure["MemoryBytes"] for figure in figures))
     return (f"{100 * sum(cpus):.1f}%" if cpus else "-"), memory
 
 
 def _total_memory(node: Node) -> str:
     size = node.get("Description", {}).get("Resources", {}).get("MemoryBytes")
-    return fmt.binary_size(size) if size else "-"
+    return fmt.human_size_binary(size) if size else "-"
 
 
 def _hostname(node: Node) -> str:
@@ -215,14 +223,15 @@ def _hostname(node: Node) -> str:
 
 def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
     order, trouble = "cpu", ""
-    state = read_state(client)  # an error here ends the command: there is nothing to show yet
+    # An error here ends the command: there is nothing to show yet.
+    state = fetch_cluster_state(client)
     due = time.monotonic() + min(interval_s, _FIRST_S)
     while True:
         width = shutil.get_terminal_size().columns
         colours = "NO_COLOR" not in os.environ
-        text = lines(state, order, width=width, colours=colours)
-        terminal.draw(text, fmt.printable(trouble) or _KEYS)
-        match terminal.key(max(due - time.monotonic(), 0)):
+        text = render_view(state, order, width=width, colours=colours)
+        terminal.draw(text, fmt.replace_control_chars(trouble) or _KEYS)
+        match terminal.read_key(max(due - time.monotonic(), 0)):
             case "q" | "Q" | "\x1b":
                 return
             case "c" | "m" | "n" as key:
@@ -230,10 +239,10 @@ def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
         if time.monotonic() < due:
             continue
         if trouble or client.was_stale:
-            client.choose_again()
+            client.fail_over()
             client.was_stale = False
         try:
-            state, trouble = read_state(client), ""
+            state, trouble = fetch_cluster_state(client), ""
         except ApiError as error:
             # 503: the cluster cannot answer now, for example while the managers elect a leader
             if error.status != 503:

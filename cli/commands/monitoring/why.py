@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cli.commands.monitoring.incidents import fetch_last_day, incident_line
-from cli.commands.monitoring.why_subject import Subject, find_subject
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
+from cli.commands.monitoring.incidents import fetch_recent_incidents, format_incident
 from cli.output import format as fmt
-from cli.output.command import Output, pass_client
-from cli.output.safe_terminal import draw
-from cli.output.views.backup_lists import try_overview
-from cli.output.wrap import wrapped, wrapped_parts
+from cli.output.command_helpers import OutputFormat, pass_client
+from cli.output.safe_terminal import print_unfiltered
+from cli.output.views.backup_lists import try_fetch_overview
+from cli.output.word_wrap import wrap_parts, wrap_text
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Event, Problem, RemedyPart
+    from cli.client.api_types import DiagnosisEvent, Problem, RemedyPart
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -32,7 +32,7 @@ _COLOURS = {"error": "red", "warning": "yellow"}
 @click.option(
     "--format",
     "output",
-    type=Output("table"),
+    type=OutputFormat("table"),
     default="table",
     metavar="table|json|TEMPLATE",
     help="Print readable text (table), one JSON object for each problem, or a Go template such as "
@@ -47,11 +47,11 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
     Without a name, shows all problems of the cluster, and counts the last day's incidents. With
     the name of a service, a stack or a node, shows its problems, incidents and newest events.
     """
-    subject = find_subject(client, name) if name else None
+    subject = find_diagnosis_target(client, name) if name else None
     problems = subject.problems(client) if subject else client.get("/shoal/problems")
     if output != "table":
         for problem in problems:
-            fmt.show_one(problem, output)
+            fmt.show_object(problem, output)
     else:
         _show(client, problems, name, subject)
     if check and any(problem["Severity"] == "error" for problem in problems):
@@ -61,33 +61,37 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
 
 
 def _show(
-    client: Client, problems: list[Problem], name: str | None, subject: Subject | None
+    client: Client, problems: list[Problem], name: str | None, subject: DiagnosisTarget | None
 ) -> None:
-    for problem in grouped(problems):
-        draw("\n".join(lines_of(problem)) + "\n")
+    for problem in group_problems(problems):
+        print_unfiltered("\n".join(format_problem(problem)) + "\n")
     if not problems and client.was_stale:
         what = name or "the cluster"
         click.echo(f"Without a leader, it is not known whether {what} has problems.")
     elif not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
-    incidents = fetch_last_day(client, subject)
+    incidents = fetch_recent_incidents(client, subject)
     if incidents and subject:
         click.echo("Incidents in the last 24 hours:")
         for incident in incidents[-EVENTS:]:
-            click.echo("\n".join(wrapped(incident_line(incident), _width(), "  ", " " * 19)))
+            click.echo("\n".join(wrap_text(format_incident(incident), _width(), "  ", " " * 19)))
     elif incidents:
-        count = fmt.counted(len(incidents), "incident")
+        count = fmt.pluralize(len(incidents), "incident")
         click.echo(f"{count} in the last 24 hours; see `shoal incidents`.")
-    if name is None and (note := try_overview(client).get("Note")):
-        draw(click.style("\n".join(wrapped(fmt.printable(note), _width(), "", "  ")), dim=True))
+    if name is None and (note := try_fetch_overview(client).get("Note")):
+        print_unfiltered(
+            click.style(
+                "\n".join(wrap_text(fmt.replace_control_chars(note), _width(), "", "  ")), dim=True
+            )
+        )
     if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
-            line = event_line(event, named=bool(subject.stack) or event["Name"] != name)
-            click.echo("\n".join(wrapped(line, _width(), "  ", " " * 18)))
+            line = format_event(event, named=bool(subject.stack) or event["Name"] != name)
+            click.echo("\n".join(wrap_text(line, _width(), "  ", " " * 18)))
 
 
-def grouped(problems: list[Problem]) -> list[Problem]:
+def group_problems(problems: list[Problem]) -> list[Problem]:
     """Return `problems` with one entry for each problem that many services have alike."""
     groups: dict[object, list[Problem]] = {}
     for problem in problems:
@@ -100,16 +104,18 @@ def grouped(problems: list[Problem]) -> list[Problem]:
         if len(others) < GROUP_MIN - 1:
             found += [first, *others]
             continue
-        found.append(first | {"Also": fmt.listed([other["Name"] for other in others])})
+        found.append(first | {"Also": fmt.truncated_list([other["Name"] for other in others])})
     return found
 
 
-def lines_of(problem: Problem) -> list[str]:
+def format_problem(problem: Problem) -> list[str]:
     """Return a problem as readable lines."""
     since = problem.get("Since")
-    head = f"{problem['Name']}: {problem['Text']}" + (f", for {fmt.ago(since)}" if since else "")
+    head = f"{problem['Name']}: {problem['Text']}" + (
+        f", for {fmt.time_since(since)}" if since else ""
+    )
     severity = problem["Severity"]
-    lines = wrapped_parts([(fmt.printable(head), False)], _width(), f"{severity} ", "  ")
+    lines = wrap_parts([(fmt.replace_control_chars(head), False)], _width(), f"{severity} ", "  ")
     lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
     rows: list[tuple[str, list[RemedyPart]]]
     rows = [("why", [{"Text": reason}]) for reason in problem["Reasons"]]
@@ -123,20 +129,20 @@ def lines_of(problem: Problem) -> list[str]:
         lines += _row(title, parts)
     # Before release 0.4.0, a daemon does not say where the commands are, and a break may hit one.
     if problem["Remedy"] and "RemedyParts" not in problem:
-        lines.append(f"  do:    {fmt.printable(problem['Remedy'])}")
+        lines.append(f"  do:    {fmt.replace_control_chars(problem['Remedy'])}")
     return lines + _row("also", [{"Text": problem.get("Also", "")}])
 
 
 def _row(title: str, parts: list[RemedyPart]) -> list[str]:
-    texts = ((fmt.printable(part["Text"]), "Command" in part) for part in parts)
-    return wrapped_parts(texts, _width(), f"  {title + ':':<7}", " " * 9)
+    texts = ((fmt.replace_control_chars(part["Text"]), "Command" in part) for part in parts)
+    return wrap_parts(texts, _width(), f"  {title + ':':<7}", " " * 9)
 
 
-def event_line(event: Event, *, named: bool = False) -> str:
+def format_event(event: DiagnosisEvent, *, named: bool = False) -> str:
     """Return an event of the last hour as one line. With `named`, it says what it concerns."""
     text = f"{event['Name']}: {event['Text']}" if named else event["Text"]
     times = f" ({event['Count']} times)" if event.get("Count", 1) > 1 else ""
-    return f"{fmt.ago(event['At']) + ' ago':<16}{fmt.printable(text)}{times}"
+    return f"{fmt.time_since(event['At']) + ' ago':<16}{fmt.replace_control_chars(text)}{times}"
 
 
 def _width() -> int:

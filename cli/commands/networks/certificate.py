@@ -2,18 +2,18 @@
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.flags.types import read_pem
 from cli.output import format as fmt
-from cli.output.command import output_option, pass_client, quiet_option
-from cli.output.progress.certificates import (
+from cli.output.command_helpers import output_option, pass_client, quiet_option
+from cli.waiting.certificates import (
     LETS_ENCRYPT,
-    Shown,
-    accepts_terms,
-    described,
-    minute,
-    wait_settled,
+    CertificateJson,
+    confirm_acme_terms,
+    describe_certificate,
+    format_local_time,
+    wait_for_certificates,
 )
 
 
@@ -66,7 +66,7 @@ def enable(
         "DirectoryCA": roots,
         "Email": email,
         "Probes": probe,
-        "AcceptTerms": accept_terms or (directory != accepted and accepts_terms(directory)),
+        "AcceptTerms": accept_terms or (directory != accepted and confirm_acme_terms(directory)),
     }
     client.post("/shoal/acme/enable", settings)
     click.echo(f"Certificates are ordered from {directory}; see: shoal certificate ls")
@@ -89,9 +89,12 @@ def disable(client: Client) -> None:
 def list_certificates(client: Client, quiet: bool, output: str) -> None:
     """List the host names of routes with their certificates."""
     found = client.get("/shoal/certificates")
-    rows = [(one["Host"], minute(one["NextOrder"]), described(one)) for one in found]
+    rows = [
+        (one["Host"], format_local_time(one["NextOrder"]), describe_certificate(one))
+        for one in found
+    ]
     headings = ("HOST", "NEXT ORDER", "CERTIFICATE")
-    fmt.show(headings, rows, found, quiet=quiet, output=output, whole=True)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, whole=True)
 
 
 @certificate.command()
@@ -107,11 +110,13 @@ def renew(client: Client, detach: bool, host: str) -> None:
     if detach:
         return
 
-    def is_it(one: Shown) -> bool:
+    def is_it(one: CertificateJson) -> bool:
         return bool(one["Host"] == host.lower().removesuffix("."))
 
-    found = wait_settled(client, lambda one: is_it(one) and one["State"] == "ordering", is_it)
-    text = f"{host}: {described(found[0]) if found else 'its route was removed'}"
+    found = wait_for_certificates(
+        client, lambda one: is_it(one) and one["State"] == "ordering", is_it
+    )
+    text = f"{host}: {describe_certificate(found[0]) if found else 'its route was removed'}"
     if not found or found[0]["State"] != "valid":
         remedy = found[0].get("Remedy") if found else ""
         raise CliError(f"{text}; {remedy}" if remedy else text)

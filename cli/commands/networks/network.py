@@ -5,12 +5,18 @@ from typing import Any
 
 import click
 
+from cli.client.client import Client
 from cli.commands.host.prune import networks as prune
-from cli.daemon.client import Client
 from cli.flags import types
-from cli.flags.network import endpoint
+from cli.flags.network import build_endpoint_config
 from cli.output import format as fmt
-from cli.output.command import for_each, list_options, pass_client, show_each, template_option
+from cli.output.command_helpers import (
+    for_each_ref,
+    inspect_each,
+    list_options,
+    pass_client,
+    template_option,
+)
 
 
 @click.group()
@@ -126,7 +132,7 @@ def create(
                     "give only one for each subnet"
                 )
             entry[field] = text
-    for key, text in types.pairs(aux_address, "--aux-address").items():
+    for key, text in types.parse_key_values(aux_address, "--aux-address").items():
         _around(ranges, "--aux-address", text).setdefault("AuxiliaryAddresses", {})[key] = text
     is_on_node = config_only or config_from or scope == "local"  # which no overlay can be
     answer = client.post(
@@ -146,10 +152,10 @@ def create(
             "IPAM": {
                 "Driver": ipam_driver,
                 "Config": ranges,
-                "Options": types.pairs(ipam_opt, "--ipam-opt") or None,
+                "Options": types.parse_key_values(ipam_opt, "--ipam-opt") or None,
             },
-            "Options": types.pairs(opt, "--opt"),
-            "Labels": types.pairs(label, "--label"),
+            "Options": types.parse_key_values(opt, "--opt"),
+            "Labels": types.parse_key_values(label, "--label"),
         },
     )
     if answer.get("Warning"):
@@ -181,11 +187,13 @@ def list_networks(
     client: Client, no_trunc: bool, wanted: tuple[str, ...], quiet: bool, output: str
 ) -> None:
     """List the networks of the cluster and of this node."""
-    networks: list[dict[str, Any]] = client.get("/networks", filters=types.filters(wanted))
+    networks: list[dict[str, Any]] = client.get("/networks", filters=types.parse_filters(wanted))
     networks.sort(key=lambda item: item["Name"])
-    shown = str if no_trunc else fmt.short
+    shown = str if no_trunc else fmt.short_id
     rows = [(shown(item["Id"]), item["Name"], item["Driver"], item["Scope"]) for item in networks]
-    fmt.show(("NETWORK ID", "NAME", "DRIVER", "SCOPE"), rows, networks, quiet=quiet, output=output)
+    fmt.show_list(
+        ("NETWORK ID", "NAME", "DRIVER", "SCOPE"), rows, networks, quiet=quiet, output=output
+    )
 
 
 @network.command()
@@ -197,7 +205,7 @@ def list_networks(
 @pass_client
 def inspect(client: Client, output: str, verbose: bool, networks: tuple[str, ...]) -> None:
     """Show all details of networks."""
-    show_each(networks, lambda ref: client.get(f"/networks/{ref}", verbose=verbose), output)
+    inspect_each(networks, lambda ref: client.get(f"/networks/{ref}", verbose=verbose), output)
 
 
 @network.command("rm")
@@ -206,7 +214,7 @@ def inspect(client: Client, output: str, verbose: bool, networks: tuple[str, ...
 @pass_client
 def remove(client: Client, force: bool, networks: tuple[str, ...]) -> None:
     """Remove networks that no container or service uses."""
-    for_each(networks, lambda ref: client.delete(f"/networks/{ref}"), may_lack=force)
+    for_each_ref(networks, lambda ref: client.delete(f"/networks/{ref}"), may_lack=force)
 
 
 @network.command()
@@ -261,8 +269,8 @@ def connect(
     container: str,
 ) -> None:
     """Connect a container to a network, even while it runs."""
-    point = endpoint((address, address6), alias, link, gw_priority)
-    point["DriverOpts"] = types.pairs(driver_opt, "--driver-opt")
+    point = build_endpoint_config((address, address6), alias, link, gw_priority)
+    point["DriverOpts"] = types.parse_key_values(driver_opt, "--driver-opt")
     client.post(f"/networks/{ref}/connect", {"Container": container, "EndpointConfig": point})
 
 

@@ -2,11 +2,11 @@
 
 import click
 
-from cli.daemon.client import Client
+from cli.client.client import Client
 from cli.output import format as fmt
-from cli.output.command import output_option, pass_client, quiet_option
-from cli.output.progress.certificates import described
-from cli.output.progress.routes import options
+from cli.output.command_helpers import output_option, pass_client, quiet_option
+from cli.waiting.certificates import describe_certificate
+from cli.waiting.routes import describe_route_options
 
 
 @click.group()
@@ -24,7 +24,7 @@ def route() -> None:
 def list_routes(client: Client, quiet: bool, output: str) -> None:
     """List the routes with their services and certificates."""
     found = client.get("/shoal/routes")
-    texts = {one["Host"]: described(one) for one in client.get("/shoal/certificates")}
+    texts = {one["Host"]: describe_certificate(one) for one in client.get("/shoal/certificates")}
     found = [one | {"Certificate": texts.get(one["Host"], "")} for one in found]
     rows = [
         [
@@ -33,9 +33,9 @@ def list_routes(client: Client, quiet: bool, output: str) -> None:
             one["Port"] or "",
             one["Tasks"],
             one["Certificate"],
-            options(one),
+            describe_route_options(one),
         ]
         for one in found
     ]
     headings = ("ROUTE", "SERVICE", "PORT", "TASKS", "CERTIFICATE", "OPTIONS")
-    fmt.show(headings, rows, found, quiet=quiet, output=output, whole=True)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, whole=True)

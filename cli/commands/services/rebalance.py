@@ -4,10 +4,10 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
+from cli.client.client import Client
 from cli.output import format as fmt
-from cli.output.command import output_option, pass_client
-from cli.output.progress.service_progress import wait_converged
+from cli.output.command_helpers import output_option, pass_client
+from cli.waiting.service_progress import wait_converged
 
 _DRY_RUN = click.option(
     "--dry-run", is_flag=True, help="Change nothing; show which tasks would move."
@@ -70,7 +70,7 @@ def _finish(client: Client, moved: list[dict[str, Any]], output: str, *, wait: b
     headings = ("TASK", "FROM", "TO")
     rows = [(f"{m['Service']}.{m['Slot']}", m["FromNode"], m["ToNode"]) for m in moved]
     if moved or output == "json":
-        fmt.show(headings, rows, moved, quiet=False, output=output)
+        fmt.show_list(headings, rows, moved, quiet=False, output=output)
     else:
         click.echo(
             "nothing to move: the tasks are spread evenly, or cannot move, for example because of "

@@ -7,24 +7,24 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.flags import types
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
-from cli.output.command import (
-    for_each,
+from cli.output.command_helpers import (
+    for_each_ref,
+    inspect_each,
     list_options,
     output_option,
     pass_client,
     pretty_option,
     quiet_option,
-    show_each,
     template_option,
 )
-from cli.output.progress.service_progress import check
-from cli.output.progress.stack_progress import wait_deployed
-from cli.output.views.pretty import pretty_file
+from cli.output.views.inspect_pretty import pretty_secret_or_config
+from cli.waiting.service_progress import raise_unless_ready
+from cli.waiting.stack_progress import wait_deployed
 
 _READ_MAX = 2 << 20  # bytes; managers check the exact limits of secrets and configs
 
@@ -105,7 +105,7 @@ def _update(kind: str) -> click.Command:
         renewed = client.post(f"/{kind}s/{name}/versions", spec)
         ids = renewed["Services"]
         if not quiet:
-            count = fmt.counted(len(ids), "service")
+            count = fmt.pluralize(len(ids), "service")
             click.echo(f"{name}: version {renewed['DataVersion']}, {count} to update")
         if ids and not detach:
             _wait(client, ids, quiet=quiet)
@@ -123,7 +123,7 @@ def _wait(client: Client, ids: list[str], *, quiet: bool) -> None:
         for item in client.get("/services", filters={"id": ids})
         if not mode_name(item["Spec"]["Mode"]).endswith("-job")
     ]
-    check(client, wait_deployed(client, services, timeout_s=0, quiet=quiet))
+    raise_unless_ready(client, wait_deployed(client, services, timeout_s=0, quiet=quiet))
 
 
 def _list(kind: str) -> click.Command:
@@ -131,7 +131,7 @@ def _list(kind: str) -> click.Command:
     @list_options
     @pass_client
     def list_all(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
-        found: list[dict[str, Any]] = client.get(f"/{kind}s", filters=types.filters(wanted))
+        found: list[dict[str, Any]] = client.get(f"/{kind}s", filters=types.parse_filters(wanted))
         if kind == "secret":
             found = [
                 item | {"Driver": (item["Spec"].get("Driver") or {}).get("Name", "")}
@@ -143,13 +143,13 @@ def _list(kind: str) -> click.Command:
                 item["ID"],
                 item["Spec"]["Name"],
                 item.get("DataVersion", 1),
-                f"{fmt.ago(item['CreatedAt'])} ago",
-                f"{fmt.ago(item['UpdatedAt'])} ago",
+                f"{fmt.time_since(item['CreatedAt'])} ago",
+                f"{fmt.time_since(item['UpdatedAt'])} ago",
             )
             for item in found
         ]
         headings = ("ID", "NAME", "VERSION", "CREATED", "UPDATED")
-        fmt.show(headings, rows, found, quiet=quiet, output=output)
+        fmt.show_list(headings, rows, found, quiet=quiet, output=output)
 
     return list_all
 
@@ -168,13 +168,13 @@ def _history(kind: str) -> click.Command:
             (
                 item["ID"],
                 item["DataVersion"],
-                f"{fmt.ago(item['CreatedAt'])} ago",
+                f"{fmt.time_since(item['CreatedAt'])} ago",
                 ", ".join(item["Services"]),
             )
             for item in found
         ]
         headings = ("ID", "VERSION", "CREATED", "SERVICES")
-        fmt.show(headings, rows, found, quiet=quiet, output=output)
+        fmt.show_list(headings, rows, found, quiet=quiet, output=output)
 
     return history
 
@@ -190,7 +190,7 @@ def _inspect(kind: str) -> click.Command:
             item: dict[str, Any] = client.get(f"/{kind}s/{ref}")
             return item | {"Versions": client.get(f"/{kind}s/{item['ID']}/versions")}
 
-        show_each(refs, find, output, pretty_file if pretty else None)
+        inspect_each(refs, find, output, pretty_secret_or_config if pretty else None)
 
     return inspect
 
@@ -200,7 +200,7 @@ def _remove(kind: str) -> click.Command:
     @click.argument("refs", metavar="NAME...", nargs=-1, required=True)
     @pass_client
     def remove(client: Client, refs: tuple[str, ...]) -> None:
-        for_each(refs, lambda ref: client.delete(f"/{kind}s/{ref}"))
+        for_each_ref(refs, lambda ref: client.delete(f"/{kind}s/{ref}"))
 
     return remove
 
@@ -228,7 +228,7 @@ def _spec(
         )
     spec: dict[str, Any] = {
         "Name": name,
-        "Labels": types.pairs(labels, "--label"),
+        "Labels": types.parse_key_values(labels, "--label"),
         "Data": base64.b64encode(data).decode(),
     }
     return spec | ({"Templating": {"Name": template_driver}} if template_driver else {})
@@ -238,19 +238,19 @@ secret = _group("secret")
 config = _group("config")
 
 
-def references(client: Client, kind: str, texts: tuple[str, ...]) -> list[dict[str, Any]]:
+def resolve_references(client: Client, kind: str, texts: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the values of --secret or --config in the form of a service's spec.
 
     Raises CliError and UsageError.
     """
-    return [reference(kind, text, lambda name: _id(client, kind, name)) for text in texts]
+    return [parse_reference(kind, text, lambda name: _id(client, kind, name)) for text in texts]
 
 
 def _id(client: Client, kind: str, name: str) -> str:
     return str(client.get(f"/{kind}s/{name}")["ID"])
 
 
-def reference(kind: str, text: str, find: Any) -> dict[str, Any]:
+def parse_reference(kind: str, text: str, find: Any) -> dict[str, Any]:
     """Return a value of --secret or --config in the form of a service's spec.
 
     `find` returns the id for a name. Raises UsageError.

@@ -6,23 +6,23 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cli.commands.lazy import LazyCommands
-from cli.daemon.client import Client
+from cli.client.client import Client
+from cli.commands.lazy_loading import LazyCommands
 from cli.flags import types
-from cli.flags.resolve_image import short_image
+from cli.flags.resolve_image import short_image_name
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
-from cli.output.command import (
-    for_each,
+from cli.output.command_helpers import (
+    for_each_ref,
     list_options,
     pass_client,
 )
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Service
+    from cli.client.api_types import Service
 
 _ELSEWHERE = {
-    **dict.fromkeys(("create", "update", "rollback", "scale"), "services.service_change"),
+    **dict.fromkeys(("create", "update", "rollback", "scale"), "services.service_create_update"),
     **dict.fromkeys(("ps", "inspect", "logs", "history"), "services.service_show"),
     "exec": "services.service_exec:exec_in_service",
     "rebalance": "services.rebalance:rebalance_services",
@@ -40,7 +40,7 @@ def service() -> None:
 @pass_client
 def list_services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
     """List the services of the cluster."""
-    services = client.get("/services", filters=types.filters(wanted), status=True)
+    services = client.get("/services", filters=types.parse_filters(wanted), status=True)
     show_services(services, quiet=quiet, output=output)
 
 
@@ -49,7 +49,7 @@ def show_services(services: list[Service], *, quiet: bool, output: str) -> None:
     services.sort(key=lambda item: item["Spec"]["Name"])
     headings = ("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS")
     rows = [_row(item) for item in services]
-    fmt.show(headings, rows, services, quiet=quiet, output=output)
+    fmt.show_list(headings, rows, services, quiet=quiet, output=output)
 
 
 @service.command("rm")
@@ -57,10 +57,10 @@ def show_services(services: list[Service], *, quiet: bool, output: str) -> None:
 @pass_client
 def remove(client: Client, services: tuple[str, ...]) -> None:
     """Remove services, and stop their tasks."""
-    for_each(services, lambda ref: client.delete(f"/services/{ref}"))
+    for_each_ref(services, lambda ref: client.delete(f"/services/{ref}"))
 
 
-def replicas(item: Service) -> str:
+def format_replicas(item: Service) -> str:
     """Return the numbers of running and wanted tasks as text. For a job, add the completed ones."""
     status = item.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
@@ -76,11 +76,11 @@ def replicas(item: Service) -> str:
 def _row(item: Service) -> tuple[str, ...]:
     ports = (item.get("Endpoint") or {}).get("Ports") or []
     return (
-        fmt.short(item["ID"]),
+        fmt.short_id(item["ID"]),
         item["Spec"]["Name"],
         mode_name(item["Spec"]["Mode"]),
-        replicas(item),
-        short_image(item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", "")),
+        format_replicas(item),
+        short_image_name(item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", "")),
         ", ".join(
             f"*:{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
             for port in ports

@@ -11,13 +11,19 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
-from cli.daemon.terminal import Output, exit_code, follow_size, raw_terminal, relay_terminal
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.client.terminal import (
+    OutputPrinter,
+    exec_exit_code,
+    forward_resizes,
+    raw_terminal,
+    relay_terminal,
+)
 from cli.flags import types
 from cli.flags.exec_options import exec_options
-from cli.output.command import pass_client
-from common.numbers import is_number
+from cli.output.command_helpers import pass_client
+from common.numbers import is_whole_number
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
@@ -46,7 +52,7 @@ def exec_in_service(
         raise click.UsageError("standard input is not a terminal: leave out --tty")
     if not interactive and _has_input():
         click.echo("Warning: the command does not get your input; to send it, add -i", err=True)
-    service, place = target(ref)
+    service, place = parse_task_ref(ref)
     size = shutil.get_terminal_size()
     config: dict[str, Any] = {
         "AttachStdin": interactive,
@@ -54,7 +60,7 @@ def exec_in_service(
         "AttachStderr": not detach,
         "Detach": detach,
         "Tty": tty,
-        "Env": types.environment(env, (), dict(os.environ)),
+        "Env": types.parse_environment(env, (), dict(os.environ)),
         "User": user,
         "WorkingDir": workdir,
         "Cmd": list(command),
@@ -64,7 +70,7 @@ def exec_in_service(
     id = client.post(f"/services/{service}/exec", config, **place)["Id"]
     if detach:
         client.post(f"/shoal/exec/{id}/start", {"Detach": True, "Tty": tty})
-    output = Output(tty)
+    output = OutputPrinter(tty)
     has_left = detach or _attach(client, id, output, interactive=interactive, tty=tty)
     return _exit_code(client, id, output.size, has_left=has_left)
 
@@ -80,7 +86,7 @@ def _has_input() -> bool:
         return False
 
 
-def target(ref: str) -> tuple[str, dict[str, object]]:
+def parse_task_ref(ref: str) -> tuple[str, dict[str, object]]:
     """Return the service in `ref`, and the slot or node of the task.
 
     For example, web.3 is slot 3 of web, and agent.m1 is the task of agent on node m1. Names of
@@ -89,14 +95,16 @@ def target(ref: str) -> tuple[str, dict[str, object]]:
     service, _, place = ref.partition(".")
     if not place:
         return service, {}
-    return service, {"slot": int(place)} if is_number(place) else {"node": place}
+    return service, {"slot": int(place)} if is_whole_number(place) else {"node": place}
 
 
-def _attach(client: Client, id: str, output: Output, *, interactive: bool, tty: bool) -> bool:
+def _attach(
+    client: Client, id: str, output: OutputPrinter, *, interactive: bool, tty: bool
+) -> bool:
     """Connect the terminal to the command. Return True if the user has detached."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
-        follow_size(client, f"/shoal/exec/{id}/resize")
+        forward_resizes(client, f"/shoal/exec/{id}/resize")
     with contextlib.closing(raw), raw_terminal(tty and interactive):
         return relay_terminal(raw, started, stdin=interactive, is_tty=tty, output=output)
 
@@ -105,4 +113,4 @@ def _exit_code(client: Client, id: str, received: int, *, has_left: bool) -> int
     found = client.get(f"/shoal/exec/{id}/json")
     if found["Error"]:
         raise CliError(found["Error"])
-    return exit_code(found, received, has_left=has_left)
+    return exec_exit_code(found, received, has_left=has_left)

@@ -5,12 +5,12 @@ import itertools
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
-from cli.flags.resolve_image import pin, short_image
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.flags.resolve_image import pin_image_digest, short_image_name
 from cli.output import format as fmt
-from cli.output.command import pass_client, quiet_wait_option
-from cli.output.progress.service_progress import wait_converged
+from cli.output.command_helpers import pass_client, quiet_wait_option
+from cli.waiting.service_progress import wait_converged
 
 
 @click.command("refresh")
@@ -44,7 +44,8 @@ def refresh_services(
 
 
 def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None:
-    from cli.daemon.credentials import credentials  # imported here, because the import is slow
+    # Imported here, because the import is slow.
+    from cli.client.registry_auth import registry_auth_header
 
     found = client.get(f"/services/{ref}")
     if "paused" in (found.get("UpdateStatus") or {}).get("State", ""):
@@ -52,10 +53,10 @@ def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None
     spec = copy.deepcopy(found["Spec"])
     container = spec["TaskTemplate"]["ContainerSpec"]
     before = container["Image"]
-    tag = container["Image"] = short_image(before)
+    tag = container["Image"] = short_image_name(before)
     if "@" in tag:
         raise CliError(f"its image {tag} has no tag to follow; set one with `service update`")
-    pin(client, spec["TaskTemplate"], required=True)
+    pin_image_digest(client, spec["TaskTemplate"], required=True)
     image = container["Image"]
     if _digest(image) == _digest(before):
         click.echo(f"{ref}: {tag} is up to date")
@@ -66,7 +67,7 @@ def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None
             f"shoal service update --image {tag} {ref}"
         )
     click.echo(f"{ref}: updating to {image}")
-    login = credentials(image) if with_login else None
+    login = registry_auth_header(image) if with_login else None
     version = found["Version"]["Index"]
     fmt.show_warnings(
         client.post(f"/services/{found['ID']}/update", spec, version=version, headers=login)

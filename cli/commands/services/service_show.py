@@ -6,19 +6,19 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
+from cli.client.client import Client
 from cli.flags import types
-from cli.output.command import (
+from cli.output.command_helpers import (
+    inspect_each,
     output_option,
     pass_client,
     pretty_option,
     quiet_option,
-    show_each,
     template_option,
 )
 from cli.output.logs import log_options
-from cli.output.service_logs import LogQuery, Names, show_logs
-from cli.output.views.pretty import pretty_service
+from cli.output.service_logs import LogQuery, TaskNameCache, show_logs
+from cli.output.views.inspect_pretty import pretty_service
 from cli.output.views.service_history import show_history
 from cli.output.views.tasks import show_tasks, task_list_options
 
@@ -31,9 +31,9 @@ def ps(
     client: Client, /, wanted: tuple[str, ...], services: tuple[str, ...], **choices: Any
 ) -> None:
     """List the tasks of services."""
-    wishes = types.filters(wanted) or {}
-    wishes["service"] = [client.get(f"/services/{ref}")["ID"] for ref in services]
-    tasks = client.get("/tasks", filters=wishes)
+    filters = types.parse_filters(wanted) or {}
+    filters["service"] = [client.get(f"/services/{ref}")["ID"] for ref in services]
+    tasks = client.get("/tasks", filters=filters)
     show_tasks(client, tasks, **choices)
 
 
@@ -48,7 +48,7 @@ def inspect(client: Client, output: str, pretty: bool, services: tuple[str, ...]
     def told(item: dict[str, Any]) -> str:
         return pretty_service(item, {each["Id"]: each["Name"] for each in client.get("/networks")})
 
-    show_each(
+    inspect_each(
         services,
         lambda ref: client.get(f"/services/{ref}", insertDefaults=True),
         output,
@@ -82,7 +82,7 @@ def logs(
 
     Without --follow, the lines of all services are sorted by time.
     """
-    names = Names(client, no_trunc=no_trunc, no_task_ids=no_task_ids, no_resolve=no_resolve)
+    names = TaskNameCache(client, no_trunc=no_trunc, no_task_ids=no_task_ids, no_resolve=no_resolve)
     show_logs(client, refs, LogQuery(**choices), None if raw else names)
 
 

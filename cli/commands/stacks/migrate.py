@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 
-from cli.commands.host.linux import need_linux
-from cli.daemon.client import DEFAULT_HOST, Client
-from cli.daemon.errors import ApiError, CliError
+from cli.client.client import DEFAULT_HOST, Client
+from cli.client.errors import ApiError, CliError
+from cli.commands.host.require_linux import require_linux
 from cli.flags.types import DURATION
 from cli.output import format as fmt
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 
 _docker_option = click.option(
     "--docker",
@@ -52,12 +52,12 @@ def plan(client: Client, socket: str, stacks: tuple[str, ...]) -> None:
     be different, and what cannot move. The exit code is 1 if something cannot move.
     """
     from cli.migrate import plan as plans
-    from cli.migrate.read import Reader
+    from cli.migrate.state_reader import StateReader
 
     docker, _ = _connect(client, socket)
-    found = plans.plan(client, Reader(docker, client).world(), stacks)
+    found = plans.plan_migration(client, StateReader(docker, client).read_state(), stacks)
     headings = ("STACK", "SERVICE", "RUNS IN", "DOWNTIME")
-    fmt.show(headings, found.rows, (), quiet=False, output="table", below=("DOWNTIME",))
+    fmt.show_list(headings, found.rows, (), quiet=False, output="table", below=("DOWNTIME",))
     for line in found.notes:
         click.echo(f"Note: {line}")
     if found.errors:
@@ -73,10 +73,10 @@ def node(client: Client, socket: str) -> None:
     Run it on each node before a move. Images are copied. Volumes are used where they are, and a
     container in Docker keeps `docker volume prune` from deleting them.
     """
-    from cli.migrate.node import take_over
+    from cli.migrate.node_import import import_images_and_volumes
 
     with _alone(client, socket) as docker:
-        if problems := take_over(docker, client, click.echo):
+        if problems := import_images_and_volumes(docker, client, click.echo):
             raise CliError("\nError: ".join(problems))
 
 
@@ -98,13 +98,13 @@ def move(
     Services with volumes stop in Docker before they start in Shoal. The others start first, and
     take over their published ports. If the command is interrupted, repeat it.
     """
-    from cli.migrate.driver import Driver
+    from cli.migrate.runner import MigrationRunner
 
     with _alone(client, socket) as docker:
-        driver = Driver(
+        driver = MigrationRunner(
             docker, client, click.echo, _seconds(timeout), with_login=with_registry_auth
         )
-        driver.move(stacks)
+        driver.move_to_shoal(stacks)
     click.echo(f"Moved; `shoal migrate back {' '.join(stacks)}` undoes it")
 
 
@@ -119,10 +119,10 @@ def back(client: Client, socket: str, timeout: int, stacks: tuple[str, ...]) -> 
     The services get the settings that they had in Docker, and the present files of their volumes.
     This also undoes a move that was interrupted. If the command is interrupted, repeat it.
     """
-    from cli.migrate.driver import Driver
+    from cli.migrate.runner import MigrationRunner
 
     with _alone(client, socket) as docker:
-        Driver(docker, client, click.echo, _seconds(timeout)).back(stacks)
+        MigrationRunner(docker, client, click.echo, _seconds(timeout)).move_to_docker(stacks)
     click.echo("Back in Docker")
 
 
@@ -132,7 +132,7 @@ def _seconds(timeout_ns: int) -> float:
 
 def _connect(shoal: Client, socket: str) -> tuple[Client, dict[str, Any]]:
     """Return a client for Docker, and Docker's info. Raises CliError if the two are mixed up."""
-    shoal.check_shoal()
+    shoal.require_shoal_daemon()
     docker = Client(f"unix://{socket.removeprefix('unix://')}")
     try:
         version = docker.get("/version")
@@ -149,7 +149,7 @@ def _connect(shoal: Client, socket: str) -> tuple[Client, dict[str, Any]]:
 @contextlib.contextmanager
 def _alone(shoal: Client, socket: str) -> Iterator[Client]:
     """Give a client for Docker, and keep other such commands on this machine from running."""
-    need_linux("migrate")
+    require_linux("migrate")
     if not shoal.host.startswith("unix://"):  # that node would be taken for the one with the files
         raise CliError(
             f"`shoal migrate` works on the machine where it runs, not on {shoal.host}: name this "

@@ -3,21 +3,24 @@
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
 from cli.output import format as fmt
 from common.model.extension_labels import DEVICES
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import History
-    from common.compose.translations import Deployed
+    from cli.client.api_types import DeploymentHistory
+    from common.compose.compose_only_keys import DeployedStack
 
 
 def is_needed(
-    stack: dict[str, Any], built: Collection[str], deployed: "Deployed", history: "History"
+    stack: dict[str, Any],
+    built: Collection[str],
+    deployed: "DeployedStack",
+    history: "DeploymentHistory",
 ) -> bool:
     """Whether more than new code can make `stack` differ from a deployment that has succeeded."""
-    from common.compose.translations import container_of
+    from common.compose.compose_only_keys import container_spec
 
     return (
         stack["Source"] != deployed.source
@@ -25,8 +28,8 @@ def is_needed(
         or bool(history["Changes"])
         or uses_host_paths(stack)
         or any(
-            container_of(spec)["Image"]
-            != container_of(deployed.services.get(name, {})).get("Image")
+            container_spec(spec)["Image"]
+            != container_spec(deployed.services.get(name, {})).get("Image")
             for spec in stack["Services"]
             if (name := spec["Name"]) not in built
         )
@@ -46,7 +49,7 @@ def uses_host_paths(stack: dict[str, Any]) -> bool:
 def check(client: Client, stack: dict[str, Any], *, prune: bool, may_wait: bool) -> None:
     """Raise CliError with all problems. With `may_wait`, what nodes lack is only a warning."""
     try:
-        answer = _ask(client, stack, prune=prune)
+        answer = _request_dry_run(client, stack, prune=prune)
     except ApiError as error:
         # The deployment itself waits for a leader. One of 0.4.0 asks for images that are not built.
         if error.status in (403, 503):
@@ -55,24 +58,24 @@ def check(client: Client, stack: dict[str, Any], *, prune: bool, may_wait: bool)
     if may_wait and not answer.get("IsRefused"):
         fmt.show_warnings({"Warnings": answer.get("Problems")})
     else:
-        raise_problems(answer)
+        raise_for_problems(answer)
     fmt.show_warnings({"Warnings": answer.get("Risks")})
 
 
-def known_problems(client: Client, stack: dict[str, Any]) -> list[str]:
+def fetch_problems(client: Client, stack: dict[str, Any]) -> list[str]:
     """Return the leader's problems with a stack that is refused anyway, if it can tell them."""
     try:
-        return list(_ask(client, stack, prune=True).get("Problems") or ())
+        return list(_request_dry_run(client, stack, prune=True).get("Problems") or ())
     except ApiError:
         return []
 
 
-def _ask(client: Client, stack: dict[str, Any], *, prune: bool) -> Any:
+def _request_dry_run(client: Client, stack: dict[str, Any], *, prune: bool) -> Any:
     path = f"/shoal/stacks/{stack['Name']}/deployments"
     return client.post(path, {"Stack": stack, "Prune": prune}, dryRun=True, checkOnly=True)
 
 
-def raise_problems(answer: Mapping[str, Any]) -> None:
+def raise_for_problems(answer: Mapping[str, Any]) -> None:
     """Raise CliError if the answer to a dry run says that the deployment would fail."""
     if problems := answer.get("Problems"):
         raise CliError("\nError: ".join(problems))

@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 import click
 
-from cli.commands.lazy import LazyCommands
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.commands.lazy_loading import LazyCommands
 from cli.commands.services.service import show_services
 from cli.commands.stacks import preflight
-from cli.commands.stacks.project_options import (
+from cli.commands.stacks.compose_options import (
     build_option,
     file_options,
     overwrite_option,
@@ -24,43 +26,46 @@ from cli.commands.stacks.project_options import (
 )
 from cli.commands.stacks.stack_deployments import (
     NOT_STORED,
-    Waiting,
-    follow,
-    git_author,
-    git_message,
+    WaitOptions,
+    follow_deployment,
+    git_commit_summary,
+    git_user_name,
     history,
     rollback,
-    takes_inputs,
+    supports_stored_env,
     waiting_options,
 )
-from cli.commands.stacks.stack_paths import path_option, show_paths
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.commands.stacks.stack_mount_paths import path_option, show_paths
 from cli.flags import types
-from cli.flags.resolve_image import pin_all, resolve_option
+from cli.flags.resolve_image import pin_stack_images, resolve_option
 from cli.output import format as fmt
-from cli.output.command import for_each, list_options, pass_client
+from cli.output.command_helpers import for_each_ref, list_options, pass_client
 from cli.output.logs import log_options
-from cli.output.progress.certificates import after_deployment
-from cli.output.progress.deployment import history_of, last_number, show_parts, start
-from cli.output.progress.routes import answers, show_routes
-from cli.output.progress.service_progress import check
-from cli.output.progress.stack_progress import wait_deployed
-from cli.output.service_logs import LogQuery, Names, show_logs
-from cli.output.views.homes import show_homes
-from cli.output.views.plan import show_plan
+from cli.output.service_logs import LogQuery, TaskNameCache, show_logs
+from cli.output.views.dry_run_plan import show_plan
 from cli.output.views.tasks import show_tasks, task_list_options
+from cli.output.views.volume_homes import show_volume_homes
+from cli.waiting.certificates import report_certificates
+from cli.waiting.deployment import (
+    fetch_history,
+    last_deployment_number,
+    show_object_changes,
+    start_deployment,
+)
+from cli.waiting.routes import fetch_route_statuses, show_routes
+from cli.waiting.service_progress import raise_unless_ready
+from cli.waiting.stack_progress import wait_deployed
 from common.errors import Invalid
 from common.model import extension_labels
 from common.reasons import Reason
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import History, Part, Service
-    from cli.project_paths.resolve import Outcome
-    from common.compose.builds import Build
+    from cli.client.api_types import DeploymentHistory, Service, StackObjectChange
+    from cli.project_paths.resolve import ResolvedPath
+    from common.compose.builds import BuildConfig
+    from common.compose.compose_only_keys import DeployedStack
     from common.compose.decode_text import ReadFile
-    from common.compose.project import Project, Request
-    from common.compose.translations import Deployed
+    from common.compose.project import LoadOptions, Project
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -149,29 +154,31 @@ def deploy(
     such as migrations, run before the services that wait for them get their new code. Without
     --detach, the exit code is 0 only if the whole deployment runs.
     """
-    client.start_login()
+    client.start_ssh_login()
     from msgspec.structs import replace
 
-    from cli.commands.stacks import stack_variables
-    from cli.daemon import deployed_stack
+    from cli.client import deployed_stack
+    from cli.commands.stacks import stack_env_checks
 
-    waiting = Waiting(**how)
-    wish = _request(files, env_files, name, overwrite_env=overwrite_env)
+    waiting = WaitOptions(**how)
+    source = _request(files, env_files, name, overwrite_env=overwrite_env)
     read, earlier, deployed = _read_with_stored(
-        client, wish, profiles, build_all=build_all, trust_env=trust_env
+        client, source, profiles, build_all=build_all, trust_env=trust_env
     )
     spec, builds, project, directory = read
     if no_cache:
         builds = {service: replace(one, no_cache=True) for service, one in builds.items()}
     if earlier is None and (rollback_on_failure or message is not None):
         raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
-    deployed_stack.complete(spec, project, deployed, docker_socket)
+    deployed_stack.translate_compose_keys(spec, project, deployed, docker_socket)
     digests = _show_notes(project, earlier, verbose=waiting.verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
-    stack_variables.report(project, spec, deployed, quiet=waiting.is_quiet, may_ask=True)
+    stack_env_checks.report_differences(
+        project, spec, deployed, quiet=waiting.is_quiet, may_ask=True
+    )
     show_paths(paths, every=waiting.verbose, quiet=waiting.is_quiet)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
-    pin_all(client, pulled, spec["Name"], resolve_image)
+    pin_stack_images(client, pulled, spec["Name"], resolve_image)
     if earlier is not None and preflight.is_needed(spec, builds, deployed, earlier):
         preflight.check(client, spec, prune=prune, may_wait=waiting.detach)
     if builds:
@@ -194,25 +201,25 @@ def deploy(
     request = {
         "Stack": spec,
         "Prune": prune,
-        "Message": git_message(directory) if message is None else message,
-        "After": last_number(earlier),
+        "Message": git_commit_summary(directory) if message is None else message,
+        "After": last_deployment_number(earlier),
         "RollbackOnFailure": rollback_on_failure,
         "Notes": digests,
     }
-    if takes_inputs(earlier):
-        request["Author"] = git_author(directory)
-    started = start(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
-    follow(client, spec["Name"], started, waiting)
+    if supports_stored_env(earlier):
+        request["Author"] = git_user_name(directory)
+    started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
+    follow_deployment(client, spec["Name"], started, waiting)
 
 
-def _stored_deployments(client: Client, stack: str) -> "History | None":
+def _stored_deployments(client: Client, stack: str) -> "DeploymentHistory | None":
     """Return the history of a stack, or None if not all managers can store deployments."""
-    found = history_of(client, stack)
+    found = fetch_history(client, stack)
     return found if found is not None and found.get("Enabled") else None
 
 
 def _show_notes(
-    project: "Project", earlier: "History | None" = None, *, verbose: bool
+    project: "Project", earlier: "DeploymentHistory | None" = None, *, verbose: bool
 ) -> list[str]:
     """Print the notes that are new and may need action. Return digests for the next deployment."""
     digests = {
@@ -224,20 +231,20 @@ def _show_notes(
     urgent = project.problems.urgent
     shown = [note for note, digest in digests.items() if digest not in seen or note in urgent]
     if verbose and (hidden := len(project.notes) - len(shown)):
-        shown = [*project.notes, f"{fmt.counted(hidden, 'note')} shown only with --verbose"]
+        shown = [*project.notes, f"{fmt.pluralize(hidden, 'note')} shown only with --verbose"]
     for note in filter(None, (project.override_note, *shown)):
         click.echo(f"Note: {note}", err=True)
     return list(digests.values())[:_NOTES_MAX]
 
 
-def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune: bool) -> None:
+def _deploy_at_once(client: Client, spec: dict[str, Any], how: WaitOptions, *, prune: bool) -> None:
     """Deploy to a cluster that still works as release 0.3.0, whose leader decides no outcome."""
     leave = {} if prune else {"prune": False}
     deployed = client.post(f"/shoal/stacks/{spec['Name']}", spec, **leave)
     fmt.show_warnings(deployed)
     parts, quiet = deployed["Parts"], how.is_quiet
     if not quiet:
-        show_parts(parts, "Nothing differs")
+        show_object_changes(parts, "Nothing differs")
     services = {part["ID"]: part["Name"] for part in parts if _stays(part)}
     answer = {"Name": spec["Name"], "Parts": parts, "Services": {}, "Error": ""}
     error: CliError | None = None
@@ -246,13 +253,15 @@ def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune
             timeout_s = how.timeout / fmt.SECOND_NS
             found = wait_deployed(client, list(services), timeout_s=timeout_s, quiet=quiet)
             answer["Services"] = {one["Name"]: one["Status"] for one in found["Services"]}
-            check(client, found)
+            raise_unless_ready(client, found)
             if not quiet and any(map(_has_mounts, spec["Services"])):
-                show_homes(client, services.values(), news=services.values())
+                show_volume_homes(client, services.values(), news=services.values())
             if any(map(_has_routes, spec["Services"])):
-                routes = answers(client, spec["Name"])
+                routes = fetch_route_statuses(client, spec["Name"])
                 if not quiet:
-                    show_routes(routes, after_deployment(client, spec["Name"], services.values()))
+                    show_routes(
+                        routes, report_certificates(client, spec["Name"], services.values())
+                    )
         except CliError as caught:
             error = caught
     if how.as_json:
@@ -298,25 +307,25 @@ def plan(
     Builds nothing, but names the services that would be built. The exit code is 1 if the
     deployment is known to fail.
     """
-    from cli.commands.stacks import stack_variables
-    from cli.daemon import deployed_stack
+    from cli.client import deployed_stack
+    from cli.commands.stacks import stack_env_checks
 
-    wish = _request(files, env_files, name, overwrite_env=overwrite_env)
+    source = _request(files, env_files, name, overwrite_env=overwrite_env)
     read, earlier, deployed = _read_with_stored(
-        client, wish, profiles, build_all=build_all, trust_env=trust_env
+        client, source, profiles, build_all=build_all, trust_env=trust_env
     )
     spec, builds, project, _ = read
-    deployed_stack.complete(spec, project, deployed, docker_socket)
+    deployed_stack.translate_compose_keys(spec, project, deployed, docker_socket)
     _show_notes(project, verbose=verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
-    stack_variables.report(project, spec, deployed, quiet=False, may_ask=False)
+    stack_env_checks.report_differences(project, spec, deployed, quiet=False, may_ask=False)
     show_paths(paths, every=True, quiet=as_json)
     if builds:
         from cli.commands.stacks import stack_builds
 
-        stack_builds.plan_all(spec, builds, deployed.services)
+        stack_builds.reuse_unchanged_images(spec, builds, deployed.services)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
-    pin_all(client, pulled, spec["Name"], resolve_image)
+    pin_stack_images(client, pulled, spec["Name"], resolve_image)
     try:
         found = _planned(client, spec, earlier)
     except ApiError as error:
@@ -328,9 +337,9 @@ def plan(
         click.echo(json.dumps(found | {"Paths": [one.to_json() for one in paths]}))
     else:
         fmt.show_warnings(found)
-        show_parts(found["Parts"], "Nothing differs", verbose=verbose)
+        show_object_changes(found["Parts"], "Nothing differs", verbose=verbose)
         show_plan(found["Plan"], "table")
-    preflight.raise_problems(found)
+    preflight.raise_for_problems(found)
 
 
 @stack.command("config")
@@ -354,7 +363,7 @@ def show_config(
         read = _read(_request(files, env_files, name), _read_file, profiles, "stack", renamed=True)
         root, project = read.project.root, read.project
         if root != project.directory and project.with_relative_mounts().tree != project.tree:
-            project.problems.note(
+            project.problems.add_note(
                 (), f"relative paths start at {root}; deploy this text from there"
             )
         _show_notes(project, verbose=verbose)
@@ -374,11 +383,11 @@ def show_config(
 @pass_client
 def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
     """List the stacks, including those of `docker stack deploy`."""
-    found = client.get("/shoal/stacks", filters=types.filters(wanted))
+    found = client.get("/shoal/stacks", filters=types.parse_filters(wanted))
     kinds = ("Services", "Networks", "Secrets", "Configs")
     rows = [(item["Name"], *(item[kind] for kind in kinds)) for item in found]
     headings = ("NAME", *(kind.upper() for kind in kinds))
-    fmt.show(headings, rows, found, quiet=quiet, output=output)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output)
 
 
 @stack.command()
@@ -397,7 +406,7 @@ def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, 
 def ps(client: Client, /, wanted: tuple[str, ...], name: str, **choices: Any) -> None:
     """List the tasks of a stack."""
     ids = [item["ID"] for item in _services(client, name)]
-    filters = {**(types.filters(wanted) or {}), "service": ids}
+    filters = {**(types.parse_filters(wanted) or {}), "service": ids}
     tasks = client.get("/tasks", filters=filters) if ids else []  # an empty filter matches all
     show_tasks(client, tasks, **choices)
 
@@ -428,7 +437,7 @@ def logs(
         if full not in there:
             known = ", ".join(each.removeprefix(f"{name}_") for each in there)
             raise CliError(f"stack {name} has no service {service}; it has {known}")
-    names = Names(client, no_task_ids=True, stack=name)
+    names = TaskNameCache(client, no_task_ids=True, stack=name)
     show_logs(client, tuple(wanted or logged or there), LogQuery(**choices), None if raw else names)
 
 
@@ -449,9 +458,9 @@ def remove(client: Client, volumes: bool, names: tuple[str, ...]) -> None:
     """
     from cli.commands.stacks import stack_removal
 
-    client.check_shoal()
-    act = stack_removal.with_volumes if volumes else stack_removal.without_volumes
-    for_each(names, functools.partial(act, client), say=None)
+    client.require_shoal_daemon()
+    act = stack_removal.remove_with_volumes if volumes else stack_removal.remove_keeping_volumes
+    for_each_ref(names, functools.partial(act, client), say=None)
 
 
 def _of_files(read: Callable[P, T]) -> Callable[P, T]:
@@ -467,9 +476,9 @@ def _of_files(read: Callable[P, T]) -> Callable[P, T]:
     return wrapped
 
 
-class _Read(NamedTuple):
+class _LoadedStack(NamedTuple):
     spec: dict[str, Any]
-    builds: dict[str, "Build"]
+    builds: dict[str, "BuildConfig"]
     project: "Project"
     directory: Path  # that of the first compose file
 
@@ -480,31 +489,34 @@ def _request(
     name: str | None,
     *,
     overwrite_env: bool = False,
-) -> "Request":
-    from common.compose.project import Request  # imported here, as only these commands need YAML
+) -> "LoadOptions":
+    # Imported here, as only these commands need YAML.
+    from common.compose.project import LoadOptions
 
     if name == "":  # probably an unset variable, which must not choose the stack in the file
         raise click.UsageError("STACK is empty; give a name, or leave it out")
     paths = tuple(map(Path, files))
-    return Request(_working_directory(), paths, env_files, name or "", overwrite_env=overwrite_env)
+    return LoadOptions(
+        _working_directory(), paths, env_files, name or "", overwrite_env=overwrite_env
+    )
 
 
 @_of_files
 def _read_with_stored(
     client: Client,
-    request: "Request",
+    request: "LoadOptions",
     profiles: tuple[str, ...],
     *,
     build_all: bool,
     trust_env: bool,
-) -> tuple[_Read, "History | None", "Deployed"]:
+) -> tuple[_LoadedStack, "DeploymentHistory | None", "DeployedStack"]:
     """Read the deployed stack, and then the compose files with its variables. Raises CliError."""
     from msgspec.structs import replace
 
-    from cli.commands.stacks.stack_variables import check_trust
-    from cli.daemon.deployed_stack import read_deployed
-    from common.compose.inputs import inputs_of
-    from common.compose.project import name_of
+    from cli.client.deployed_stack import fetch_deployed_stack
+    from cli.commands.stacks.stack_env_checks import check_untrusted_variables
+    from common.compose.project import find_project_name
+    from common.compose.variable_usage import collect_stack_inputs
     from common.model.base import to_builtins
 
     read_file = functools.cache(_read_file)  # standard input can be read only once
@@ -512,10 +524,10 @@ def _read_with_stored(
     if request.env_files and not present.env_files:  # .env could name another stack
         present = replace(present, env_files=(Path(os.devnull),))
     try:
-        if not (name := name_of(present, os.environ, read_file)):
+        if not (name := find_project_name(present, os.environ, read_file)):
             raise click.UsageError(_NO_NAME)
         # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
-        earlier, deployed = _stored_deployments(client, name), read_deployed(client, name)
+        earlier, deployed = _stored_deployments(client, name), fetch_deployed_stack(client, name)
     except CliError as error:
         try:
             _read(request, read_file, profiles, build_all=build_all)
@@ -527,16 +539,16 @@ def _read_with_stored(
         stored = replace(stored, untrusted=())
     request = replace(request, name=name, stored=stored)
     read = _read(request, read_file, profiles, build_all=build_all, defer_unsupported=True)
-    check_trust(read.project)
-    if takes_inputs(earlier):
-        inputs = inputs_of(read.project, profiles or read.project.profiles, read.builds)
+    check_untrusted_variables(read.project)
+    if supports_stored_env(earlier):
+        inputs = collect_stack_inputs(read.project, profiles or read.project.profiles, read.builds)
         read.spec["Inputs"] = to_builtins(inputs)
     return read, earlier, deployed
 
 
 @_of_files
 def _read(
-    request: "Request",
+    request: "LoadOptions",
     read_file: "ReadFile",
     profiles: tuple[str, ...],
     otherwise: str = "",
@@ -544,23 +556,24 @@ def _read(
     build_all: bool = False,
     renamed: bool = False,
     defer_unsupported: bool = False,
-) -> _Read:
+) -> _LoadedStack:
     """Return the compose files as a stack for the managers' API, with its builds and notes.
 
     `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
-    errors in the files, and UsageError if the stack has no name. For `renamed`, see `stack.text`.
+    errors in the files, and UsageError if the stack has no name. For `renamed`, see
+    `stack.render_yaml`.
     """
-    from common.compose import project, stack
+    from common.compose import project, stack_spec
 
     for path in request.env_files:
         if not path.exists() and not (request.stored and path.name in request.stored.project_files):
             raise click.BadParameter(f"File '{path}' does not exist.", param_hint="'--env-file'")
-    found = project.load(request, dict(os.environ), read_file)
+    found = project.load_project(request, dict(os.environ), read_file)
     if not (chosen := found.name or otherwise):
         raise click.UsageError(_NO_NAME)
     wanted = profiles or found.profiles
     try:
-        spec, builds = stack.with_builds(
+        spec, builds = stack_spec.convert_with_builds(
             found, chosen, wanted, build_all=build_all, defer_unsupported=defer_unsupported
         )
     except Invalid:
@@ -568,24 +581,25 @@ def _read(
             click.echo(f"Note: {found.override_note}", err=True)
         raise
     directory = request.files[0].parent if request.files else found.directory
-    source = stack.text(found.with_relative_mounts(), wanted, renamed=renamed)
-    return _Read(spec | {"Source": source}, builds, found, directory)
+    source = stack_spec.render_yaml(found.with_relative_mounts(), wanted, renamed=renamed)
+    return _LoadedStack(spec | {"Source": source}, builds, found, directory)
 
 
 @_of_files
 def _resolve_paths(
     client: Client, project: "Project", spec: dict[str, Any], flags: tuple[str, ...]
-) -> list["Outcome"]:
+) -> list["ResolvedPath"]:
     """Raises CliError with the problems of the files and paths, and those of the cluster."""
-    outcomes: list[Outcome] = []
+    outcomes: list[ResolvedPath] = []
     if flags or preflight.uses_host_paths(spec):
-        from cli.project_paths.resolve import resolve  # imported here, as it takes long
+        # Imported here, as it takes long.
+        from cli.project_paths.resolve import resolve_relative_mounts
 
-        outcomes = resolve(client, project, spec, flags)
+        outcomes = resolve_relative_mounts(client, project, spec, flags)
     try:
-        project.problems.check()
+        project.problems.raise_if_any()
     except Invalid as error:
-        others = preflight.known_problems(client, spec)
+        others = preflight.fetch_problems(client, spec)
         raise CliError("\nError: ".join([str(error), *others])) from error
     return outcomes
 
@@ -612,7 +626,7 @@ def _working_directory() -> Path:
     return Path.cwd()
 
 
-def _planned(client: Client, spec: dict[str, Any], earlier: "History | None") -> Any:
+def _planned(client: Client, spec: dict[str, Any], earlier: "DeploymentHistory | None") -> Any:
     path = f"/shoal/stacks/{spec['Name']}"
     if earlier is None:
         return client.post(path, spec, dryRun=True)
@@ -621,10 +635,10 @@ def _planned(client: Client, spec: dict[str, Any], earlier: "History | None") ->
 
 def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
     """Return the user's credentials for the services' images, by the services' names."""
-    from cli.daemon.credentials import kept_login
+    from cli.client.registry_auth import stored_login
 
     images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}
-    return {name: login for name, image in images.items() if (login := kept_login(image))}
+    return {name: login for name, image in images.items() if (login := stored_login(image))}
 
 
 def _has_routes(service: dict[str, Any]) -> bool:
@@ -635,7 +649,7 @@ def _has_mounts(service: dict[str, Any]) -> bool:
     return bool(service["TaskTemplate"]["ContainerSpec"].get("Mounts"))
 
 
-def _stays(part: "Part") -> bool:
+def _stays(part: "StackObjectChange") -> bool:
     return part["Kind"] == "service" and part["Action"] != "remove"
 
 
@@ -645,6 +659,6 @@ def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["
     Raises ApiError if the stack is missing.
     """
     client.get(f"/shoal/stacks/{name}")
-    filters = types.filters(wanted) or {}
+    filters = types.parse_filters(wanted) or {}
     filters["label"] = [*filters.get("label", ()), f"{extension_labels.STACK}={name}"]
     return list(client.get("/services", filters=filters, status=True))

@@ -17,16 +17,16 @@ from typing import Any, NamedTuple
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError, ignore_not_found
+from cli.client.parallel_requests import fetch_in_parallel
+from cli.client.registry_auth import registry_config_header
 from cli.commands.images import build_context
-from cli.commands.images.context_changes import Scan
-from cli.daemon.client import Client
-from cli.daemon.credentials import every_login
-from cli.daemon.errors import ApiError, CliError, HttpError, if_found
-from cli.daemon.parallel import ask_each
-from cli.flags.resolve_image import Spec, keep_image, put_shared, share
-from cli.output.progress.build_log import BuildLog
-from common.compose.builds import Build, repository, unbuilt
-from common.docker.image_reference import is_shared
+from cli.commands.images.incremental_context import ContextScan
+from cli.flags.resolve_image import Spec, reuse_deployed_image, set_shared_image, share_with_cluster
+from cli.waiting.build_log import BuildLog
+from common.compose.builds import BuildConfig, image_repository, placeholder_image
+from common.docker.image_reference import is_shared_image
 from common.model.extension_labels import SOURCES
 
 _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
@@ -39,10 +39,10 @@ class _Group(NamedTuple):
     under which the node keeps the context.
     """
 
-    build: Build
+    build: BuildConfig
     specs: list[Spec]
     deployed: dict[str, Spec]
-    scan: Scan
+    scan: ContextScan
     kept_as: str
 
     @property
@@ -63,7 +63,7 @@ class _Group(NamedTuple):
 def build_all(
     client: Client,
     stack: Spec,
-    builds: Mapping[str, Build],
+    builds: Mapping[str, BuildConfig],
     deployed: Mapping[str, Spec],
     *,
     again: bool,
@@ -88,31 +88,37 @@ def build_all(
                 began, last_built = time.monotonic(), index
                 with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
                     ids, sources = _build(client, group, log)
-                    log.status("copying the image to the managers")
-                    shared = ask_each(group.deployed, functools.partial(_share_as, client, ids))
+                    log.set_status("copying the image to the managers")
+                    shared = fetch_in_parallel(
+                        group.deployed, functools.partial(_share_as, client, ids)
+                    )
                 text = f"built in {time.monotonic() - began:.0f} s"
         for spec in group.specs:
-            put_shared(spec["TaskTemplate"], shared[spec["Name"]])
+            set_shared_image(spec["TaskTemplate"], shared[spec["Name"]])
             spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, _image(spec))}
         if not quiet:
             click.echo(f"{group.title}: {text}")
     # No service names the earlier images yet, so they may have expired during the later builds.
     for group in groups[:last_built]:
         with _changing_nothing(group.title):
-            ask_each(map(_image, group.specs), lambda image: share(client, [image], None))
+            fetch_in_parallel(
+                map(_image, group.specs), lambda image: share_with_cluster(client, [image], None)
+            )
 
 
-def plan_all(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> None:
+def reuse_unchanged_images(
+    stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
+) -> None:
     """Give the services whose sources are unchanged their deployed image. Raises CliError."""
     for group in _groups(stack, builds, deployed):
         for spec in group.specs:
             name = spec["Name"]
             if not group.build.no_cache and (same := group.unchanged(name)):
-                keep_image(spec, same[0])
+                reuse_deployed_image(spec, same[0])
             elif before := group.deployed[name]:
                 # A build sets the label and the platforms again, so the plan must not drop them.
-                keep_image(spec, before)
-                spec["TaskTemplate"]["ContainerSpec"]["Image"] = unbuilt(name)
+                reuse_deployed_image(spec, before)
+                spec["TaskTemplate"]["ContainerSpec"]["Image"] = placeholder_image(name)
 
 
 @contextlib.contextmanager
@@ -126,7 +132,9 @@ def _changing_nothing(title: str) -> Iterator[None]:
         raise CliError(f"{title}: {lost}; the stack was not changed") from error
 
 
-def _groups(stack: Spec, builds: Mapping[str, Build], deployed: Mapping[str, Spec]) -> list[_Group]:
+def _groups(
+    stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
+) -> list[_Group]:
     """Return the distinct builds. A missing Dockerfile is found here, before the first build."""
     found: list[_Group] = []
     for build in builds.values():
@@ -159,19 +167,19 @@ def _reused(client: Client, group: _Group) -> dict[str, Spec]:
     return found
 
 
-def _files_of(build: Build) -> object:
+def _files_of(build: BuildConfig) -> object:
     return build.context, build.dockerfile
 
 
-def _scan(build: Build) -> Scan:
+def _scan(build: BuildConfig) -> ContextScan:
     if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
             f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
-    return Scan(build_context.select_files(build.context, build.dockerfile, io.BytesIO()))
+    return ContextScan(build_context.select_files(build.context, build.dockerfile, io.BytesIO()))
 
 
-def _sources(build: Build, dockerfile: str, files: str) -> str:
+def _sources(build: BuildConfig, dockerfile: str, files: str) -> str:
     settings = dockerfile, build.arguments, build.target, build.platforms
     return _digest(files, settings, sorted(build.secrets))
 
@@ -193,18 +201,18 @@ def _image(spec: Spec) -> str:
 
 
 def _share_as(client: Client, ids: list[str], service: str) -> Spec:
-    return share(client, ids, repository(service))
+    return share_with_cluster(client, ids, image_repository(service))
 
 
 def _still_shared(client: Client, image: str) -> Spec | None:
     """Make sure that a majority of managers has `image`. Return None if it is lost."""
-    return if_found(lambda: share(client, [image], None))
+    return ignore_not_found(lambda: share_with_cluster(client, [image], None))
 
 
 def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:
     """Return the id of the image for each platform, and the digest of the sources as sent."""
     build, ids = group.build, []
-    deployed = next(filter(is_shared, map(_image, group.deployed.values())), None)
+    deployed = next(filter(is_shared_image, map(_image, group.deployed.values())), None)
     for platform in build.platforms or (None,):
         with _session(client, build) as session:
             query: dict[str, object] = {
@@ -221,7 +229,7 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
             if id := _build_changes(client, group, post):
                 files = group.scan.digest
             else:
-                context = group.scan.files.context()
+                context = group.scan.files.to_archive()
                 id, files = post(context.chunks), context.digest()
             ids.append(id)
     return ids, _sources(build, group.scan.files.dockerfile, files)
@@ -231,13 +239,13 @@ def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> s
     """Build from the context that the node keeps. Return "" if it needs a plain tar."""
     if not group.scan.is_worth_keeping or group.build.no_cache:
         return ""
-    kept = if_found(lambda: client.get("/shoal/build-context", keptAs=group.kept_as))
+    kept = ignore_not_found(lambda: client.get("/shoal/build-context", keptAs=group.kept_as))
     if kept is None:  # before release 0.5.0
         return ""
     with contextlib.ExitStack() as stack:
         try:
             spool = stack.enter_context(tempfile.TemporaryFile())
-            body = group.scan.changes(kept["Fingerprints"], spool)
+            body = group.scan.encode_changes(kept["Fingerprints"], spool)
         except OSError:  # no room for the temporary file
             with contextlib.suppress(OSError):
                 stack.close()
@@ -253,24 +261,26 @@ def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> s
 def _post_build(
     client: Client, query: dict[str, object], log: BuildLog, body: Iterator[bytes], **more: object
 ) -> str:
-    objects = client.objects(
+    objects = client.stream_json(
         "POST",
         "/build",
         query=query | more,
         body=body,
         content_type="application/x-tar",
-        headers=every_login(),
+        headers=registry_config_header(),
     )
     return _follow(objects, log)
 
 
-def _session(client: Client, build: Build) -> contextlib.AbstractContextManager[str | None]:
+def _session(client: Client, build: BuildConfig) -> contextlib.AbstractContextManager[str | None]:
     if not build.secrets and not build.ssh:
         return contextlib.nullcontext()
     # Imported only when needed, because the import takes long.
     from cli.commands.images import build_session
 
-    return build_session.opened(client, build.secrets, build_session.agents(build.ssh))
+    return build_session.open_session(
+        client, build.secrets, build_session.parse_ssh_agents(build.ssh)
+    )
 
 
 def _follow(objects: Iterator[dict[str, Any]], log: BuildLog) -> str:
@@ -291,9 +301,9 @@ def _follow(objects: Iterator[dict[str, Any]], log: BuildLog) -> str:
             yield item
 
     def show_all(messages: Iterator[dict[str, Any]]) -> None:
-        from cli.commands.images.build import show  # imported here, as it takes long
+        from cli.commands.images.build import show_build_progress  # imported here, as it takes long
 
-        show(messages, quiet=False, built=[])
+        show_build_progress(messages, quiet=False, built=[])
 
     log.follow(output(), show_all)
     for id in built:

@@ -10,14 +10,14 @@ from typing import Any
 
 import click
 
-from cli.commands.containers.container_files import place
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.client.exec_stream import ExecStream
+from cli.commands.containers.container_files import parse_container_path
 from cli.commands.services import service_exec
 from cli.commands.stacks.stack_exec import resolve_service
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
-from cli.daemon.exec_stream import ExecStream
-from cli.output.command import pass_client
-from cli.output.progress.download import CHUNK, copy_progress, save_archive
+from cli.output.command_helpers import pass_client
+from cli.waiting.download import CHUNK, copy_progress, save_archive
 from common.reasons import Reason
 
 
@@ -38,7 +38,7 @@ def cp(client: Client, stack: str, source: str, target: str) -> None:
     """
     if not source or not target:
         raise click.UsageError("a path is empty; for the current directory, write .")
-    match place(source), place(target):
+    match parse_container_path(source), parse_container_path(target):
         case (service, path), None:
             ref = resolve_service(client, stack, service)
             id = create_transfer(client, ref, "copy-from", path=path)
@@ -54,7 +54,7 @@ def cp(client: Client, stack: str, source: str, target: str) -> None:
 
 def create_transfer(client: Client, ref: str, kind: str, **query: object) -> str:
     """Return the id of a new transfer with SERVICE[.SLOT|.NODE]. Raises CliError."""
-    service, task = service_exec.target(ref)
+    service, task = service_exec.parse_task_ref(ref)
     try:
         return str(client.call("POST", f"/services/{service}/{kind}", query=task | query)["Id"])
     except ApiError as error:
@@ -94,7 +94,7 @@ def _upload(client: Client, source: str, ref: str, path: str) -> None:
         else:
             while data := sys.stdin.buffer.read(CHUNK):
                 stream.write(count(data))
-        stream.finish()
+        stream.wait_for_exit()
 
 
 def _pack(source: str, name: str, write: Callable[[bytes], None]) -> None:

@@ -10,24 +10,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError, HttpError
-from cli.flags.option_groups import combined
+from cli.client.client import Client
+from cli.client.errors import CliError, HttpError
+from cli.flags.option_groups import combine_options
 from cli.flags.types import DURATION
 from cli.output import format as fmt
-from cli.output.command import Output, pass_client
-from cli.output.progress import deployment as output
-from cli.output.progress.certificates import after_deployment, warn_of_troubles
-from cli.output.progress.deployment import show_parts
-from cli.output.progress.routes import answers, show_routes
-from cli.output.progress.service_progress import check
-from cli.output.progress.stack_progress import wait_deployed
-from cli.output.safe_terminal import say
-from cli.output.views.homes import show_homes
-from cli.output.views.plan import show_plan
+from cli.output.command_helpers import OutputFormat, pass_client
+from cli.output.safe_terminal import print_wrapped
+from cli.output.views.dry_run_plan import show_plan
+from cli.output.views.volume_homes import show_volume_homes
+from cli.waiting import deployment as output
+from cli.waiting.certificates import report_certificates, warn_of_https_errors
+from cli.waiting.deployment import show_object_changes
+from cli.waiting.routes import fetch_route_statuses, show_routes
+from cli.waiting.service_progress import raise_unless_ready
+from cli.waiting.stack_progress import wait_deployed
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Deployment, History, Part, Started
+    from cli.client.api_types import (
+        Deployment,
+        DeploymentHistory,
+        DeploymentStarted,
+        StackObjectChange,
+    )
 
 TIMEOUT_NS = 600 * fmt.SECOND_NS
 NOT_STORED = (
@@ -38,7 +43,7 @@ _GIT_S = 5.0
 _DATA = "Data is not rolled back: volumes stay as they are, and no one-time service runs."
 
 
-class Waiting(NamedTuple):
+class WaitOptions(NamedTuple):
     """The options of `waiting_options`."""
 
     detach: bool
@@ -53,7 +58,7 @@ class Waiting(NamedTuple):
 
 
 # The options that say how to wait for a deployment, and what to print.
-waiting_options = combined(
+waiting_options = combine_options(
     click.option(
         "-d",
         "--detach",
@@ -77,7 +82,7 @@ waiting_options = combined(
 )
 
 
-def git_message(directory: Path) -> str:
+def git_commit_summary(directory: Path) -> str:
     """Return the commit and subject of the git repository around `directory`, or ""."""
     last = _git(directory, "log", "-1", "--no-show-signature", "--format=%h %s")
     if not last or (status := _git(directory, "status", "--porcelain", ".")) is None:
@@ -86,7 +91,7 @@ def git_message(directory: Path) -> str:
     return f"{commit}{' (modified)' if status else ''} {subject}"
 
 
-def git_author(directory: Path) -> str:
+def git_user_name(directory: Path) -> str:
     """Return the user's name in git, or ""."""
     return _git(directory, "config", "user.name") or ""
 
@@ -103,12 +108,14 @@ def _git(directory: Path, *words: str) -> str | None:
     return None
 
 
-def takes_inputs(history: History | None) -> bool:
+def supports_stored_env(history: DeploymentHistory | None) -> bool:
     """Whether all managers know variables and authors, which came with the files of projects."""
     return history is not None and history.get("TakesProjectFiles", False)
 
 
-def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
+def follow_deployment(
+    client: Client, stack: str, started: DeploymentStarted, how: WaitOptions
+) -> None:
     """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds."""
     deployment, parts = started["Deployment"], started["Parts"]
     fmt.show_warnings(started)
@@ -116,7 +123,7 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
         same = "Nothing differs"
         if deployment["State"] == "running":
             same += f" in the specs; deployment {deployment['Number']} completes their rollout"
-        show_parts(parts, same, verbose=how.verbose)
+        show_object_changes(parts, same, verbose=how.verbose)
     error: CliError | None = None
     try:
         if not how.detach:
@@ -126,17 +133,18 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
             said = started.get("Warnings") or ()
             news = [text for text in deployment.get("Warnings") or () if text not in said]
             fmt.show_warnings({"Warnings": news})
-            if output.outcome(deployment) != "succeeded":
+            if output.deployment_outcome(deployment) != "succeeded":
                 raise _failure(client, stack, deployment, how)
             if started["Deployment"]["State"] != "running":
                 # The cluster tried the routes when that deployment ended, maybe long ago.
                 _check_routed(client, stack, how.timeout / fmt.SECOND_NS)
-        elif output.outcome(deployment) not in ("running", "succeeded"):  # the request was repeated
-            raise output.failure(client, stack, deployment)
+        elif output.deployment_outcome(deployment) not in ("running", "succeeded"):
+            # The request was repeated.
+            raise output.deployment_error(client, stack, deployment)
         if not how.is_quiet:
             _show_end(client, stack, deployment, parts, verbose=how.verbose)
         elif not how.detach:
-            warn_of_troubles(client, stack)
+            warn_of_https_errors(client, stack)
     except CliError as caught:
         error = caught
     if how.as_json:
@@ -149,35 +157,42 @@ def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
 
 def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
     if ids := sorted({route["ServiceID"] for route in client.get("/shoal/routes", stack=stack)}):
-        check(client, wait_deployed(client, ids, timeout_s=timeout_s, quiet=True, rollback=True))
+        raise_unless_ready(
+            client, wait_deployed(client, ids, timeout_s=timeout_s, quiet=True, rollback=True)
+        )
 
 
-def _wait(client: Client, stack: str, deployment: Deployment, how: Waiting) -> Deployment:
+def _wait(client: Client, stack: str, deployment: Deployment, how: WaitOptions) -> Deployment:
     timeout_s = how.timeout / fmt.SECOND_NS
-    return output.wait_ended(
+    return output.wait_for_deployment(
         client, stack, deployment, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
     )
 
 
-def _failure(client: Client, stack: str, deployment: Deployment, how: Waiting) -> CliError:
+def _failure(client: Client, stack: str, deployment: Deployment, how: WaitOptions) -> CliError:
     """Return the error of a deployment, after the end of the rollback that it has started."""
-    error = output.failure(client, stack, deployment)
+    error = output.deployment_error(client, stack, deployment)
     if not deployment["RolledBackBy"]:
         return error
     try:
-        back = output.read(client, stack, deployment["RolledBackBy"])
+        back = output.fetch_deployment(client, stack, deployment["RolledBackBy"])
         if not how.is_quiet:
             click.echo(f"Deployment {deployment['Number']} has failed; rolling back")
         back = _wait(client, stack, back, how)
-        if output.outcome(back) != "succeeded":
-            raise output.failure(client, stack, back)
+        if output.deployment_outcome(back) != "succeeded":
+            raise output.deployment_error(client, stack, back)
     except CliError as second:
         return CliError(f"{error}\nIts rollback has not succeeded: {second}")
     return CliError(f"{error}\nThe stack runs deployment {back['RollbackTo']} again. {_DATA}")
 
 
 def _show_end(
-    client: Client, stack: str, deployment: Deployment, parts: list[Part], *, verbose: bool
+    client: Client,
+    stack: str,
+    deployment: Deployment,
+    parts: list[StackObjectChange],
+    *,
+    verbose: bool,
 ) -> None:
     """Say where the stack's volumes and routes are. That cannot change the outcome."""
     if deployment["State"] == "running":
@@ -186,9 +201,9 @@ def _show_end(
     names = [one["Name"] for one in deployment["Services"]]
     news = [p["Name"] for p in parts if p["Action"] == "create" or "Mounts" in p.get("Changed", ())]
     try:
-        show_homes(client, names, news=names if verbose else news)
-        if routes := answers(client, stack):
-            show_routes(routes, after_deployment(client, stack, names))
+        show_volume_homes(client, names, news=names if verbose else news)
+        if routes := fetch_route_statuses(client, stack):
+            show_routes(routes, report_certificates(client, stack, names))
     except (CliError, OSError, HttpError) as error:
         click.echo(f"WARNING: the routes and volumes cannot be shown: {error}", err=True)
     back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
@@ -199,7 +214,7 @@ def _show_end(
 @click.option(
     "--format",
     "style",
-    type=Output("table"),
+    type=OutputFormat("table"),
     default="table",
     metavar="table|json|TEMPLATE",
     help="Print a table, one JSON object for each deployment, or a Go template (default: table).",
@@ -216,31 +231,33 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
     found = _history(client, name)
     if number is not None:
         one = client.get(f"/shoal/stacks/{name}/deployments/{number}")
-        _show_one(one) if style == "table" else fmt.show_one(one, style)
+        _show_one(one) if style == "table" else fmt.show_object(one, style)
         return
     if not found["Deployments"]:
         client.get(f"/shoal/stacks/{name}")
     rows = [
         (
             one["Number"],
-            f"{fmt.ago(one['CreatedAt'])} ago",
+            f"{fmt.time_since(one['CreatedAt'])} ago",
             _by(one),
-            output.outcome(one),
+            output.deployment_outcome(one),
             _changed(name, one),
             _message(one),
         )
         for one in found["Deployments"]
     ]
     headings = ("NUMBER", "CREATED", "BY", "STATE", "CHANGED", "MESSAGE")
-    fmt.show(headings, rows, found["Deployments"], quiet=False, output=style, below=("MESSAGE",))
+    fmt.show_list(
+        headings, rows, found["Deployments"], quiet=False, output=style, below=("MESSAGE",)
+    )
     if found["Changes"] and style == "table":
-        click.echo(f"\nChanged since deployment {output.last_number(found)}:")
-        show_parts(found["Changes"], verbose=False)
+        click.echo(f"\nChanged since deployment {output.last_deployment_number(found)}:")
+        show_object_changes(found["Changes"], verbose=False)
 
 
-def _history(client: Client, stack: str) -> History:
-    client.check_shoal()
-    found = output.history_of(client, stack)
+def _history(client: Client, stack: str) -> DeploymentHistory:
+    client.require_shoal_daemon()
+    found = output.fetch_history(client, stack)
     if found is None or not found["Enabled"]:
         client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
         raise CliError(NOT_STORED)
@@ -248,7 +265,7 @@ def _history(client: Client, stack: str) -> History:
 
 
 def _changed(stack: str, deployment: Deployment) -> str:
-    def name(part: Part) -> str:
+    def name(part: StackObjectChange) -> str:
         kind, own = part["Kind"], part["Name"].removeprefix(f"{stack}_")
         return part.get("Title") or {"service": own, "variables": kind}.get(kind, f"{kind} {own}")
 
@@ -269,17 +286,17 @@ def _message(deployment: Deployment) -> str:
 def _show_one(deployment: Deployment) -> None:
     by = f" by {_by(deployment)}" if deployment["By"] else ""
     lines = [
-        f"Deployment {deployment['Number']}, {fmt.ago(deployment['CreatedAt'])} ago{by}",
+        f"Deployment {deployment['Number']}, {fmt.time_since(deployment['CreatedAt'])} ago{by}",
         _message(deployment),
-        ": ".join(filter(None, (output.outcome(deployment), deployment["Error"]))),
+        ": ".join(filter(None, (output.deployment_outcome(deployment), deployment["Error"]))),
     ]
     if task := deployment["FailedTask"]:
         lines.append(f"For its log, run: shoal service logs {task}")
     for line in filter(None, lines):
-        say(line)
-    show_parts(deployment["Parts"], verbose=False)
+        print_wrapped(line)
+    show_object_changes(deployment["Parts"], verbose=False)
     for one in deployment["Services"]:
-        say(f"{one['Name']}: {one['Status']}")
+        print_wrapped(f"{one['Name']}: {one['Status']}")
 
 
 @click.command()
@@ -302,18 +319,18 @@ def rollback(
     Restores its specs, secrets and configs. Builds nothing, and runs no one-time service, such as a
     migration. Data is not rolled back.
     """
-    waiting, path = Waiting(**how), f"/shoal/stacks/{name}/rollback"
+    waiting, path = WaitOptions(**how), f"/shoal/stacks/{name}/rollback"
     request = {"To": to or 0, "Message": message}
-    request["After"] = output.last_number(earlier := _history(client, name))
-    if takes_inputs(earlier):
-        request["Author"] = git_author(Path())
+    request["After"] = output.last_deployment_number(earlier := _history(client, name))
+    if supports_stored_env(earlier):
+        request["Author"] = git_user_name(Path())
     if not dry_run:
-        follow(client, name, output.start(client, path, request), waiting)
+        follow_deployment(client, name, output.start_deployment(client, path, request), waiting)
     elif waiting.as_json:
         click.echo(json.dumps(client.post(path, request, dryRun=True)))
     else:
         found = client.post(path, request, dryRun=True)
-        show_parts(found["Parts"], "Nothing differs", verbose=waiting.verbose)
+        show_object_changes(found["Parts"], "Nothing differs", verbose=waiting.verbose)
         fmt.show_warnings(found)
         show_plan(found["Plan"], "table")
     if not waiting.is_quiet:

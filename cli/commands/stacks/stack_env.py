@@ -9,26 +9,31 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from cli.client.client import Client
+from cli.client.deployed_stack import fetch_deployed_stack
+from cli.client.errors import CliError
 from cli.commands.stacks import preflight
-from cli.commands.stacks.stack_deployments import Waiting, follow, git_author, waiting_options
-from cli.console.stack_files import load, spec_of
-from cli.daemon.client import Client
-from cli.daemon.deployed_stack import read_deployed
-from cli.daemon.errors import CliError
-from cli.flags.option_groups import combined
-from cli.flags.resolve_image import keep_image, pin_all, resolve_option
+from cli.commands.stacks.stack_deployments import (
+    WaitOptions,
+    follow_deployment,
+    git_user_name,
+    waiting_options,
+)
+from cli.console.compose_deploy import compose_to_spec, load_compose_source
+from cli.flags.option_groups import combine_options
+from cli.flags.resolve_image import pin_stack_images, resolve_option, reuse_deployed_image
 from cli.output import format as fmt
-from cli.output.command import Output, pass_client
-from cli.output.progress.deployment import history_of, last_number, start
-from common.compose.builds import unbuilt
-from common.compose.containers import Spec
-from common.compose.env_store import values_of
-from common.compose.inputs import service_files, used_names
-from common.compose.translations import Deployed, container_of
-from common.compose.variables import names_in
+from cli.output.command_helpers import OutputFormat, pass_client
+from cli.waiting.deployment import fetch_history, last_deployment_number, start_deployment
+from common.compose.builds import placeholder_image
+from common.compose.compose_only_keys import DeployedStack, container_spec
+from common.compose.container_spec import Spec
+from common.compose.env_store import stored_env_values
+from common.compose.interpolation import variable_names
+from common.compose.variable_usage import referenced_variables, service_env_files
 from common.errors import Invalid
 from common.model.extension_labels import SOURCES
-from common.model.stack_inputs import PROJECT, EnvFile, StackInputs, Variable
+from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
 
 VALUE_BYTES_MAX = 120 << 10  # Linux starts no process with a variable of 128 KiB
 _NAME = re.compile(r"[\w.\-\[\]]{1,256}")
@@ -39,7 +44,7 @@ _stack_argument = click.argument("stack", metavar="STACK")
 _file_option = click.option(
     "--file", metavar="FILE", help="Only in this env_file of the services, as `env ls` names it."
 )
-_deploy_options = combined(
+_deploy_options = combine_options(
     _file_option,
     click.option("-m", "--message", metavar="TEXT", help="Say why, for the history."),
     click.option(
@@ -62,7 +67,7 @@ def env() -> None:
 @click.option(
     "--format",
     "style",
-    type=Output("table"),
+    type=OutputFormat("table"),
     default="table",
     metavar="table|json|TEMPLATE",
     help="Print a table, one JSON object for each variable, or a Go template (default: table).",
@@ -80,7 +85,7 @@ def list_variables(client: Client, quiet: bool, style: str, stack: str) -> None:
             item["SetBy"] = "env set" if one.is_pinned else item["SetBy"]
     items = [found[name] for name in sorted(found)]
     rows = [(one["Name"], one["SetBy"], ", ".join(one["Files"])) for one in items]
-    fmt.show(("NAME", "SET BY", "FILES"), rows, items, quiet=quiet, output=style)
+    fmt.show_list(("NAME", "SET BY", "FILES"), rows, items, quiet=quiet, output=style)
 
 
 @env.command("get")
@@ -92,7 +97,7 @@ def get_variable(client: Client, file: str | None, stack: str, name: str) -> Non
     """Print the value of a variable."""
     inputs = _read(client, stack)[1]
     try:
-        found = {key: one[name] for key, one in values_of(inputs).items() if name in one}
+        found = {key: one[name] for key, one in stored_env_values(inputs).items() if name in one}
     except Invalid as error:
         raise CliError(str(error)) from error
     if file is not None:
@@ -152,8 +157,8 @@ def _read_value(name: str) -> bytes:
     return data
 
 
-def _read(client: Client, stack: str) -> tuple[Deployed, StackInputs]:
-    deployed = read_deployed(client, stack)
+def _read(client: Client, stack: str) -> tuple[DeployedStack, StackInputs]:
+    deployed = fetch_deployed_stack(client, stack)
     if deployed.inputs is None:
         client.get(f"/shoal/stacks/{stack}")
         raise _needs_checkout(stack, "has not stored its variables yet")
@@ -183,7 +188,7 @@ def _deploy(
     resolve_image: str,
     **how: Any,
 ) -> None:
-    waiting, history = Waiting(**how), history_of(client, stack)
+    waiting, history = WaitOptions(**how), fetch_history(client, stack)
     deployed, old = _read(client, stack)
     if history is None or old.template is None:
         raise _needs_checkout(stack, "was last deployed by an older or another client")
@@ -192,7 +197,9 @@ def _deploy(
     except Invalid as error:
         raise CliError(str(error)) from error
     if deployed.pending:
-        warnings.append(f"deployment {last_number(history)} has not succeeded; this repeats it")
+        warnings.append(
+            f"deployment {last_deployment_number(history)} has not succeeded; this repeats it"
+        )
     fmt.show_warnings({"Warnings": warnings})
     preflight.check(client, spec, prune=False, may_wait=waiting.detach)
     verb = "unset" if None in changes.values() else "set"
@@ -200,18 +207,23 @@ def _deploy(
         "Stack": spec,
         "Prune": False,
         "Message": f"{verb} {', '.join(changes)}" if message is None else message,
-        "Author": git_author(Path()),
-        "After": last_number(history),
+        "Author": git_user_name(Path()),
+        "After": last_deployment_number(history),
         "RollbackOnFailure": rollback_on_failure,
         "Notes": [note for last in history["Deployments"][:1] for note in last["Notes"]],
     }
-    follow(client, stack, start(client, f"/shoal/stacks/{stack}/deployments", request), waiting)
+    follow_deployment(
+        client,
+        stack,
+        start_deployment(client, f"/shoal/stacks/{stack}/deployments", request),
+        waiting,
+    )
 
 
 def _changed_stack(
     client: Client,
     stack: str,
-    deployed: Deployed,
+    deployed: DeployedStack,
     old: StackInputs,
     changes: Changes,
     file: str | None,
@@ -219,9 +231,11 @@ def _changed_stack(
 ) -> tuple[Spec, list[str]]:
     """Return the last deployment with `changes`, and warnings. Raises CliError and Invalid."""
     template, new, warnings = old.template or deployed.source, old, []
-    before = load(stack, template, old)
-    files, used = service_files(before), used_names(before) | old.fixed.keys()
-    used |= {n for one in old.files for line in one.variables for n in names_in(line.text or "")}
+    before = load_compose_source(stack, template, old)
+    files, used = service_env_files(before), referenced_variables(before) | old.fixed.keys()
+    used |= {
+        n for one in old.files for line in one.variables for n in variable_names(line.text or "")
+    }
     if file is not None and file not in files:
         raise CliError(f"--file {file}: the services' env files are: {', '.join(files) or 'none'}")
     for name, value in changes.items():
@@ -237,7 +251,7 @@ def _changed_stack(
                 if not files:
                     warnings.append(f"no service uses {name} yet; add it under environment:")
         new = _pin(new, name, value, {file} if file else paths | {PROJECT})
-    after = load(stack, template, new)
+    after = load_compose_source(stack, template, new)
     warnings += [
         f"{name} is part of {key}, which changes only with the next `shoal stack deploy`"
         for name, key in old.fixed.items()
@@ -246,23 +260,23 @@ def _changed_stack(
     specs = {**deployed.services, **deployed.pending}
     built = {name for name, one in specs.items() if SOURCES in one["Labels"]}
     present: dict[str, list[str]] = {name: [] for name in specs}
-    spec, _ = spec_of(
+    spec, _ = compose_to_spec(
         stack, template, template, present, built, running=deployed, client=client, inputs=new
     )
     renamed = []
     for one in spec["Services"]:
-        name, image = one["Name"], container_of(one)["Image"]
+        name, image = one["Name"], container_spec(one)["Image"]
         written = before.tree["services"][name.removeprefix(f"{stack}_")].get("image")
-        if name in specs and image in (written, unbuilt(name)):
-            keep_image(one, specs[name])
+        if name in specs and image in (written, placeholder_image(name)):
+            reuse_deployed_image(one, specs[name])
         else:
             renamed.append(one)
-    pin_all(client, renamed, stack, resolve_image)
+    pin_stack_images(client, renamed, stack, resolve_image)
     return spec, warnings
 
 
 def _pin(inputs: StackInputs, name: str, value: str | None, paths: Collection[str]) -> StackInputs:
-    pin = Variable(name=name, text=value and value.replace("$", "$$"), is_pinned=True)
+    pin = EnvVariable(name=name, text=value and value.replace("$", "$$"), is_pinned=True)
     files = {file.path: file.variables for file in inputs.files}
     for path in paths:  # first, because other lines may refer to it
         files[path] = (pin, *(one for one in files.get(path, ()) if one.name != name))

@@ -5,19 +5,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.commands.services.service_exec import exec_in_service
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
 from cli.flags.exec_options import process_options
 from cli.output import format as fmt
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 from common.model.extension_labels import STACK
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Service
+    from cli.client.api_types import Service
 
 
-def services_of(client: Client, stack: str) -> dict[str, "Service"]:
+def fetch_stack_services(client: Client, stack: str) -> dict[str, "Service"]:
     """Return a stack's services by their names in the compose file. Raises CliError."""
     found = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
     if not found:
@@ -29,13 +29,13 @@ def _find(services: dict[str, "Service"], stack: str, name: str) -> "Service":
     for key in (name.replace(".", "-"), name.removeprefix(f"{stack}_")):
         if key in services:
             return services[key]
-    known = fmt.listed(sorted(services), 30) or "none"
+    known = fmt.truncated_list(sorted(services), 30) or "none"
     raise CliError(f"stack {stack} has no service {name}; it has {known}")
 
 
 def resolve_service(client: Client, stack: str, ref: str) -> str:
     """Return a stack's SERVICE[.SLOT|.NODE] as `service exec` takes it. Raises CliError."""
-    services, name = services_of(client, stack), ref
+    services, name = fetch_stack_services(client, stack), ref
     while "." in name and name.replace(".", "-") not in services:
         name = name.rpartition(".")[0]
     return f"{_find(services, stack, name)['Spec']['Name']}{ref.removeprefix(name)}"
@@ -82,10 +82,10 @@ def restart(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[
     This is a rolling update without a change. Files outside volumes are not kept. Jobs and
     one-time services, such as migrations, do not run again (default: all other services).
     """
-    from cli.output.progress.service_progress import check
-    from cli.output.progress.stack_progress import wait_deployed
+    from cli.waiting.service_progress import raise_unless_ready
+    from cli.waiting.stack_progress import wait_deployed
 
-    services = services_of(client, stack)
+    services = fetch_stack_services(client, stack)
     named = [_find(services, stack, name) for name in names]
     for job in filter(_is_job, named):
         name = job["Spec"]["Name"]
@@ -104,7 +104,7 @@ def restart(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[
             if not is_dry:
                 fmt.show_warnings(answer)
     if not detach:
-        check(client, wait_deployed(client, list(ids), timeout_s=0, quiet=quiet))
+        raise_unless_ready(client, wait_deployed(client, list(ids), timeout_s=0, quiet=quiet))
 
 
 def _is_job(service: "Service") -> bool:

@@ -10,13 +10,13 @@ from functools import partial
 
 import click
 
+from cli.client.client import Client
+from cli.client.connection import PIECE
+from cli.client.errors import CliError, HttpError
+from cli.client.exec_stream import ExecStream
 from cli.commands.stacks.stack_cp import create_transfer
 from cli.commands.stacks.stack_exec import resolve_service
-from cli.daemon.client import Client
-from cli.daemon.connection import PIECE
-from cli.daemon.errors import CliError, HttpError
-from cli.daemon.exec_stream import ExecStream
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 
 # Further connections wait. A node serves 64 commands and transfers, and backups need some, too.
 CONNECTIONS_MAX = 32

@@ -7,29 +7,29 @@ from typing import Any
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.commands.volumes import volume_copies
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
 from cli.output import format as fmt
-from cli.output.progress.deployment import show_parts
-from cli.output.progress.drain import GONE, POLL_S
-from cli.output.progress.live_line import LiveLine
-from cli.output.progress.manager_wait import ManagerWait
-from cli.output.views.local_volumes import stored_copies
+from cli.output.views.local_volumes import fetch_known_copies
+from cli.waiting.deployment import show_object_changes
+from cli.waiting.drain import GONE, POLL_S
+from cli.waiting.manager_retry import ManagerRetry
+from cli.waiting.status_line import StatusLine
 from common.model.extension_labels import STACK
 
 Copies = list[dict[str, Any]]
 
 
-def without_volumes(client: Client, stack: str) -> None:
+def remove_keeping_volumes(client: Client, stack: str) -> None:
     """Remove the stack, and name the volumes that stay. Raises ApiError."""
     copies: Copies = []
     with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
-        copies = stored_copies(client, stack=stack) or []
+        copies = fetch_known_copies(client, stack=stack) or []
     own = [copy for copy in copies if copy["Stack"] == stack]
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
     try:
-        show_parts(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
     except ApiError as error:
         if error.status == HTTPStatus.NOT_FOUND and own:
             text = f"stack {stack} not found, but its volumes: {_places(own)}. {remedy}"
@@ -40,15 +40,15 @@ def without_volumes(client: Client, stack: str) -> None:
     _note_others(copies, stack)
 
 
-def with_volumes(client: Client, stack: str) -> None:
+def remove_with_volumes(client: Client, stack: str) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
     # First, so that nothing is removed if the managers' release allows only a part.
-    if (before := stored_copies(client, stack=stack)) is None:
+    if (before := fetch_known_copies(client, stack=stack)) is None:
         raise ApiError(HTTPStatus.CONFLICT, volume_copies.TOO_OLD)
     try:
-        show_parts(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
     except ApiError as error:
-        is_begun = before or _tasks_left(client, stack)
+        is_begun = before or _remaining_tasks(client, stack)
         if error.status != HTTPStatus.NOT_FOUND or not is_begun:
             raise
     _wait_ended(client, stack)
@@ -57,11 +57,13 @@ def with_volumes(client: Client, stack: str) -> None:
     for name in dict.fromkeys(copy["Volume"] for copy in copies if copy["Stack"] == stack):
         its = [copy for copy in copies if copy["Volume"] == name and copy["Stack"] == stack]
         if users := sorted({service for copy in its for service in copy["Services"]}):
-            click.echo(f"Note: volume {name} stays, as {fmt.listed(users)} uses it", err=True)
+            click.echo(
+                f"Note: volume {name} stays, as {fmt.truncated_list(users)} uses it", err=True
+            )
             continue
         try:
             volume_copies.remove(client, name, stack=stack, force=True)
-            click.echo(fmt.printable(f"- remove volume {_places(its)}"))
+            click.echo(fmt.replace_control_chars(f"- remove volume {_places(its)}"))
         except ApiError as error:
             errors.append(str(error))
             may_pass |= error.status != HTTPStatus.FORBIDDEN
@@ -86,26 +88,28 @@ def _places(copies: Copies) -> str:
     nodes: dict[str, list[str]] = {}
     for copy in copies:
         nodes.setdefault(copy["Name"], []).append(copy["Node"])
-    return fmt.listed([f"{name} ({fmt.listed(on)})" for name, on in nodes.items()], 20)
+    return fmt.truncated_list(
+        [f"{name} ({fmt.truncated_list(on)})" for name, on in nodes.items()], 20
+    )
 
 
 def _wait_ended(client: Client, stack: str) -> None:
-    show, managers, has_waited = LiveLine(), ManagerWait(), False
+    show, managers, has_waited = StatusLine(), ManagerRetry(), False
     while True:
         try:
-            if not (left := _tasks_left(client, stack)):
+            if not (left := _remaining_tasks(client, stack)):
                 break
-            managers.answered()
+            managers.record_success()
             has_waited = True
-            show.line(f"waiting for {fmt.counted(left, 'task')} to end")
+            show.update(f"waiting for {fmt.pluralize(left, 'task')} to end")
         except ApiError as error:
-            managers.check(error)
+            managers.raise_unless_retryable(error)
         time.sleep(POLL_S)
     if has_waited:
         show.end("all tasks have ended")
 
 
-def _tasks_left(client: Client, stack: str) -> int:
+def _remaining_tasks(client: Client, stack: str) -> int:
     """Return how many tasks of the stack are still stopping, on nodes that can report their end."""
     labelled = {"label": [f"{STACK}={stack}"]}
     tasks = client.get("/tasks", filters=labelled)

@@ -10,11 +10,11 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
-from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.terminal import forward_resizes, raw_terminal, relay_terminal
 from cli.flags import types
-from cli.output.command import pass_client
+from cli.output.command_helpers import pass_client
 from common.reasons import Reason
 
 _LOST = (
@@ -77,7 +77,7 @@ def run_in_stack(
         "Service": service,
         "Cmd": list(command),
         "Entrypoint": _words(entrypoint),
-        "Env": types.environment(env, (), dict(os.environ)),
+        "Env": types.parse_environment(env, (), dict(os.environ)),
         "User": user,
         "WorkingDir": workdir,
         "Tty": tty,
@@ -109,7 +109,7 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
     """Connect the terminal to the command, and return how it has ended. Raises CliError."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {})
     if tty:
-        follow_size(client, f"/shoal/exec/{id}/resize")
+        forward_resizes(client, f"/shoal/exec/{id}/resize")
     with contextlib.closing(raw), raw_terminal(tty):
         try:
             relay_terminal(raw, started, stdin=True, is_tty=False)

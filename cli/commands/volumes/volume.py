@@ -4,23 +4,23 @@ from typing import Any
 
 import click
 
+from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.commands.host.prune import volumes as prune
 from cli.commands.volumes import volume_copies, volume_moves
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError
 from cli.flags import cluster_volume, types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output import format as fmt
-from cli.output.command import (
-    for_each,
+from cli.output.command_helpers import (
+    for_each_ref,
+    inspect_each,
     list_options,
     output_option,
     pass_client,
     quiet_option,
-    show_each,
     template_option,
 )
-from cli.output.views.backup_lists import age, try_overview
+from cli.output.views.backup_lists import format_age, try_fetch_overview
 
 
 @click.group()
@@ -63,9 +63,9 @@ def create(
     request = {
         "Name": name,
         "Driver": driver,
-        "DriverOpts": types.pairs(opt, "--opt"),
-        "Labels": types.pairs(label, "--label"),
-        "ClusterVolumeSpec": cluster_volume.spec(cluster),
+        "DriverOpts": types.parse_key_values(opt, "--opt"),
+        "Labels": types.parse_key_values(label, "--label"),
+        "ClusterVolumeSpec": cluster_volume.build_spec(cluster),
     }
     click.echo(client.post("/volumes/create", request)["Name"])
 
@@ -121,19 +121,19 @@ def list_volumes(
     if all_nodes:
         if cluster:
             raise click.UsageError("--cluster and --all-nodes cannot be combined; give one of them")
-        volume_copies.show_all(client, types.filters(wanted), quiet=quiet, output=output)
+        volume_copies.show_all(client, types.parse_filters(wanted), quiet=quiet, output=output)
         return
-    answer = client.get("/volumes", filters=types.filters(wanted))
+    answer = client.get("/volumes", filters=types.parse_filters(wanted))
     for warning in answer.get("Warnings") or ():
         click.echo(f"WARNING: {warning}", err=True)
     found: list[dict[str, Any]] = sorted(answer["Volumes"] or [], key=lambda item: item["Name"])
     if cluster:
         found = [item for item in found if "ClusterVolume" in item]
-        rows = [cluster_volume.row(item) for item in found]
-        fmt.show(cluster_volume.HEADINGS, rows, found, quiet=quiet, output=output)
+        rows = [cluster_volume.table_row(item) for item in found]
+        fmt.show_list(cluster_volume.HEADINGS, rows, found, quiet=quiet, output=output)
         return
     rows = [(item["Name"], item["Driver"], item["Mountpoint"]) for item in found]
-    fmt.show(("NAME", "DRIVER", "MOUNTPOINT"), rows, found, quiet=quiet, output=output)
+    fmt.show_list(("NAME", "DRIVER", "MOUNTPOINT"), rows, found, quiet=quiet, output=output)
 
 
 @volume.command()
@@ -142,7 +142,7 @@ def list_volumes(
 @pass_client
 def inspect(client: Client, output: str, volumes: tuple[str, ...]) -> None:
     """Show all details of volumes."""
-    show_each(volumes, lambda name: client.get(f"/volumes/{name}"), output)
+    inspect_each(volumes, lambda name: client.get(f"/volumes/{name}"), output)
 
 
 @volume.command("rm")
@@ -174,9 +174,11 @@ def remove(
     if node == "":
         raise click.UsageError("--node is empty; give the name or id of a node")
     if node is None and not all_nodes:
-        for_each(volumes, lambda name: volume_copies.remove_here(client, name, force=force))
+        for_each_ref(volumes, lambda name: volume_copies.remove_local(client, name, force=force))
     else:
-        for_each(volumes, lambda name: volume_copies.remove(client, name, node=node, force=force))
+        for_each_ref(
+            volumes, lambda name: volume_copies.remove(client, name, node=node, force=force)
+        )
 
 
 @volume.command()
@@ -202,14 +204,14 @@ def homes(client: Client, quiet: bool, output: str) -> None:
         for home in found
     ]
     headings: tuple[str, ...] = ("VOLUME", "SERVICE", "HOME", "POLICY", "OTHER COPIES")
-    if output == "table" and not quiet and (backups := try_overview(client)).get("Address"):
+    if output == "table" and not quiet and (backups := try_fetch_overview(client)).get("Address"):
         made = {
-            one["Name"]: age(one.get("Status", {}).get("MadeAt"))
+            one["Name"]: format_age(one.get("Status", {}).get("MadeAt"))
             for one in backups.get("Covered", ())
         }
         rows = [(*row, made.get(row[0], "-")) for row in rows]
         headings += ("LAST BACKUP",)
-    fmt.show(headings, rows, found, quiet=quiet, output=output)
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output)
 
 
 _which_home = click.option(
@@ -232,7 +234,9 @@ def forget(client: Client, source: str, names: tuple[str, ...]) -> None:
     node returns, it still has the files, but does not get the services back.
     """
     query: dict[str, object] = {"from": source}
-    for_each(names, lambda name: client.call("DELETE", f"/shoal/volumes/{name}/home", query=query))
+    for_each_ref(
+        names, lambda name: client.call("DELETE", f"/shoal/volumes/{name}/home", query=query)
+    )
 
 
 volume.add_command(prune)

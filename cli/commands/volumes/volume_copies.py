@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.output import format as fmt
-from cli.output.views.local_volumes import is_too_old, stored_copies
+from cli.output.views.local_volumes import fetch_known_copies, is_unknown_endpoint
 
 TOO_OLD = "the volumes of other nodes are out of reach: install release 0.4.0 on all managers first"
 _LIST = "shoal volume ls --all-nodes"
@@ -22,18 +22,18 @@ def show_all(client: Client, filters: object, *, quiet: bool, output: str) -> No
     try:
         answer = client.get("/shoal/volumes", filters=filters, size=not only_names)
     except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_too_old(error) else error) from None
+        raise (ApiError(error.status, TOO_OLD) if is_unknown_endpoint(error) else error) from None
     fmt.show_warnings(answer)
     found = answer["Volumes"]
     if only_names:
         found = list({copy["Name"]: copy for copy in found}.values())
     rows = [_row(copy) for copy in found]
-    fmt.show(_HEADINGS, rows, found, quiet=quiet, output=output, below=("USED BY", "CHANGED"))
+    fmt.show_list(_HEADINGS, rows, found, quiet=quiet, output=output, below=("USED BY", "CHANGED"))
 
 
 def _row(copy: dict[str, Any]) -> tuple[str, ...]:
-    size = ("" if copy["IsMeasured"] else "~") + fmt.size(copy["Size"])
-    changed = fmt.ago(copy["ChangedAt"] or "")
+    size = ("" if copy["IsMeasured"] else "~") + fmt.human_size(copy["Size"])
+    changed = fmt.time_since(copy["ChangedAt"] or "")
     users = (
         *copy["Services"],
         *(f"container {name}" for name in copy["Containers"]),
@@ -62,19 +62,19 @@ def remove(
     query: dict[str, object] = {key: value for key, value in given.items() if value}
     errors, is_done = [], False
     try:
-        for step in client.objects("DELETE", f"/shoal/volumes/{name}", query=query):
+        for step in client.stream_json("DELETE", f"/shoal/volumes/{name}", query=query):
             is_done = step.get("IsDone", False)
             if "Warning" in step:
                 click.echo(f"Warning: {step['Warning']}", err=True)
             errors += [step["Error"]] if "Error" in step else []
     except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_too_old(error) else error) from None
+        raise (ApiError(error.status, TOO_OLD) if is_unknown_endpoint(error) else error) from None
     if errors or not is_done:
         text = "; ".join(errors) or f"the removal of volume {name} was interrupted"
         raise ApiError(HTTPStatus.CONFLICT, f"{text}; repeat the command to finish")
 
 
-def remove_here(client: Client, name: str, *, force: bool) -> None:
+def remove_local(client: Client, name: str, *, force: bool) -> None:
     """Remove a volume of this node. If only other nodes have it, say what to type."""
     try:
         client.call("DELETE", f"/volumes/{name}", query={"force": force}, patient=True)
@@ -88,8 +88,13 @@ def remove_here(client: Client, name: str, *, force: bool) -> None:
 
 def _elsewhere(client: Client, name: str) -> str:
     with contextlib.suppress(ApiError):  # a worker does not know
-        found = [copy for copy in stored_copies(client, name=name) or () if copy["Name"] == name]
+        found = [
+            copy for copy in fetch_known_copies(client, name=name) or () if copy["Name"] == name
+        ]
         if nodes := [copy["Node"] for copy in found]:
             where = "--all-nodes" if len(nodes) > 1 else f"--node {nodes[0]}"
-            return f"{name} is on {fmt.listed(nodes)}; to remove it: shoal volume rm {where} {name}"
+            return (
+                f"{name} is on {fmt.truncated_list(nodes)}; to remove it: shoal volume rm "
+                f"{where} {name}"
+            )
     return ""

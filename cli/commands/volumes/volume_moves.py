@@ -2,9 +2,9 @@
 
 import click
 
-from cli.daemon.client import Client
-from cli.output.command import pass_client
-from cli.output.progress.volume_move import Follower, change_path
+from cli.client.client import Client
+from cli.output.command_helpers import pass_client
+from cli.waiting.volume_move import OperationWatcher, operation_api_path
 
 detach_option = click.option(
     "-d", "--detach", is_flag=True, help="Return when it has begun; see `shoal volume wait`."
@@ -24,7 +24,7 @@ allow_empty_option = click.option(
 )
 
 
-def not_empty(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+def require_non_empty(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     """Refuse an empty value, as of an unset variable: the daemon would restore another backup."""
     if value is not None and not value.strip():
         raise click.BadParameter("it is empty; give a value, or leave the option out", ctx, param)
@@ -54,14 +54,16 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
     The move goes on if the connection is lost. The same command then follows it again.
     """
     query: dict[str, object] = {"to": node, "from": source}
-    Follower(client, name).start("POST", f"/shoal/volumes/{name}/move", query, detach=detach)
+    OperationWatcher(client, name).start(
+        "POST", f"/shoal/volumes/{name}/move", query, detach=detach
+    )
 
 
 @click.command()
 @click.option(
     "--version",
     default="latest",
-    callback=not_empty,
+    callback=require_non_empty,
     show_default=True,
     help=(
         "Version to restore, such as the id of a snapshot; the restore command gets it "
@@ -89,7 +91,7 @@ def restore(
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
     path = f"/shoal/services/{service}/restore"
-    Follower(client, service).start("POST", path, query, detach=detach)
+    OperationWatcher(client, service).start("POST", path, query, detach=detach)
 
 
 @click.command()
@@ -101,7 +103,7 @@ def wait(client: Client, name: str) -> None:
     NAME is a volume, a service or a stack. The exit code is 0 if it has succeeded. Ctrl-C only
     ends this command.
     """
-    Follower(client, name).wait()
+    OperationWatcher(client, name).wait()
 
 
 @click.command()
@@ -113,7 +115,7 @@ def cancel(client: Client, name: str) -> None:
     NAME is a volume or a service, which starts again with its old files. If the move or restore
     has failed already, `shoal why` stops reporting that.
     """
-    click.echo(client.delete(change_path(name))["Message"])
+    click.echo(client.delete(operation_api_path(name))["Message"])
 
 
 @click.command("set-home")
@@ -148,5 +150,5 @@ def set_home(client: Client, source: str, copies: tuple[str, ...], name: str, no
     method, last = ("POST", "return") if copies else ("PUT", "home")
     query: dict[str, object] = {"node": node, "from": source, "copy": list(copies)}
     path = f"/shoal/volumes/{name}/{last}"
-    if not Follower(client, name).start(method, path, query, detach=False):
+    if not OperationWatcher(client, name).start(method, path, query, detach=False):
         click.echo(name)

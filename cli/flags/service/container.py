@@ -3,16 +3,16 @@
 from typing import Any
 
 from cli.flags import types
-from cli.flags.service.flag import (
+from cli.flags.service.flag_builders import (
     CONTAINER,
-    Group,
-    both,
-    label,
-    listed,
-    only_create,
-    only_update,
-    setting,
-    several,
+    FlagGroup,
+    create_and_update_flag,
+    create_only_flag,
+    field_flag,
+    label_flag,
+    list_flag,
+    repeatable_flag,
+    update_only_flag,
 )
 from cli.flags.types import DURATION
 from common.model import extension_labels
@@ -23,30 +23,36 @@ def _log_driver(name: str) -> dict[str, Any]:
     return {"Name": name}
 
 
-GENERAL = Group(
+GENERAL = FlagGroup(
     "General",
     (
-        only_create("--name", help="Name of the service, also in DNS (default: a random name)."),
-        only_create("--image", "image_flag", help="The image, if it is not given as an argument."),
-        only_create(
+        create_only_flag(
+            "--name", help="Name of the service, also in DNS (default: a random name)."
+        ),
+        create_only_flag(
+            "--image", "image_flag", help="The image, if it is not given as an argument."
+        ),
+        create_only_flag(
             "--command",
             "command_flag",
             help="The command and its arguments, if these are not given as arguments.",
         ),
-        setting("--image", path=(*CONTAINER, "Image"), help="Run this image from now on.")._replace(
-            create=()
-        ),
-        setting(
+        field_flag(
+            "--image", path=(*CONTAINER, "Image"), help="Run this image from now on."
+        )._replace(create=()),
+        field_flag(
             "--args",
             path=(*CONTAINER, "Args"),
             through=list,
             help="Replace the arguments of the command; quote them as in a shell.",
         )._replace(create=()),
-        only_update(
+        update_only_flag(
             "--force", is_flag=True, help="Replace all tasks, even if nothing has changed."
         ),
-        only_update("--rollback", is_flag=True, help="Return to the spec before the last update."),
-        several(
+        update_only_flag(
+            "--rollback", is_flag=True, help="Return to the spec before the last update."
+        ),
+        repeatable_flag(
             "label",
             "NAME=VALUE",
             "NAME",
@@ -54,7 +60,7 @@ GENERAL = Group(
             "Remove a label of the service.",
             short=("-l",),
         ),
-        label(
+        label_flag(
             "--depends-on",
             extension_labels.DEPENDS_ON,
             multiple=True,
@@ -65,10 +71,10 @@ GENERAL = Group(
     ),
 )
 
-PROCESS = Group(
+PROCESS = FlagGroup(
     "Container",
     (
-        several(
+        repeatable_flag(
             "env",
             "NAME=VALUE",
             "NAME",
@@ -76,63 +82,63 @@ PROCESS = Group(
             "Remove an environment variable.",
             short=("-e",),
         ),
-        only_create(
+        create_only_flag(
             "--env-file",
             multiple=True,
             metavar="FILE",
             help="Read environment variables from FILE, one NAME=VALUE on each line.",
         ),
-        setting(
+        field_flag(
             "--entrypoint",
             path=(*CONTAINER, "Command"),
-            through=lambda text: types.words("--entrypoint", text),
+            through=lambda text: types.split_command("--entrypoint", text),
             help="Run this instead of the image's entrypoint.",
         ),
-        setting("-w", "--workdir", path=(*CONTAINER, "Dir"), metavar="DIR",
+        field_flag("-w", "--workdir", path=(*CONTAINER, "Dir"), metavar="DIR",
                 help="Directory in which the command starts (default: the image's)."),
-        setting("-u", "--user", path=(*CONTAINER, "User"), metavar="NAME|UID[:GROUP|GID]",
+        field_flag("-u", "--user", path=(*CONTAINER, "User"), metavar="NAME|UID[:GROUP|GID]",
                 help="User that runs the command (default: the image's)."),
-        listed("group", (*CONTAINER, "Groups"), "NAME|GID", "NAME|GID",
+        list_flag("group", (*CONTAINER, "Groups"), "NAME|GID", "NAME|GID",
                "Add the user to this group.", "Remove the user from this group."),
-        setting("--hostname", path=(*CONTAINER, "Hostname"),
+        field_flag("--hostname", path=(*CONTAINER, "Hostname"),
                 help="Hostname of the containers; may contain templates such as {{.Task.Slot}}."),
-        several("container-label", "NAME=VALUE", "NAME", "Set a label of the containers.",
+        repeatable_flag("container-label", "NAME=VALUE", "NAME", "Set a label of the containers.",
                 "Remove a label of the containers."),
-        setting("-t", "--tty/--no-tty", path=(*CONTAINER, "TTY"),
+        field_flag("-t", "--tty/--no-tty", path=(*CONTAINER, "TTY"),
                 help="Give the command a terminal."),
-        setting("--init/--no-init", path=(*CONTAINER, "Init"),
+        field_flag("--init/--no-init", path=(*CONTAINER, "Init"),
                 help="Run a small init process first, which reaps zombie processes."),
-        setting("--read-only/--no-read-only", path=(*CONTAINER, "ReadOnly"),
+        field_flag("--read-only/--no-read-only", path=(*CONTAINER, "ReadOnly"),
                 help="Forbid writes to the image's files."),
-        setting("--stop-signal", path=(*CONTAINER, "StopSignal"), metavar="SIGNAL",
+        field_flag("--stop-signal", path=(*CONTAINER, "StopSignal"), metavar="SIGNAL",
                 help="Signal that asks a container to stop (default: the image's, or SIGTERM)."),
-        setting("--stop-grace-period", path=(*CONTAINER, "StopGracePeriod"), type=DURATION,
+        field_flag("--stop-grace-period", path=(*CONTAINER, "StopGracePeriod"), type=DURATION,
                 help="Kill a container that runs for this long after the stop signal "
                      "(default: 10s)."),
-        setting("--log-driver", path=("TaskTemplate", "LogDriver"), through=_log_driver,
+        field_flag("--log-driver", path=("TaskTemplate", "LogDriver"), through=_log_driver,
                 metavar="NAME",
                 help="Where the output goes: local, none, syslog, fluentd and others (default: the "
                      "daemon's log_driver)."),
-        setting("--log-opt", path=("TaskTemplate", "LogDriver", "Options"),
-                through=lambda texts: types.pairs(texts, "--log-opt"),
+        field_flag("--log-opt", path=("TaskTemplate", "LogDriver", "Options"),
+                through=lambda texts: types.parse_key_values(texts, "--log-opt"),
                 metavar="NAME=VALUE", multiple=True,
                 help="Set an option of the log driver, such as max-size=10m; an update replaces "
                      "all earlier ones."),
-        both("--cap-add", metavar="NAME", multiple=True,
+        create_and_update_flag("--cap-add", metavar="NAME", multiple=True,
              help="Give the command a Linux capability, such as NET_ADMIN."),
-        both("--cap-drop", metavar="NAME", multiple=True,
+        create_and_update_flag("--cap-drop", metavar="NAME", multiple=True,
              help="Take a Linux capability from the command."),
-        several("sysctl", "NAME=VALUE", "NAME",
+        repeatable_flag("sysctl", "NAME=VALUE", "NAME",
                 "Set a kernel parameter of the containers, such as net.core.somaxconn=1024.",
                 "Remove a kernel parameter."),
-        listed("ulimit", (*CONTAINER, "Ulimits"), "NAME=SOFT[:HARD]", "NAME",
+        list_flag("ulimit", (*CONTAINER, "Ulimits"), "NAME=SOFT[:HARD]", "NAME",
                "Set a ulimit, such as nofile=1024:2048 (-1: no limit).",
                "Remove a ulimit.",
-               read=types.ulimit, names=lambda item: (item["Name"],)),
-        label("--device", extension_labels.DEVICES, multiple=True, metavar="PATH[:PATH[:rwm]]",
+               read=types.parse_ulimit, names=lambda item: (item["Name"],)),
+        label_flag("--device", extension_labels.DEVICES, multiple=True, metavar="PATH[:PATH[:rwm]]",
               help="Give the containers a device of their node, if the node's configuration "
                    "allows it."),
-        label("--privileged", extension_labels.PRIVILEGED, type=types.ON_OFF,
+        label_flag("--privileged", extension_labels.PRIVILEGED, type=types.ON_OFF,
               help="Give the containers all privileges of root on their node, if the node's "
                    "configuration allows it (default: off)."),
     ),

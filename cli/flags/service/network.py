@@ -6,7 +6,14 @@ from ipaddress import ip_address
 import click
 
 from cli.flags import types
-from cli.flags.service.flag import CONTAINER, Group, label, listed, setting, several
+from cli.flags.service.flag_builders import (
+    CONTAINER,
+    FlagGroup,
+    field_flag,
+    label_flag,
+    list_flag,
+    repeatable_flag,
+)
 from common.model import extension_labels
 
 _DNS = (*CONTAINER, "DNSConfig")
@@ -41,33 +48,33 @@ def _host_names(line: str) -> tuple[str, ...]:
     return (*(f"{name}{sign}{form}" for name in names for sign in ":=" for form in forms), *names)
 
 
-NETWORK = Group(
+NETWORK = FlagGroup(
     "Network",
     (
-        several("publish", "PUBLISHED:TARGET", "TARGET[/PROTOCOL]",
+        repeatable_flag("publish", "PUBLISHED:TARGET", "TARGET[/PROTOCOL]",
                 "Open port PUBLISHED on all nodes, and forward it to port TARGET of the tasks.",
                 "Stop publishing port TARGET of the tasks.",
                 short=("-p",)),
-        label("--publish-at", extension_labels.PUBLISH_AT, multiple=True,
+        label_flag("--publish-at", extension_labels.PUBLISH_AT, multiple=True,
               metavar="ADDRESS[/BITS]",
               help="Open published ports only at node addresses in this range (default: all)."),
-        listed("network", ("TaskTemplate", "Networks"), "NAME", "NAME",
+        list_flag("network", ("TaskTemplate", "Networks"), "NAME", "NAME",
                "Connect the tasks to this network.", "Disconnect the tasks from this network.",
-               read=types.network, names=lambda item: (item["Target"],)),
-        setting("--endpoint-mode", path=("EndpointSpec", "Mode"),
+               read=types.parse_network, names=lambda item: (item["Target"],)),
+        field_flag("--endpoint-mode", path=("EndpointSpec", "Mode"),
                 type=click.Choice(["vip", "dnsrr"]),
                 help="What the service's name resolves to: one virtual address (vip), or the "
                      "addresses of all tasks (dnsrr). Default: vip."),
-        listed("host", (*CONTAINER, "Hosts"), "NAME:ADDR", "NAME[:ADDR]",
+        list_flag("host", (*CONTAINER, "Hosts"), "NAME:ADDR", "NAME[:ADDR]",
                "Add a name to /etc/hosts of the tasks.", "Remove a name from /etc/hosts.",
                read=_host, names=_host_names),
-        listed("dns", (*_DNS, "Nameservers"), "ADDR", "ADDR",
+        list_flag("dns", (*_DNS, "Nameservers"), "ADDR", "ADDR",
                "Resolve names outside the cluster with this DNS server (default: the node's).",
                "Stop using this DNS server.", read=_server),
-        listed("dns-search", (*_DNS, "Search"), "DOMAIN", "DOMAIN",
+        list_flag("dns-search", (*_DNS, "Search"), "DOMAIN", "DOMAIN",
                "Look for short names in this domain, too.",
                "Stop looking for short names in this domain."),
-        listed("dns-option", (*_DNS, "Options"), "OPTION", "OPTION",
+        list_flag("dns-option", (*_DNS, "Options"), "OPTION", "OPTION",
                "Set an option of resolv.conf, such as ndots:2.",
                "Remove an option of resolv.conf."),
     ),

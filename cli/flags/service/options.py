@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 from cli.flags.option_groups import option_group
 from cli.flags.service.container import GENERAL, PROCESS
-from cli.flags.service.flag import Flags, Spec
+from cli.flags.service.flag_builders import Flags, Spec
 from cli.flags.service.health import HEALTH, RESTARTS
 from cli.flags.service.network import NETWORK
 from cli.flags.service.placement import NODES
@@ -31,7 +31,7 @@ GROUPS = (
 )
 
 
-def create_options(command: F) -> F:
+def add_create_flags(command: F) -> F:
     """Add the flags of `service create`."""
     for heading, flags in reversed(GROUPS):
         options = [option for flag in flags for option in flag.create]
@@ -39,7 +39,7 @@ def create_options(command: F) -> F:
     return command
 
 
-def update_options(command: F) -> F:
+def add_update_flags(command: F) -> F:
     """Add the flags of `service update`."""
     for heading, flags in reversed(GROUPS):
         options = [option for flag in flags for option in flag.update]
@@ -47,7 +47,7 @@ def update_options(command: F) -> F:
     return command
 
 
-def write(spec: Spec, flags: Flags) -> None:
+def apply_flags(spec: Spec, flags: Flags) -> None:
     """Write the values of `flags` into `spec`.
 
     The callers handle some flags themselves, such as --publish.

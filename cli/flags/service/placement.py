@@ -4,7 +4,14 @@ import re
 
 import click
 
-from cli.flags.service.flag import PLACEMENT, Group, Spec, label, listed, setting
+from cli.flags.service.flag_builders import (
+    PLACEMENT,
+    FlagGroup,
+    Spec,
+    field_flag,
+    label_flag,
+    list_flag,
+)
 from cli.flags.types import ON_OFF, OptionalChoice
 from common.model import extension_labels
 
@@ -27,40 +34,41 @@ def _spellings(constraint: str) -> tuple[str, ...]:
     return constraint, "".join(parts), " ".join(parts)
 
 
-NODES = Group(
+NODES = FlagGroup(
     "Placement on nodes",
     (
-        listed("constraint", (*PLACEMENT, "Constraints"), "EXPRESSION", "EXPRESSION",
+        list_flag("constraint", (*PLACEMENT, "Constraints"), "EXPRESSION", "EXPRESSION",
                "Run tasks only on nodes that match, such as node.role==worker or "
                "node.labels.zone!=a. Also: KEY in (A, B), KEY notin (A, B), KEY>=NUMBER, "
                "KEY=~web-*, KEY!~web-*, KEY exists, KEY notexists.",
                "Remove a constraint.", names=_spellings),
-        listed("placement-pref", (*PLACEMENT, "Preferences"), _PREFERENCE, _PREFERENCE,
+        list_flag("placement-pref", (*PLACEMENT, "Preferences"), _PREFERENCE, _PREFERENCE,
                "Spread the tasks evenly over the values of this node label.",
                "Stop spreading the tasks over this node label.",
                read=_preference,
                names=lambda item: (
                    f"spread={(item.get('Spread') or {}).get('SpreadDescriptor')}",)),
-        setting("--replicas-max-per-node", path=(*PLACEMENT, "MaxReplicas"), type=int,
+        field_flag("--replicas-max-per-node", path=(*PLACEMENT, "MaxReplicas"), type=int,
                 help="Number of tasks that one node can run at most (default: 0, no limit)."),
-        label("--strategy", extension_labels.STRATEGY,
+        label_flag("--strategy", extension_labels.STRATEGY,
               type=OptionalChoice(["spread", "pack"]),
               help="Spread tasks over all nodes, or fill one node after the other (pack). "
                    "Default: spread."),
-        label("--near", extension_labels.NEAR, multiple=True, metavar=_OTHER,
+        label_flag("--near", extension_labels.NEAR, multiple=True, metavar=_OTHER,
               help="Run tasks only on nodes that run a task of SERVICE. With a label, run them on "
                    "nodes with the same value of this label."),
-        label("--prefer-near", extension_labels.NEAR_PREFERRED, multiple=True, metavar=_OTHER,
+        label_flag("--prefer-near", extension_labels.NEAR_PREFERRED, multiple=True, metavar=_OTHER,
               help="Like --near, but use other nodes if there is no such node."),
-        label("--apart", extension_labels.APART, multiple=True, metavar=_OTHER,
+        label_flag("--apart", extension_labels.APART, multiple=True, metavar=_OTHER,
               help="Run no tasks on nodes that run a task of SERVICE, which may be this service. "
                    "With a label, run none on nodes with the same value of this label."),
-        label("--prefer-apart", extension_labels.APART_PREFERRED, multiple=True, metavar=_OTHER,
+        label_flag("--prefer-apart", extension_labels.APART_PREFERRED, multiple=True,
+            metavar=_OTHER,
               help="Like --apart, but use such nodes if there are no others."),
-        label("--rebalance", extension_labels.REBALANCE, type=ON_OFF,
+        label_flag("--rebalance", extension_labels.REBALANCE, type=ON_OFF,
               help="Whether the cluster may move tasks to nodes with fewer tasks (default: on; "
                    "off for services with volumes)."),
-        label("--loss-grace", extension_labels.LOSS_GRACE, metavar="DURATION",
+        label_flag("--loss-grace", extension_labels.LOSS_GRACE, metavar="DURATION",
               help="Wait this long before replacing the tasks of a node that is down "
                    "(default: 10s; 0s if it was shut down)."),
     ),

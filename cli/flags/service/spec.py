@@ -10,56 +10,60 @@ import click
 
 from cli.flags import types
 from cli.flags.service import options
-from cli.flags.service.flag import Spec, at, relist
+from cli.flags.service.flag_builders import Spec, field_setter, update_list
 from cli.flags.service.mode import mode_name
 
 
-def created(flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
+def spec_from_flags(flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
     """Return the spec for the flags of `service create`, without its secrets and configs.
 
     `flags` contains only the flags that the user gave.
     """
     spec: Spec = {
         "Name": flags.get("name", ""),
-        "Labels": types.pairs(flags.get("label", ()), "--label"),
+        "Labels": types.parse_key_values(flags.get("label", ()), "--label"),
         "TaskTemplate": {"ContainerSpec": {}},
         "Mode": _mode(flags),
     }
-    options.write(spec, flags)
+    options.apply_flags(spec, flags)
     container = spec["TaskTemplate"]["ContainerSpec"]
     _change_capabilities(container, flags)
-    env = types.environment(flags.get("env", ()), flags.get("env_file", ()), present_env)
+    env = types.parse_environment(flags.get("env", ()), flags.get("env_file", ()), present_env)
     if env:
         container["Env"] = _last_of_each(env)
-    if labels := types.pairs(flags.get("container_label", ()), "--container-label"):
+    if labels := types.parse_key_values(flags.get("container_label", ()), "--container-label"):
         container["Labels"] = labels
-    if sysctls := types.pairs(flags.get("sysctl", ()), "--sysctl"):
+    if sysctls := types.parse_key_values(flags.get("sysctl", ()), "--sysctl"):
         container["Sysctls"] = sysctls
     if ports := flags.get("publish"):
-        at("EndpointSpec", "Ports")(
-            spec, [port for text in ports for port in types.published(text)]
+        field_setter("EndpointSpec", "Ports")(
+            spec, [port for text in ports for port in types.parse_publish(text)]
         )
     return spec
 
 
-def updated(spec: Spec, flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
+def apply_update_flags(spec: Spec, flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
     """Apply the flags of `service update` to `spec`, and return it."""
     spec["Labels"] = spec.get("Labels") or {}
-    options.write(spec, flags)
+    options.apply_flags(spec, flags)
     container = spec["TaskTemplate"].setdefault("ContainerSpec", {})
     _change_capabilities(container, flags)
-    if ("replicas" in flags or "max_concurrent" in flags) and not rescale(spec["Mode"], flags):
+    if ("replicas" in flags or "max_concurrent" in flags) and not apply_scale_flags(
+        spec["Mode"], flags
+    ):
         raise click.UsageError(f"{_COUNTED}; the mode of this service is {mode_name(spec['Mode'])}")
     if flags.get("force"):
         spec["TaskTemplate"]["ForceUpdate"] = spec["TaskTemplate"].get("ForceUpdate", 0) + 1
     _relabel(spec, "Labels", flags, "label")
     _relabel(container, "Labels", flags, "container_label")
     _relabel(container, "Sysctls", flags, "sysctl")
-    env = _last_of_each(types.environment(flags.get("env_add", ()), (), present_env))
-    relist(container, "Env", env, flags.get("env_rm", ()), lambda text: (text.partition("=")[0],))
+    env = _last_of_each(types.parse_environment(flags.get("env_add", ()), (), present_env))
+    update_list(
+        container, "Env", env, flags.get("env_rm", ()), lambda text: (text.partition("=")[0],)
+    )
     for kind in ("Secret", "Config"):
         files, gone = flags.get(f"{kind.lower()}_add", ()), flags.get(f"{kind.lower()}_rm", ())
-        relist(container, f"{kind}s", list(files), gone, _names_of_file(f"{kind}Name"))
+        update_list(container, f"{kind}s", list(files), gone, _names_of_file(f"{kind}Name"))
     _change_ports(spec, flags)
     return spec
 
@@ -67,7 +71,7 @@ def updated(spec: Spec, flags: Mapping[str, Any], present_env: dict[str, str]) -
 _COUNTED = "--replicas is for replicated services and jobs, --max-concurrent only for such jobs"
 
 
-def rescale(mode: Spec, flags: Mapping[str, Any]) -> bool:
+def apply_scale_flags(mode: Spec, flags: Mapping[str, Any]) -> bool:
     """Write the values of --replicas and --max-concurrent into `mode`.
 
     Returns False, and changes nothing, if one of the given flags does not fit this mode.
@@ -104,7 +108,7 @@ def _change_ports(spec: Spec, flags: Mapping[str, Any]) -> None:
     --publish-rm takes a port of the tasks. All ports at which this port is published are removed.
     """
     added, removed = (
-        [port for text in flags.get(flag, ()) for port in types.published(text)]
+        [port for text in flags.get(flag, ()) for port in types.parse_publish(text)]
         for flag in ("publish_add", "publish_rm")
     )
     if not added and not removed:
@@ -133,8 +137,8 @@ def _change_capabilities(container: Spec, flags: Mapping[str, Any]) -> None:
     added, dropped = (
         [_capability(name) for name in flags.get(flag, ())] for flag in ("cap_add", "cap_drop")
     )
-    relist(container, "CapabilityAdd", added, dropped, lambda name: (_capability(name),))
-    relist(container, "CapabilityDrop", dropped, added, lambda name: (_capability(name),))
+    update_list(container, "CapabilityAdd", added, dropped, lambda name: (_capability(name),))
+    update_list(container, "CapabilityDrop", dropped, added, lambda name: (_capability(name),))
 
 
 def _capability(name: str) -> str:
@@ -158,7 +162,7 @@ def _names_of_file(field: str) -> Callable[[Spec], tuple[str, ...]]:
 
 
 def _relabel(holder: Spec, field: str, flags: Mapping[str, Any], flag: str) -> None:
-    added = types.pairs(flags.get(f"{flag}_add", ()), f"--{flag.replace('_', '-')}-add")
+    added = types.parse_key_values(flags.get(f"{flag}_add", ()), f"--{flag.replace('_', '-')}-add")
     removed = set(flags.get(f"{flag}_rm", ()))
     if added or removed:
         kept = {name: text for name, text in holder.get(field, {}).items() if name not in removed}

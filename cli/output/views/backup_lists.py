@@ -6,16 +6,16 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import CliError, HttpError
+from cli.client.client import Client
+from cli.client.errors import CliError, HttpError
 from cli.output import format as fmt
-from cli.output.times import moment_of
-from cli.output.wrap import wrapped
+from cli.output.timestamps import parse_api_time
+from cli.output.word_wrap import wrap_text
 
 _REPOSITORY = "/repository"
 
 
-def try_overview(client: Client) -> dict[str, Any]:
+def try_fetch_overview(client: Client) -> dict[str, Any]:
     """Return the state of the backups for a command that also works without it, or {}."""
     if client.was_stale:  # the request would wait for a leader
         return {}
@@ -39,31 +39,33 @@ def show_overview(found: dict[str, Any], output: str) -> None:
         rows += [(one["Name"], "", "never", "-", "never", one["Reason"]) for one in uncovered]
         objects = [one | {"IsCovered": True} for one in covered]
         objects += [one | {"IsCovered": False} for one in uncovered]
-        fmt.show(headings, rows, objects, quiet=False, output=output)
+        fmt.show_list(headings, rows, objects, quiet=False, output=output)
         return
     if found.get("Address"):
-        upcoming = moment_of(found.get("NextAt", ""))
+        upcoming = parse_api_time(found.get("NextAt", ""))
         when = f"; next at {upcoming.astimezone():%Y-%m-%d %H:%M %Z}" if upcoming else ""
-        say(f"Repository: {found['Address']}")
-        say(f"Schedule:   {found['Schedule']}{when}")
-        say(f"Keep:       {found['Keep']}")
+        print_indented(f"Repository: {found['Address']}")
+        print_indented(f"Schedule:   {found['Schedule']}{when}")
+        print_indented(f"Keep:       {found['Keep']}")
         if found.get("IsDrill"):
-            say("This cluster is a drill, so it makes no backups.")
+            print_indented("This cluster is a drill, so it makes no backups.")
         elif found.get("IsRecovering"):
-            say("No backups are made until the restored cluster has its volumes again.")
+            print_indented("No backups are made until the restored cluster has its volumes again.")
         click.echo()
-        fmt.show(headings, rows, covered, quiet=False, output=output)
+        fmt.show_list(headings, rows, covered, quiet=False, output=output)
     else:
-        say("Backups are not enabled. To enable them: shoal backup enable ADDRESS --kit FILE")
-    show_uncovered(uncovered)
+        print_indented(
+            "Backups are not enabled. To enable them: shoal backup enable ADDRESS --kit FILE"
+        )
+    show_not_backed_up(uncovered)
 
 
-def show_uncovered(uncovered: Sequence[dict[str, Any]]) -> None:
+def show_not_backed_up(uncovered: Sequence[dict[str, Any]]) -> None:
     if uncovered:
         click.echo("\nNot covered:")
     for one in uncovered:
-        users = f" (of {fmt.listed(one['Services'], 3)})" if one["Services"] else ""
-        say(f"{one['Name']}{users}: {one['Reason']}", "  ", "    ")
+        users = f" (of {fmt.truncated_list(one['Services'], 3)})" if one["Services"] else ""
+        print_indented(f"{one['Name']}{users}: {one['Reason']}", "  ", "    ")
 
 
 def _row(covered: dict[str, Any]) -> tuple[str, ...]:
@@ -74,36 +76,38 @@ def _row(covered: dict[str, Any]) -> tuple[str, ...]:
     return (
         covered["Name"],
         covered.get("Node", "-"),
-        "-" if is_repository else age(status.get("MadeAt")),
-        fmt.size(status.get("Size", 0)) if status.get("MadeAt") and not is_repository else "-",
-        age(status.get("CheckedAt")),
+        "-" if is_repository else format_age(status.get("MadeAt")),
+        fmt.human_size(status.get("Size", 0))
+        if status.get("MadeAt") and not is_repository
+        else "-",
+        format_age(status.get("CheckedAt")),
         "; ".join(f"{title}: {status[key]}" for key, title in titles.items() if status.get(key)),
     )
 
 
-def age(moment: str | None) -> str:
-    return f"{fmt.ago(moment)} ago" if moment else "never"
+def format_age(moment: str | None) -> str:
+    return f"{fmt.time_since(moment)} ago" if moment else "never"
 
 
 def show_versions(snapshots: Sequence[dict[str, Any]], output: str) -> None:
     """Print the versions in the repository. A version is the time of its backup."""
-    from common.model.backups import version_of
+    from common.model.backups import backup_version
 
     rows = [
         (
             one["Name"],
-            version_of(moment) if (moment := moment_of(one["MadeAt"])) else "",
-            age(one["MadeAt"]) + (", by another cluster" if one.get("IsForeign") else ""),
-            fmt.size(one["Size"]),
+            backup_version(moment) if (moment := parse_api_time(one["MadeAt"])) else "",
+            format_age(one["MadeAt"]) + (", by another cluster" if one.get("IsForeign") else ""),
+            fmt.human_size(one["Size"]),
             one["ID"][:8],  # as restic shows it
         )
         for one in snapshots
     ]
     headings = ("NAME", "VERSION", "CREATED", "SIZE", "SNAPSHOT")
-    fmt.show(headings, rows, snapshots, quiet=False, output=output)
+    fmt.show_list(headings, rows, snapshots, quiet=False, output=output)
 
 
-def say(text: str, first: str = "", indent: str = "  ") -> None:
+def print_indented(text: str, first: str = "", indent: str = "  ") -> None:
     """Print `text` in lines that fit the terminal."""
     width = min(shutil.get_terminal_size().columns, 100)
-    click.echo("\n".join(wrapped(fmt.printable(text), width, first, indent)))
+    click.echo("\n".join(wrap_text(fmt.replace_control_chars(text), width, first, indent)))

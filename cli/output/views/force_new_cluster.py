@@ -3,7 +3,7 @@
 from typing import Any
 
 
-def text(found: dict[str, Any]) -> str:
+def describe_dry_run(found: dict[str, Any]) -> str:
     """Return a text that lists the data and managers that would be kept or lost."""
     last = f"entry {found['LastIndex']} of term {found['LastTerm']}"
     lines = [

@@ -4,8 +4,8 @@ from typing import Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.output import format as fmt
 from common.reasons import Reason
 
@@ -13,17 +13,17 @@ _SERVICE = "com.docker.swarm.service.name"
 _HEADINGS = ("VOLUME", "SIZE", "USED BY", "TO MOVE IT")
 
 
-def show_staying(volumes: list[dict[str, Any]], node: str) -> None:
+def show_remaining_volumes(volumes: list[dict[str, Any]], node: str) -> None:
     """Print the local volumes of `node`, because draining moves tasks, but not their files."""
     if not volumes:
         click.echo(f"No local volume stays on {node}")
         return
     click.echo(f"\nDraining moves no files. These local volumes stay on {node}:")
     rows = [_row(volume) for volume in volumes]
-    fmt.show(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
+    fmt.show_list(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
 
 
-def stored_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
+def fetch_known_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
     """Return the copies with files that the managers know of, without asking any node.
 
     Return None if the leader's release is too old for that list.
@@ -32,35 +32,40 @@ def stored_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None
     try:
         found = client.get("/shoal/volumes", filters=wanted)["Volumes"]
     except ApiError as error:
-        if not is_too_old(error):
+        if not is_unknown_endpoint(error):
             raise
         return None
     return [copy for copy in found if copy["State"] != "lost"]
 
 
-def is_too_old(error: ApiError) -> bool:
+def is_unknown_endpoint(error: ApiError) -> bool:
     """Whether the daemon, or the leader to which it forwards, does not know the route."""
     return error.reason is Reason.UNKNOWN_ROUTE
 
 
-def note_staying(client: Client, node_id: str, node: str) -> None:
-    """Name the volumes of a node that is drained. Unlike `show_staying`, this measures nothing."""
-    found = stored_copies(client, node=node_id)
+def note_remaining_volumes(client: Client, node_id: str, node: str) -> None:
+    """Name the volumes of a node that is drained.
+
+    Unlike `show_remaining_volumes`, this measures nothing.
+    """
+    found = fetch_known_copies(client, node=node_id)
     if found is None:
         found = client.get(f"/shoal/nodes/{node_id}/volumes")
     names = [
-        each["Name"] + (f" (of {fmt.listed(each['Services'], 3)})" if each["Services"] else "")
+        each["Name"]
+        + (f" (of {fmt.truncated_list(each['Services'], 3)})" if each["Services"] else "")
         for each in sorted(found, key=lambda each: not each["Services"])
         if each.get("State") != "mounted" and not _is_leftover(each)
     ]
     if names:
-        text = f"draining moves no files. These volumes stay on {node}: {fmt.listed(names)}"
+        text = f"draining moves no files. These volumes stay on {node}: {fmt.truncated_list(names)}"
         click.echo(
-            f"Note: {fmt.printable(text)}. To move one: shoal volume move VOLUME NODE", err=True
+            f"Note: {fmt.replace_control_chars(text)}. To move one: shoal volume move VOLUME NODE",
+            err=True,
         )
 
 
-def warn_leaving(client: Client) -> None:
+def warn_before_leave(client: Client) -> None:
     """Warn of the volumes of services on this node, as far as the node knows them by itself."""
     users: dict[str, set[str]] = {}
     for container in client.get("/containers/json", all=True, filters={"label": [_SERVICE]}):
@@ -68,13 +73,14 @@ def warn_leaving(client: Client) -> None:
             users.setdefault(mount.get("Name", ""), set()).add(container["Labels"][_SERVICE])
     needed = client.get("/volumes", filters={"dangling": ["false"]})["Volumes"] or ()
     names = [
-        name + (f" (of {fmt.listed(sorted(users[name]), 3)})" if name in users else "")
+        name + (f" (of {fmt.truncated_list(sorted(users[name]), 3)})" if name in users else "")
         for name in sorted(volume["Name"] for volume in needed if _is_plain(volume))
     ]
     if names:
         click.echo(
             f"Warning: the files of these volumes stay on this machine, and leave the cluster with "
-            f"it: {fmt.printable(fmt.listed(names))}. Services that need them will wait, or start "
+            f"it: {fmt.replace_control_chars(fmt.truncated_list(names))}. Services that need "
+            "them will wait, or start "
             "without them. On a manager, see: shoal why",
             err=True,
         )
@@ -87,13 +93,13 @@ def _is_plain(volume: dict[str, Any]) -> bool:
 
 
 def _is_leftover(volume: dict[str, Any]) -> bool:
-    from common.model.volume import origin_of  # imported here, as it takes long
+    from common.model.volume import original_volume_name  # imported here, as it takes long
 
-    return bool(origin_of(volume["Name"])) and not volume["Services"]
+    return bool(original_volume_name(volume["Name"])) and not volume["Services"]
 
 
 def _row(volume: dict[str, Any]) -> tuple[str, ...]:
-    size = fmt.size(volume["Size"]) if volume["Size"] >= 0 else "unknown"
+    size = fmt.human_size(volume["Size"]) if volume["Size"] >= 0 else "unknown"
     users = ", ".join((*volume["Services"], *(f"container {c}" for c in volume["Containers"])))
     obstacle = volume["Obstacle"]
     remedy = (

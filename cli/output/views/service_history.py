@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from cli.daemon.client import Client
+from cli.client.client import Client
 from cli.output import format as fmt
-from common.compose.spec_diff import changed
+from common.compose.spec_diff import changed_fields
 
-NAMES_SHOWN = 4
+LISTED_NAMES_MAX = 4
 
 
 def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
@@ -17,7 +17,7 @@ def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
     rows = [
         (
             item["Revision"],
-            f"{fmt.ago(item['CreatedAt'])} ago",
+            f"{fmt.time_since(item['CreatedAt'])} ago",
             item.get("By", ""),  # managers before 0.3.0 do not send it
             item["Cause"],
             item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""),
@@ -25,8 +25,8 @@ def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
         )
         for place, item in enumerate(found)
     ]
-    fmt.show(headings, rows, found, quiet=quiet, output=output, below=("CHANGED",))
+    fmt.show_list(headings, rows, found, quiet=quiet, output=output, below=("CHANGED",))
 
 
 def _summary(old: dict[str, Any], new: dict[str, Any]) -> str:
-    return fmt.listed(list(dict.fromkeys(changed(old, new))), NAMES_SHOWN)
+    return fmt.truncated_list(list(dict.fromkeys(changed_fields(old, new))), LISTED_NAMES_MAX)

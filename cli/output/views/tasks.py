@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
-from cli.flags.option_groups import combined
-from cli.flags.resolve_image import short_image
+from cli.client.client import Client
+from cli.client.errors import ApiError
+from cli.flags.option_groups import combine_options
+from cli.flags.resolve_image import short_image_name
 from cli.output import format as fmt
-from cli.output.command import list_options
+from cli.output.command_helpers import list_options
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Task
+    from cli.client.api_types import Task
 
 _HEADINGS = ("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
 _ON_ITS_NODE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
@@ -22,7 +22,7 @@ _ERROR_WIDTH = 400  # number of characters of an error to show without --no-trun
 
 
 # --filter, and the options of `show_tasks`.
-task_list_options = combined(
+task_list_options = combine_options(
     list_options,
     click.option(
         "--no-resolve", is_flag=True, help="Show ids of services and nodes instead of names."
@@ -58,10 +58,10 @@ def show_tasks(
         shown = f" \\_ {name}" if name == above and output.startswith("table") else name
         rows.append(_row(task, shown, nodes, down, no_trunc))
         above = name
-    fmt.show(_HEADINGS, rows, tasks, quiet=quiet, output=output, whole=no_trunc)
+    fmt.show_list(_HEADINGS, rows, tasks, quiet=quiet, output=output, whole=no_trunc)
 
 
-def slot(task: Task) -> int:
+def task_slot(task: Task) -> int:
     """Return the number of a task's slot, or 0 if the service is global.
 
     The first slot has the number 1. For replicated jobs, the API counts slots from 0, as in Docker,
@@ -83,7 +83,7 @@ def _sort_key(task: Task, services: dict[str, str], nodes: dict[str, str]) -> tu
 
     The node is "" except for the tasks of a global service, which have no slots.
     """
-    number = slot(task)
+    number = task_slot(task)
     node_id = task.get("NodeID", "")
     node = "" if number else nodes.get(node_id, node_id)
     return services.get(task.get("ServiceID", ""), task.get("ServiceID", "")), number, node
@@ -91,7 +91,7 @@ def _sort_key(task: Task, services: dict[str, str], nodes: dict[str, str]) -> tu
 
 def _slot_name(task: Task, services: dict[str, str], nodes: dict[str, str]) -> str:
     service = services.get(task.get("ServiceID", ""), task.get("ServiceID", ""))
-    return f"{service}.{slot(task) or task.get('NodeID', '')}"
+    return f"{service}.{task_slot(task) or task.get('NodeID', '')}"
 
 
 def _row(
@@ -109,12 +109,12 @@ def _row(
         error = error[: _ERROR_WIDTH - 1] + "…"
     ports = (status.get("PortStatus") or {}).get("Ports", [])
     return (
-        task["ID"] if whole else fmt.short(task["ID"]),
+        task["ID"] if whole else fmt.short_id(task["ID"]),
         name,
-        image if whole else short_image(image),
+        image if whole else short_image_name(image),
         nodes.get(node_id) or node_id,
-        fmt.state(task["DesiredState"]),
-        f"{fmt.state(status['State'])} {fmt.ago(status['Timestamp'])} ago",
+        fmt.capitalize_state(task["DesiredState"]),
+        f"{fmt.capitalize_state(status['State'])} {fmt.time_since(status['Timestamp'])} ago",
         error,
         ",".join(
             f"{port.get('HostIp') or '*'}:{port['PublishedPort']}->{port['TargetPort']}"

@@ -1,5 +1,5 @@
 // Receives changes, logs and terminal output from the daemon. All streams share one WebSocket, because
-// browsers allow only few connections to a site. `cli/console/channels.py` is the server's side.
+// browsers allow only few connections to a site. `cli/console/websocket_channels.py` is the server's side.
 
 import { currentToken } from "./session";
 

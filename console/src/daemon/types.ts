@@ -24,7 +24,7 @@ export interface AuditRecord {
   Count: number;
 }
 
-/** A service in a list (`manager/diagnosis/overview.py`). */
+/** A service in a list (`manager/diagnosis/console_overview.py`). */
 export interface ServiceRow {
   ID: string;
   Name: string;

@@ -13,7 +13,7 @@ import { Table } from "../parts/table";
 import { taskName } from "../parts/tasks";
 import { hrefOf } from "../route";
 
-const SERVICES_MAX = 50; // each takes a stream, of which a tab has 64 (`cli/console/channels.py`)
+const SERVICES_MAX = 50; // each takes a stream, of which a tab has 64 (`cli/console/websocket_channels.py`)
 
 export function LogChoice(): JSX.Element {
   const rows = byName(useCluster().services.values());

@@ -19,7 +19,7 @@ from common.model.task import Task, TaskState
 from common.protocol.endpoint_table import (
     IngressBackend,
     NetworkItem,
-    NodeNetwork,
+    NodeLocalNetwork,
     OverlayEndpoint,
     OverlayNetwork,
     Peer,
@@ -29,7 +29,7 @@ from common.protocol.endpoint_table import (
 )
 from common.reasons import Reason
 from manager.specs import defaults, extensions, revisions
-from manager.specs.task_dirty import runs_spec
+from manager.specs.outdated_tasks import matches_spec
 
 EVERYWHERE = ""  # topic of items that all nodes get
 Topics = frozenset[str]
@@ -37,14 +37,14 @@ ON_ALL_NODES: Topics = frozenset((EVERYWHERE,))
 NO_TOPICS: Topics = frozenset()
 
 
-class Entry(msgspec.Struct, frozen=True, gc=False):
+class EndpointTableEntry(msgspec.Struct, frozen=True, gc=False):
     """An item of the endpoint table, with its topics."""
 
     item: NetworkItem
     topics: Topics
 
 
-def node_entries(node: Node, *, with_ipv4: bool = True) -> list[Entry]:
+def node_entries(node: Node, *, with_ipv4: bool = True) -> list[EndpointTableEntry]:
     """Return the entry with which other nodes reach `node`, if it has an index and an address.
 
     The entry also admits its packets, so a node that has left the cluster has none.
@@ -61,16 +61,20 @@ def node_entries(node: Node, *, with_ipv4: bool = True) -> list[Entry]:
         ipv6=node.description.addresses6 or UNSET,
         ipv4=ipv4 if ipv4 and with_ipv4 else UNSET,
     )
-    return [Entry(peer, ON_ALL_NODES)]
+    return [EndpointTableEntry(peer, ON_ALL_NODES)]
 
 
-def network_entries(network: Network) -> list[Entry]:
+def network_entries(network: Network) -> list[EndpointTableEntry]:
     """Return the entry of a network, or no entry for an overlay without a VNI.
 
     Networks that each node creates by itself, such as a macvlan, have an entry, too.
     """
-    if network.on_nodes:
-        return [Entry(NodeNetwork(id=network.id, spec=network.spec), frozenset((network.id,)))]
+    if network.is_node_local:
+        return [
+            EndpointTableEntry(
+                NodeLocalNetwork(id=network.id, spec=network.spec), frozenset((network.id,))
+            )
+        ]
     if not network.vni:
         return []
     item = OverlayNetwork(
@@ -85,12 +89,12 @@ def network_entries(network: Network) -> list[Entry]:
         internal=network.spec.internal,
         attachable=network.spec.attachable,
         mtu=_mtu(network),
-        encrypted=network.spec.encrypted,
+        encrypted=network.spec.is_encrypted,
     )
-    return [Entry(item, frozenset((network.id,)))]
+    return [EndpointTableEntry(item, frozenset((network.id,)))]
 
 
-def service_entries(service: Service, network_id: Callable[[str], str]) -> list[Entry]:
+def service_entries(service: Service, network_id: Callable[[str], str]) -> list[EndpointTableEntry]:
     """Return the entry of a service: its name, VIPs, aliases and published ports.
 
     `network_id` converts the name or id of a network to its id, or to "" if it is unknown.
@@ -114,21 +118,21 @@ def service_entries(service: Service, network_id: Callable[[str], str]) -> list[
         ports=ports,
         vips6=vips6 or UNSET,
     )
-    return [Entry(item, topics)]
+    return [EndpointTableEntry(item, topics)]
 
 
 def task_entries(
     task: Task, *, ingress: bool, active: bool, ports: tuple[PublishedPort, ...] = ()
-) -> list[Entry]:
+) -> list[EndpointTableEntry]:
     """Return the endpoints of a task on its networks.
 
     With `ingress`, also return the task's backend for the published ports. `active` says whether
-    the task can receive requests. `ports`: see `earlier_ports`.
+    the task can receive requests. `ports`: see `previous_ports`.
     """
     if not has_endpoints(task):
         return []
     entries = [
-        Entry(_endpoint(task, index, active), frozenset((attachment.network_id,)))
+        EndpointTableEntry(_endpoint(task, index, active), frozenset((attachment.network_id,)))
         for index, attachment in enumerate(task.networks_attachments)
         if attachment.addresses
     ]
@@ -141,29 +145,29 @@ def task_entries(
             active=active,
             ports=ports or UNSET,
         )
-        entries.append(Entry(backend, ON_ALL_NODES))
+        entries.append(EndpointTableEntry(backend, ON_ALL_NODES))
     return entries
 
 
-def container_entries(item: ContainerAttachment, *, active: bool) -> list[Entry]:
+def container_entries(item: ContainerAttachment, *, active: bool) -> list[EndpointTableEntry]:
     """Return the endpoint of a container that is not a task.
 
     Return nothing if the container cannot be connected to its network yet.
     """
-    if not item.ready:
+    if not item.is_ready:
         return []
     endpoint = OverlayEndpoint(
         task_id=item.id,
         network_id=item.network_id,
         node_id=item.node_id,
-        address=bare(item.address),
+        address=strip_prefix_length(item.address),
         mac=item.mac,
         task_name=item.name,
         aliases=item.aliases,
         active=active,
-        address6=bare(item.address6) or UNSET,
+        address6=strip_prefix_length(item.address6) or UNSET,
     )
-    return [Entry(endpoint, frozenset((item.network_id,)))]
+    return [EndpointTableEntry(endpoint, frozenset((item.network_id,)))]
 
 
 def has_endpoints(task: Task) -> bool:
@@ -171,7 +175,7 @@ def has_endpoints(task: Task) -> bool:
     return bool(task.node_id) and task.status.state.on_node
 
 
-def stopping(task: Task) -> bool:
+def is_stopping(task: Task) -> bool:
     """Whether `task` should stop.
 
     This is false for a job with the desired state COMPLETE, because it ends by itself.
@@ -179,23 +183,23 @@ def stopping(task: Task) -> bool:
     return not task.desired_state.to_run
 
 
-def changes_state(task: Task) -> bool:
+def is_in_transition(task: Task) -> bool:
     """Whether the node of `task` still has to prepare, start or stop it."""
     goal = min(task.desired_state, TaskState.RUNNING)
-    return has_endpoints(task) and (stopping(task) or task.status.state < goal)
+    return has_endpoints(task) and (is_stopping(task) or task.status.state < goal)
 
 
-def serving(task: Task, boot_id: str = "") -> bool:
+def is_serving(task: Task, boot_id: str = "") -> bool:
     """Whether `task` can receive requests, according to its own state.
 
     `boot_id` is the id of the node's last boot, or "" if unknown. A status from before that boot
     does not count.
     """
     said = not boot_id or task.status.boot_id == boot_id
-    return said and task.status.is_up and not stopping(task)
+    return said and task.status.is_up and not is_stopping(task)
 
 
-def files(tasks: Iterable[Task]) -> dict[str, str]:
+def secrets_and_configs(tasks: Iterable[Task]) -> dict[str, str]:
     """Return the secrets and configs of all `tasks` that have not ended.
 
     The result maps ids to names, which are used in error messages.
@@ -203,7 +207,7 @@ def files(tasks: Iterable[Task]) -> dict[str, str]:
     found: dict[str, str] = {}
     for task in tasks:
         container = task.spec.container_spec
-        if container is None or stopping(task) or task.status.state.has_ended:
+        if container is None or is_stopping(task) or task.status.state.has_ended:
             continue
         found |= {
             item.secret_id: f"secret {item.secret_name or item.secret_id}"
@@ -216,12 +220,12 @@ def files(tasks: Iterable[Task]) -> dict[str, str]:
     return found
 
 
-def pulls(task: Task) -> bool:
+def may_need_image_pull(task: Task) -> bool:
     """Whether the node of `task` may still have to pull the task's image."""
-    return not stopping(task) and task.status.state < TaskState.STARTING
+    return not is_stopping(task) and task.status.state < TaskState.STARTING
 
 
-def shares_image(task: Task, other: Task) -> bool:
+def uses_same_image(task: Task, other: Task) -> bool:
     """Whether `task` has not ended, and uses the same image as `other`.
 
     In this case, the node of `task` has the image, or pulls it soon.
@@ -233,32 +237,32 @@ def shares_image(task: Task, other: Task) -> bool:
 
 def ingress_ports(service: Service) -> tuple[PublishedPort, ...]:
     """Return the ports that `service` publishes in ingress mode."""
-    wishes = extensions.parse_stored(service.spec)
+    settings = extensions.parse_stored(service.spec)
     return tuple(
         PublishedPort(
             protocol=port.protocol,
             published=port.published_port,
             target=port.target_port,
-            at=wishes.publish_at or UNSET,
-            over=wishes.publish_over or UNSET,
+            at=settings.publish_at or UNSET,
+            over=settings.publish_over or UNSET,
         )
         for port in service.endpoint.ports
         if port.publish_mode == "ingress" and port.published_port
     )
 
 
-def was_made_for_ports(task: Task, service: Service) -> bool:
+def has_current_ports(task: Task, service: Service) -> bool:
     """Whether `task` was made from a spec with the ports that `service` has now."""
     # Tasks that are made from an earlier spec while an update is paused have no version.
     return task.spec_version is not None and task.ports == service.endpoint.ports
 
 
-def earlier_ports(task: Task, service: Service) -> tuple[PublishedPort, ...]:
+def previous_ports(task: Task, service: Service) -> tuple[PublishedPort, ...]:
     """Return the ports in ingress mode that last had another target for the program of `task`."""
-    if was_made_for_ports(task, service) or runs_spec(task, service, service.spec):
+    if has_current_ports(task, service) or matches_spec(task, service, service.spec):
         return ()
     # A task keeps the ports of its creation, even if a target was corrected afterwards.
-    specs = (spec for _, spec in revisions.history(service) if runs_spec(task, service, spec))
+    specs = (spec for _, spec in revisions.history(service) if matches_spec(task, service, spec))
     now = {(port.protocol, port.published): port.target for port in ingress_ports(service)}
     return tuple(
         PublishedPort(
@@ -269,7 +273,7 @@ def earlier_ports(task: Task, service: Service) -> tuple[PublishedPort, ...]:
     )
 
 
-def bare(address: str) -> str:
+def strip_prefix_length(address: str) -> str:
     """Return an IP address without its prefix length."""
     return address.partition("/")[0]
 
@@ -277,7 +281,7 @@ def bare(address: str) -> str:
 def _vips(service: Service, *, ipv6: bool) -> dict[str, str]:
     """Return the VIPs of the service for IPv4 or IPv6, by network id."""
     return {
-        vip.network_id: bare(vip.addr)
+        vip.network_id: strip_prefix_length(vip.addr)
         for vip in service.endpoint.virtual_ips
         if (":" in vip.addr) is ipv6
     }
@@ -294,22 +298,22 @@ def _endpoint(task: Task, index: int, active: bool) -> OverlayEndpoint:
         task_id=task.id,
         network_id=attachment.network_id,
         node_id=task.node_id,
-        address=bare(attachment.addresses[0]),
+        address=strip_prefix_length(attachment.addresses[0]),
         mac=attachment.mac,
         task_name=task.name,
         service_id=task.service_id,
         active=active,
-        address6=bare(second[0]) if second else UNSET,
+        address6=strip_prefix_length(second[0]) if second else UNSET,
     )
 
 
 def _aliases(service: Service, network_id: Callable[[str], str]) -> dict[str, tuple[str, ...]]:
     """Return the service's aliases by network id."""
-    wishes = service.spec.task_template.networks or service.spec.networks
+    attachments = service.spec.task_template.networks or service.spec.networks
     found: dict[str, tuple[str, ...]] = {}
-    for wish in wishes:
-        if id := network_id(wish.target):
-            found[id] = _merged(found.get(id, ()), wish.aliases)
+    for attachment in attachments:
+        if id := network_id(attachment.target):
+            found[id] = _merged(found.get(id, ()), attachment.aliases)
     return found
 
 

@@ -12,34 +12,34 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 from common.protocol.endpoint_table import (
-    Digest,
     EncodedChange,
     NetworkItem,
+    SetDigest,
     encode_change,
     encode_items,
-    key,
+    entry_key,
 )
-from manager.dispatcher.assignments.endpoint_entries import Entry, Topics
+from manager.dispatcher.assignments.endpoint_entries import EndpointTableEntry, Topics
 
 Key = tuple[str, ...]
 
 
-class Delta(msgspec.Struct, frozen=True):
+class EntryDelta(msgspec.Struct, frozen=True):
     """The old and the new entry for one key of the table. None means that there is no entry."""
 
-    old: Entry | None
-    new: Entry | None
+    old: EndpointTableEntry | None
+    new: EndpointTableEntry | None
 
 
-Deltas = Mapping[Key, Delta]
+Deltas = Mapping[Key, EntryDelta]
 
 
-class Section:
+class TopicSection:
     """The items of the endpoint table that have the same topics."""
 
     def __init__(self) -> None:
         self.items: dict[Key, NetworkItem] = {}
-        self.digest = Digest()
+        self.digest = SetDigest()
         self._encoded: bytes | None = None
 
     @property
@@ -59,26 +59,28 @@ class Section:
             self.digest.add(item)
 
 
-class Table:
-    """The endpoint table at the last call of `drain`, and the changes since then.
+class EndpointTable:
+    """The endpoint table at the last call of `pop_changes`, and the changes since then.
 
-    A node that gets the complete table between two calls of `drain` therefore needs exactly the
-    changes that the next calls return.
+    A node that gets the complete table between two calls of `pop_changes` therefore needs exactly
+    the changes that the next calls return.
     """
 
     def __init__(self) -> None:
-        self._entries: dict[Key, Entry] = {}
-        self._next: dict[Key, Entry | None] = {}  # changes that the next call of `drain` applies
+        self._entries: dict[Key, EndpointTableEntry] = {}
+        self._next: dict[
+            Key, EndpointTableEntry | None
+        ] = {}  # changes that the next call of `pop_changes` applies
         self._owned: dict[str, tuple[Key, ...]] = {}
-        self._sections: dict[Topics, Section] = {}
+        self._sections: dict[Topics, TopicSection] = {}
         self._by_topic: dict[str, dict[Topics, None]] = {}
 
-    def replace(self, owner: str, entries: Iterable[Entry]) -> None:
-        """Replace all entries of the object `owner` by `entries`, at the next call of `drain`.
+    def replace_entries(self, owner: str, entries: Iterable[EndpointTableEntry]) -> None:
+        """Replace all entries of the object `owner` by `entries`, at the next `pop_changes`.
 
         `owner` consists of the object's kind and id.
         """
-        new = {key(entry.item): entry for entry in entries}
+        new = {entry_key(entry.item): entry for entry in entries}
         for gone in self._owned.get(owner, ()):
             if gone not in new:
                 self._next[gone] = None
@@ -90,31 +92,31 @@ class Table:
         else:
             self._owned.pop(owner, None)
 
-    def topics(self, owner: str) -> Topics:
+    def owner_topics(self, owner: str) -> Topics:
         """Return the topics of all entries of `owner`.
 
-        This includes the changes that the next call of `drain` will apply.
+        This includes the changes that the next call of `pop_changes` will apply.
         """
         entries = (self._newest(at) for at in self._owned.get(owner, ()))
         return frozenset().union(*(entry.topics for entry in entries if entry is not None))
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._next)
 
-    def drain(self) -> Deltas:
+    def pop_changes(self) -> Deltas:
         """Apply and return all changes since the last call.
 
         Entries that have changed back to their old value are left out.
         """
         changed, self._next = self._next, {}
-        deltas = {at: Delta(self._entries.get(at), new) for at, new in changed.items()}
+        deltas = {at: EntryDelta(self._entries.get(at), new) for at, new in changed.items()}
         deltas = {at: delta for at, delta in deltas.items() if delta.old != delta.new}
         for at, delta in deltas.items():
             self._set(at, delta)
         return deltas
 
-    def complete(self, topics: Topics) -> EncodedChange:
+    def snapshot(self, topics: Topics) -> EncodedChange:
         """Return all items of the endpoint table that a node needs.
 
         `topics` are the ids of the networks of its containers, and EVERYWHERE.
@@ -127,17 +129,19 @@ class Table:
         )
 
     def digest(self, topics: Topics) -> str:
-        """Return the digest of the items that `complete` returns for `topics`."""
-        total = Digest()
+        """Return the digest of the items that `snapshot` returns for `topics`."""
+        total = SetDigest()
         for _, section in self._sections_with(topics):
-            total.add_all(section.digest)
-        return total.text
+            total.merge(section.digest)
+        return total.hex
 
-    def moved(self, deltas: Deltas, before: Topics, after: Topics) -> EncodedChange | None:
+    def change_for_new_topics(
+        self, deltas: Deltas, before: Topics, after: Topics
+    ) -> EncodedChange | None:
         """Return the change for a node that now follows other topics, or None if nothing changes.
 
-        `deltas` is the result of the last `drain`. The node followed the topics `before` until now.
-        From now on, it follows the topics `after`.
+        `deltas` is the result of the last `pop_changes`. The node followed the topics `before`
+        until now. From now on, it follows the topics `after`.
         """
         puts, removes = _items_and_keys(deltas, before, after)
         for topics, section in self._sections_with(after - before):
@@ -148,17 +152,17 @@ class Table:
                 removes += (at for at in section.items if at not in deltas)
         return _change(puts, removes)
 
-    def _sections_with(self, topics: Topics) -> Iterator[tuple[Topics, Section]]:
+    def _sections_with(self, topics: Topics) -> Iterator[tuple[Topics, TopicSection]]:
         """Return all sections that have at least one of `topics`."""
         found: dict[Topics, None] = {}
         for topic in sorted(topics):
             found |= self._by_topic.get(topic, {})
         return ((each, self._sections[each]) for each in found)
 
-    def _newest(self, at: Key) -> Entry | None:
+    def _newest(self, at: Key) -> EndpointTableEntry | None:
         return self._next[at] if at in self._next else self._entries.get(at)
 
-    def _set(self, at: Key, delta: Delta) -> None:
+    def _set(self, at: Key, delta: EntryDelta) -> None:
         old, new = delta.old, delta.new
         if old is not None and (new is None or new.topics != old.topics):
             section = self._sections[old.topics]
@@ -170,7 +174,7 @@ class Table:
             return
         self._entries[at] = new
         if new.topics not in self._sections:
-            self._sections[new.topics] = Section()
+            self._sections[new.topics] = TopicSection()
             for topic in new.topics:
                 self._by_topic.setdefault(topic, {})[new.topics] = None
         self._sections[new.topics].set(at, new.item)
@@ -193,7 +197,7 @@ def delta_topics(deltas: Deltas) -> Topics:
     return frozenset(found)
 
 
-def change_for(deltas: Deltas, topics: Topics) -> EncodedChange | None:
+def change_for_topics(deltas: Deltas, topics: Topics) -> EncodedChange | None:
     """Return the change for all nodes that follow `topics`, or None if nothing changes for them."""
     return _change(*_items_and_keys(deltas, topics, topics))
 

@@ -15,12 +15,13 @@ from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.task import Task
-from common.protocol.routes import RouteChange, RouteEntry, RouteOptions
-from manager.dispatcher.assignments.endpoint_entries import bare, has_endpoints
+from common.protocol.route_table import RouteChange, RouteEntry, RouteOptions
+from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip_prefix_length
+from manager.queries import route_password
 from manager.routes import proxy_service
-from manager.routes.listing import ServiceRoute, routes_of
-from manager.specs import extensions, revisions, route_password
-from manager.specs.task_dirty import runs_spec
+from manager.routes.listing import ServiceRoute, service_routes
+from manager.specs import extensions, revisions
+from manager.specs.outdated_tasks import matches_spec
 
 
 class RouteTable:
@@ -37,15 +38,15 @@ class RouteTable:
         self.nodes: Counter[str] = Counter()  # node id -> number of its unfinished proxies
         self._stale: dict[str, None] = {}  # ids of services whose entries may have changed
         self._has_news = False  # whether anything else may have changed
-        self._table = RouteChange(complete=True)  # as of the last `drain`
+        self._table = RouteChange(complete=True)  # as of the last `pop_change`
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return self._has_news or bool(self._stale)
 
     @property
-    def complete(self) -> RouteChange:
-        """Return the whole table, as of the last `drain`."""
+    def snapshot(self) -> RouteChange:
+        """Return the whole table, as of the last `pop_change`."""
         return self._table
 
     def forget_certificates(self) -> None:
@@ -75,7 +76,7 @@ class RouteTable:
 
     def _put_service(self, service: Service, *, removed: bool) -> None:
         had = self._routes.pop(service.id, None)
-        if not removed and (found := routes_of(service)):
+        if not removed and (found := service_routes(service)):
             self._routes[service.id] = found
         if had or service.id in self._routes:
             self._stale[service.id] = None
@@ -84,20 +85,20 @@ class RouteTable:
             self._trusted = extensions.parse_stored(service.spec).trusted
             self._has_news = True
 
-    def task_changed(self, task: Task) -> None:
+    def on_task_changed(self, task: Task) -> None:
         if task.service_id in self._routes:
             self._stale[task.service_id] = None
 
-    def count(self, task: Task, step: int) -> None:
+    def adjust_proxy_count(self, task: Task, step: int) -> None:
         """Count `task` for its node (`step` 1), or no longer (-1), if it is a proxy."""
-        if routes.is_proxy(task) and has_endpoints(task):
+        if routes.is_proxy_task(task) and has_endpoints(task):
             self.nodes[task.node_id] += step
             if not self.nodes[task.node_id]:
                 del self.nodes[task.node_id]
 
-    def drain(self) -> RouteChange | None:
+    def pop_change(self) -> RouteChange | None:
         """Return the change since the last call, or None."""
-        if not self.dirty:
+        if not self.is_dirty:
             return None
         old = self._table
         if self._has_news:  # a secret may have changed
@@ -136,7 +137,7 @@ class RouteTable:
         secret_id = digest = ""
         if secret := self._secret(route, route.password):
             with contextlib.suppress(Invalid):
-                secret_id, digest = secret.id, route_password.digest(secret)
+                secret_id, digest = secret.id, route_password.salted_hash(secret)
         # Without a usable password, the route is closed to everybody.
         has_servers = not route.redirect and (digest or not route.password)
         servers = tuple(sorted(_servers(route, tasks))) if has_servers else ()
@@ -159,13 +160,13 @@ class RouteTable:
         )
 
     def _secret(self, route: ServiceRoute, name: str) -> Secret | None:
-        names = extensions.candidates(route.service.spec, name) if name else ()
+        names = extensions.candidate_service_names(route.service.spec, name) if name else ()
         return next(filter(None, map(self._secrets.get, names)), None)
 
     def _certificates(self) -> dict[str, bytes]:
         issued, own = {}, {}
         every = (route for found in self._routes.values() for route in found)
-        # Of two secrets for one host, the last name wins, as in `certificates/hosts.py`.
+        # Of two secrets for one host, the last name wins, as in `acme/host_certificates.py`.
         for route in sorted(every, key=lambda route: route.cert):
             if route.host in self._issued:
                 issued[route.host] = self._issued[route.host]
@@ -179,17 +180,17 @@ def _servers(route: ServiceRoute, tasks: Iterable[Task]) -> Iterator[str]:
     for task in tasks:
         for attachment in task.networks_attachments:
             if attachment.network_id == routes.NETWORK_ID and attachment.addresses:
-                yield f"{bare(attachment.addresses[0])}:{_port(route, task)}"
+                yield f"{strip_prefix_length(attachment.addresses[0])}:{_port(route, task)}"
 
 
 def _port(route: ServiceRoute, task: Task) -> int:
     """Return the port of `task`: the last one that was set for the program that it runs."""
     label, service = extension_labels.ROUTE, route.service
     text = task.service_annotations.labels.get(label, "")
-    if text == service.spec.labels[label] or runs_spec(task, service, service.spec):
+    if text == service.spec.labels[label] or matches_spec(task, service, service.spec):
         return route.port
     # A task keeps the labels of its creation, even if the port was corrected afterwards.
-    specs = (spec for _, spec in revisions.history(service) if runs_spec(task, service, spec))
+    specs = (spec for _, spec in revisions.history(service) if matches_spec(task, service, spec))
     text = next((spec.labels.get(label, text) for spec in specs), text)
     try:
         earlier = route_label.parse(label, text)

@@ -16,16 +16,16 @@ import msgspec
 from common.docker.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import SECRET_BYTES_MAX
-from common.protocol.timing import retries
-from manager.dispatcher.assignments.secret_values import SecretRequest
+from common.protocol.timeouts import retry_backoff
+from manager.dispatcher.assignments.driver_secrets import SecretRequest
 
-PATIENCE_S = 60.0  # for this many seconds, a driver that does not answer is asked again
+RETRY_TIMEOUT_S = 60.0  # for this many seconds, a driver that does not answer is asked again
 CALLS_MAX = 16  # maximum number of simultaneous requests to one driver
 
 log = logging.getLogger(__name__)
 
 
-class Value(msgspec.Struct, frozen=True):
+class SecretValue(msgspec.Struct, frozen=True):
     """A value that a secret driver returned. If `single` is true, only one task may use it."""
 
     data: bytes
@@ -35,14 +35,14 @@ class Value(msgspec.Struct, frozen=True):
         return f"Value({len(self.data)} bytes)"
 
 
-Ask = Callable[[SecretRequest], Awaitable[Value]]
+FetchSecret = Callable[[SecretRequest], Awaitable[SecretValue]]
 Give = Callable[[SecretRequest, bytes | str], None]
 
 
-class Providers:
+class SecretFetcher:
     """Requests the values of secrets while this manager leads."""
 
-    def __init__(self, ask: Ask, give: Give) -> None:
+    def __init__(self, ask: FetchSecret, give: Give) -> None:
         """`ask` requests a value from a driver.
 
         It raises PluginError if the driver refuses, and Unavailable if the driver may answer later.
@@ -55,7 +55,7 @@ class Providers:
         self._calls = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, CALLS_MAX))
         self._news: asyncio.Queue[tuple[str, str]] = asyncio.Queue()  # new keys of `_waiting`
 
-    def want(self, want: SecretRequest) -> None:
+    def request(self, want: SecretRequest) -> None:
         key = want.secret.id, want.task.service_id
         if key not in self._waiting:
             self._news.put_nowait(key)
@@ -89,11 +89,11 @@ class Providers:
     async def _value(self, want: SecretRequest) -> tuple[bytes | str, bool]:
         """Return the value or an error text, and whether this result is only for `want.task`."""
         name = want.secret.spec.name
-        backoff, now = retries(), asyncio.get_running_loop().time
-        give_up_at = now() + PATIENCE_S
+        backoff, now = retry_backoff(), asyncio.get_running_loop().time
+        give_up_at = now() + RETRY_TIMEOUT_S
         while True:
             try:
-                async with self._calls[want.secret.spec.kept_by]:
+                async with self._calls[want.secret.spec.driver_name]:
                     value = await self._ask(want)
                 size = len(value.data)
                 if 0 < size <= SECRET_BYTES_MAX:
@@ -108,6 +108,6 @@ class Providers:
                     break
             if now() >= give_up_at:
                 break
-            await asyncio.sleep(min(backoff.next_s(), give_up_at - now()))
+            await asyncio.sleep(min(backoff.next_delay_s(), give_up_at - now()))
         log.warning("cannot get the value of a secret for a task", extra={"reason": why})
         return why, refused

@@ -6,9 +6,9 @@ import msgspec
 
 from common.docker.docker_plugins import SECRET_PROVIDER, DockerPlugins
 from common.model.service import Service
-from common.protocol.timing import ANSWER_S
-from manager.dispatcher.assignments.secret_fetcher import Ask, Value
-from manager.dispatcher.assignments.secret_values import SecretRequest
+from common.protocol.timeouts import ANSWER_S
+from manager.dispatcher.assignments.driver_secrets import SecretRequest
+from manager.dispatcher.assignments.secret_fetcher import FetchSecret, SecretValue
 from manager.store.store import Store
 
 # SwarmKit's numbers for modes and protocols. Other values, such as "vip" and "tcp", have number 0,
@@ -16,28 +16,28 @@ from manager.store.store import Store
 _NUMBERS = {"dnsrr": 1, "udp": 1, "sctp": 2, "host": 1}
 
 
-class _Answer(msgspec.Struct, frozen=True, rename="pascal"):
+class _Response(msgspec.Struct, frozen=True, rename="pascal"):
     value: bytes | None = None  # the secret's data, decoded from base64
     do_not_reuse: bool | None = None
 
 
-def asking(plugins: DockerPlugins, store: Store) -> Ask:
+def plugin_secret_fetcher(plugins: DockerPlugins, store: Store) -> FetchSecret:
     """Return a function that requests secrets from the plugins on this machine."""
 
-    async def ask(want: SecretRequest) -> Value:
-        driver = want.secret.spec.kept_by
-        asked = request(want, store.view().get(Service, want.task.service_id))
+    async def ask(want: SecretRequest) -> SecretValue:
+        driver = want.secret.spec.driver_name
+        asked = build_plugin_request(want, store.view().get(Service, want.task.service_id))
         method = "SecretProvider.GetSecret"
         # The caller tries again, so a missing plugin is not waited for here.
         answer = await plugins.call(
-            driver, SECRET_PROVIDER, method, asked, _Answer, ANSWER_S, wait=False
+            driver, SECRET_PROVIDER, method, asked, _Response, ANSWER_S, wait=False
         )
-        return Value(answer.value or b"", bool(answer.do_not_reuse))
+        return SecretValue(answer.value or b"", bool(answer.do_not_reuse))
 
     return ask
 
 
-def request(want: SecretRequest, service: Service | None) -> dict[str, Any]:
+def build_plugin_request(want: SecretRequest, service: Service | None) -> dict[str, Any]:
     """Return the message with which a plugin is asked for a secret of a task.
 
     As in SwarmKit's messages, empty fields are left out.

@@ -7,7 +7,8 @@ timeout keeps one slow node from holding up the update.
 
     begin ── nodes have confirmed, and proxies have polled (or are late) ──► drain ──► released
 
-A node that sees its tasks' connections does the drain itself (`worker/agent/drain.py`).
+A node that sees its tasks' connections does the drain itself
+(`worker/agent/connection_draining.py`).
 
 Does no I/O. Nodes are identified by id, and times are in seconds. A node's sequence numbers
 continue in its next session, so each confirmation covers all earlier assignments, too.
@@ -23,10 +24,10 @@ import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 
-from common.protocol.timing import ANSWER_S
+from common.protocol.timeouts import ANSWER_S
 
 # In seconds. Replaces `DRAIN_S` if proxies choose tasks themselves, from DNS or the API's list of
-# tasks (`task_lists.py`). Many proxies update their list once a second. Docker waits as long.
+# tasks (`proxy_detection.py`). Many proxies update their list once a second. Docker waits as long.
 NOTICE_S = 2.0
 # A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.
 POLL_S = 20.0
@@ -70,7 +71,7 @@ class StopBarrier:
         # this happens.
         self.late_nodes: list[str] = []
 
-    def begin(
+    def delay_stops(
         self,
         tasks: Iterable[str],
         sequences: Mapping[str, int],
@@ -98,13 +99,13 @@ class StopBarrier:
             self._push(now + self._deadline_s, batch)
         self._drain_if_ready(batch, now)
 
-    def polled(self, service_id: str, proxy: str, now: float) -> None:
+    def on_proxy_polled(self, service_id: str, proxy: str, now: float) -> None:
         """Record that `proxy` has got the present list of the service's tasks."""
         self._stop_waiting(service_id, proxy, now)
         self._polls.setdefault(service_id, {})[proxy] = []
         self._polled_at[service_id, proxy] = now
 
-    def applied(self, node_id: str, sequence: int, now: float) -> None:
+    def on_applied(self, node_id: str, sequence: int, now: float) -> None:
         """Record that the node's kernel has all changes of the assignments up to `sequence`."""
         waiting = self._waiting.get(node_id)
         while waiting and waiting[0][0] <= sequence:
@@ -112,11 +113,11 @@ class StopBarrier:
         if not waiting:
             self._waiting.pop(node_id, None)
 
-    def lags(self, node_id: str, now: float) -> None:
+    def on_proxy_lagging(self, node_id: str, now: float) -> None:
         """Record that the node's HAProxy may still send requests to tasks that are to stop."""
         self._lagging.setdefault(node_id, now + LAG_S)
 
-    def caught_up(self, node_id: str, now: float) -> bool:
+    def on_proxy_caught_up(self, node_id: str, now: float) -> bool:
         """Record that the node's HAProxy does not lag. Return whether it did."""
         if self._lagging.pop(node_id, None) is None:
             return False
@@ -124,13 +125,13 @@ class StopBarrier:
             self._drain_if_ready(batch, now)
         return True
 
-    def forget(self, node_id: str, now: float) -> None:
+    def forget_node(self, node_id: str, now: float) -> None:
         """Stop waiting for a node that is down or was removed."""
-        self.caught_up(node_id, now)
+        self.on_proxy_caught_up(node_id, now)
         for _, batch in self._waiting.pop(node_id, ()):
             self._satisfied(batch, node_id, now)
 
-    def due(self, now: float) -> list[str]:
+    def tasks_ready_to_stop(self, now: float) -> list[str]:
         """Return the tasks whose delay is over, so that they can be stopped now.
 
         If nodes did not confirm in time, stop waiting for them, and add them to `late_nodes`.
@@ -150,7 +151,7 @@ class StopBarrier:
 
     @property
     def wake_at(self) -> float | None:
-        """Return the time at which `due` has to be called next, or None."""
+        """Return the time at which `tasks_ready_to_stop` has to be called next, or None."""
         times = (self._timers[0][0] if self._timers else None, self._proxy_gone_at)
         return min((at for at in times if at is not None), default=None)
 

@@ -7,8 +7,8 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.layer_peers import HOLDERS_MAX
-from manager.dispatcher.assignments import endpoint_entries, silent_tasks
-from manager.dispatcher.assignments.silent_tasks import Traffic
+from manager.dispatcher.assignments import endpoint_entries, unreachable_tasks
+from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
 
 _LOOKED_AT = 256  # maximum number of tasks to check, to find nodes that have or pull an image
 
@@ -24,7 +24,9 @@ class TaskIndex:
         self._of_node: dict[str, dict[str, None]] = {}
         self._of_service: dict[str, dict[str, None]] = {}
         self._silent: dict[str, dict[str, None]] = {}  # service id -> its tasks on silent nodes
-        self.traffic: dict[str, Traffic] = {}  # for these tasks, as of the last `review`
+        self.traffic: dict[
+            str, AllowedTraffic
+        ] = {}  # for these tasks, as of the last `update_allowed_traffic`
         self.to_review: dict[str, None] = {}  # service ids
 
     def put(self, task: Task) -> None:
@@ -32,16 +34,16 @@ class TaskIndex:
         self.tasks[task.id] = task
         self._of_node.setdefault(task.node_id, {})[task.id] = None
         self._of_service.setdefault(task.service_id, {})[task.id] = None
-        if endpoint_entries.changes_state(task) and not self.is_down(task.node_id):
+        if endpoint_entries.is_in_transition(task) and not self.is_node_down(task.node_id):
             self.unsettled.add(task.id)
         else:
             self.unsettled.discard(task.id)
-        self._note(task, is_silent=self.is_silent(task.node_id) and task.status.state.on_node)
+        self._note(task, is_silent=self.is_node_silent(task.node_id) and task.status.state.on_node)
 
     def remove(self, task: Task) -> None:
         del self.tasks[task.id]
-        discard(self._of_node, task.node_id, task.id)
-        discard(self._of_service, task.service_id, task.id)
+        discard_from_index(self._of_node, task.node_id, task.id)
+        discard_from_index(self._of_service, task.service_id, task.id)
         self.unsettled.discard(task.id)
         self._note(task, is_silent=False)
 
@@ -49,12 +51,12 @@ class TaskIndex:
         if is_silent:
             self._silent.setdefault(task.service_id, {})[task.id] = None
         elif task.service_id in self._silent:
-            discard(self._silent, task.service_id, task.id)
+            discard_from_index(self._silent, task.service_id, task.id)
             self.traffic.pop(task.id, None)
         if task.service_id in self._silent:
             self.to_review[task.service_id] = None
 
-    def review(self) -> Iterator[Task]:
+    def update_allowed_traffic(self) -> Iterator[Task]:
         """Update `traffic`, once for many changes. Yield the tasks for which it has changed."""
         services, self.to_review = self.to_review, {}
         for service_id in services:
@@ -65,41 +67,41 @@ class TaskIndex:
                 slots.setdefault(task.slot or task.node_id, []).append(task)
             for task in (self.tasks[id] for id in self._silent.get(service_id, ())):
                 node, slot = self.nodes[task.node_id], slots.get(task.slot, ())
-                found = silent_tasks.traffic(task, node, slot, is_served=is_served)
+                found = unreachable_tasks.allowed_traffic(task, node, slot, is_served=is_served)
                 if found is not self.traffic.get(task.id):
                     self.traffic[task.id] = found
                     yield task
 
-    def is_silent(self, node_id: str) -> bool:
+    def is_node_silent(self, node_id: str) -> bool:
         """Whether the node is down, but has not said that it stops its containers."""
         return node_id in self.nodes and self.nodes[node_id].status.awaited_until is not None
 
-    def is_down(self, node_id: str) -> bool:
+    def is_node_down(self, node_id: str) -> bool:
         return node_id not in self.nodes or self.nodes[node_id].status.state is NodeState.DOWN
 
-    def boot_of(self, node_id: str) -> str:
+    def node_boot_id(self, node_id: str) -> str:
         return self.nodes[node_id].boot_id if node_id in self.nodes else ""
 
-    def serves(self, task: Task) -> bool:
+    def is_serving(self, task: Task) -> bool:
         """Whether the task gets new requests."""
-        return self._is_working(task) or self.traffic.get(task.id) is Traffic.ALL
+        return self._is_working(task) or self.traffic.get(task.id) is AllowedTraffic.ALL
 
     def _is_working(self, task: Task) -> bool:
-        boot_id = self.boot_of(task.node_id)
-        return endpoint_entries.serving(task, boot_id) and not self.is_down(task.node_id)
+        boot_id = self.node_boot_id(task.node_id)
+        return endpoint_entries.is_serving(task, boot_id) and not self.is_node_down(task.node_id)
 
-    def serving(self, service_id: str) -> Iterator[Task]:
-        return filter(self.serves, self.tasks_of_service(service_id))
+    def serving_tasks(self, service_id: str) -> Iterator[Task]:
+        return filter(self.is_serving, self.tasks_of_service(service_id))
 
-    def tasks_on(self, node_id: str) -> list[Task]:
+    def tasks_on_node(self, node_id: str) -> list[Task]:
         return [self.tasks[id] for id in self._of_node.get(node_id, ())]
 
-    def unsettled_beside(self, task_ids: Iterable[str]) -> list[str]:
+    def unsettled_siblings(self, task_ids: Iterable[str]) -> list[str]:
         """Return the unsettled tasks of the services to which `task_ids` belong."""
         services = {self.tasks[id].service_id for id in task_ids if id in self.tasks}
         return [id for id in self.unsettled if self.tasks[id].service_id in services]
 
-    def node_of(self, task_id: str) -> str:
+    def task_node_id(self, task_id: str) -> str:
         """Return the node id of a task, or "" if it has no node."""
         task = self.tasks.get(task_id)
         return "" if task is None else task.node_id
@@ -108,7 +110,7 @@ class TaskIndex:
         """Return the tasks of the service that have a node."""
         return [self.tasks[id] for id in self._of_service.get(service_id, ())]
 
-    def holders(self, node_id: str, task_id: str) -> dict[str, bool]:
+    def nodes_with_image(self, node_id: str, task_id: str) -> dict[str, bool]:
         """Return at most HOLDERS_MAX nodes where tasks of the same service use the task's image.
 
         The result maps a node's id to True if the node has the complete image, and to False if it
@@ -124,15 +126,15 @@ class TaskIndex:
             known = task.node_id in found or len(found) < HOLDERS_MAX
             if (
                 known
-                and endpoint_entries.shares_image(task, asking)
-                and not self.is_down(task.node_id)
+                and endpoint_entries.uses_same_image(task, asking)
+                and not self.is_node_down(task.node_id)
             ):
                 has = task.status.state >= TaskState.READY
                 found[task.node_id] = found.get(task.node_id, False) or has
         return found
 
 
-def discard(index: dict[str, dict[str, None]], at: str, id: str) -> None:
+def discard_from_index(index: dict[str, dict[str, None]], at: str, id: str) -> None:
     members = index.get(at, {})
     members.pop(id, None)
     if not members:

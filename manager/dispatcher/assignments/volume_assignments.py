@@ -10,10 +10,10 @@ from functools import partial
 
 from common.model.task import Task
 from common.model.volume import ClusterVolume, PublishState, PublishStatus
-from common.protocol.volumes import NodeVolume, NodeVolumes
-from manager.specs.cluster_volumes import secrets_of
+from common.protocol.cluster_volumes import NodeVolume, NodeVolumes
+from manager.csi.controller_calls import batch_delay_s, mark_unmounted
+from manager.queries.cluster_volumes import plugin_secrets
 from manager.store.store import Store, Tx, View
-from manager.volumes.publish_steps import gather_s, unmounted
 
 _SAID = (PublishState.PUBLISHED, PublishState.PENDING_NODE_UNPUBLISH)
 
@@ -56,59 +56,61 @@ class VolumeAssignments:
                 if not self._on[node_id]:
                     del self._on[node_id]
 
-    def secret_changed(self, name: str) -> None:
+    def on_secret_changed(self, name: str) -> None:
         """Mark all nodes that need secret `name` for a volume, because the secret has changed."""
         for volume in self._volumes.values():
-            if any(wish.secret.lower() == name.lower() for wish in volume.spec.secrets):
+            if any(reference.secret.lower() == name.lower() for reference in volume.spec.secrets):
                 self._changed |= dict.fromkeys(_publish_statuses(volume))
 
     @property
-    def dirty(self) -> bool:
-        """Whether `changed` would return a node."""
+    def is_dirty(self) -> bool:
+        """Whether `pop_changed_nodes` would return a node."""
         return bool(self._changed)
 
-    def changed(self) -> list[str]:
+    def pop_changed_nodes(self) -> list[str]:
         """Return the nodes whose volumes have changed since the last call."""
         changed, self._changed = self._changed, {}
         return list(changed)
 
-    def concerns(self, node_id: str) -> bool:
+    def node_has_volumes(self, node_id: str) -> bool:
         """Whether the node has cluster volumes, or tasks that use some."""
         tasks = self._store.view().find(Task, node_id=node_id)
         return node_id in self._on or any(task.volumes for task in tasks)
 
-    def of(self, node_id: str) -> NodeVolumes:
+    def for_node(self, node_id: str) -> NodeVolumes:
         """Return the volumes that should be mounted on the node, and those to unmount there."""
         volumes = [self._volumes[id] for id in self._on.get(node_id, ())]
         found = [(_publish_statuses(volume)[node_id], volume) for volume in volumes]
 
         def those(state: PublishState) -> tuple[NodeVolume, ...]:
-            return tuple(self._shown(volume, each) for each, volume in found if each.state is state)
+            return tuple(
+                self._node_volume(volume, each) for each, volume in found if each.state is state
+            )
 
         return NodeVolumes(
             mounted=those(PublishState.PUBLISHED),
             leaving=those(PublishState.PENDING_NODE_UNPUBLISH),
         )
 
-    def _shown(self, volume: ClusterVolume, status: PublishStatus) -> NodeVolume:
+    def _node_volume(self, volume: ClusterVolume, status: PublishStatus) -> NodeVolume:
         assert volume.info is not None  # a published volume always has `info`
         secrets: dict[str, str] = {}
         # The node does not need secrets to unmount a volume
         if status.state is PublishState.PUBLISHED:
             # If a secret is missing, the plugin returns an error, which the task then shows.
-            secrets = secrets_of(self._store.view(), volume, complete=False)
+            secrets = plugin_secrets(self._store.view(), volume, complete=False)
         return NodeVolume(
             id=volume.id,
             name=volume.name,
             driver=volume.driver,
             volume_id=volume.info.volume_id,
-            access_mode=volume.access,
+            access_mode=volume.access_mode,
             volume_context=volume.info.volume_context,
             publish_context=status.publish_context,
             secrets=secrets,
         )
 
-    def take(self, node_id: str, ids: Iterable[str]) -> None:
+    def on_unmounted(self, node_id: str, ids: Iterable[str]) -> None:
         """Record that the node has unmounted these volumes.
 
         Volumes that the node was not told about are ignored.
@@ -132,7 +134,7 @@ class VolumeAssignments:
             # for 1,000 nodes), to write the next reports together. Reports about other volumes wait
             # too.
             written = (self._volumes[id] for id in some if id in self._volumes)
-            await asyncio.sleep(max(map(gather_s, written), default=0))
+            await asyncio.sleep(max(map(batch_delay_s, written), default=0))
 
 
 def _publish_statuses(volume: ClusterVolume) -> Mapping[str, PublishStatus]:
@@ -144,4 +146,4 @@ def _write(tx: Tx, unmounted_on: Mapping[str, Container[str]]) -> None:
     for id, node_ids in unmounted_on.items():
         volume = tx.get(ClusterVolume, id)
         if volume is not None:
-            tx.put(unmounted(volume, node_ids))
+            tx.put(mark_unmounted(volume, node_ids))

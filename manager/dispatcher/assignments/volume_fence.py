@@ -6,19 +6,22 @@ stop barrier, and agents of earlier releases do not check it. This module does n
 
 from collections.abc import Callable, Iterable, Iterator
 
-from common import volume_wait
+from common import volume_wait_status
 from common.errors import Invalid
 from common.model.node import NodeDescription
 from common.model.task import Task, TaskState
-from common.model.task_template import context, expand_source
-from common.volumes.volume_sharing import may_overlap
+from common.model.task_template import build_template_context, expand_mount_source
+from common.volumes.volume_sharing import may_run_concurrently
 
 # A volume's name or a path of the node, and the slot within which it counts; "": the whole node.
 _Claim = tuple[str, str]
 
 
 class VolumeFence:
-    """Tracks the unfinished tasks that have volumes. Call `refresh` before reading `waits`."""
+    """Tracks the unfinished tasks that have volumes.
+
+    Call `update_blocked_tasks` before reading `waits`.
+    """
 
     def __init__(self, is_removed: Callable[[str], bool]) -> None:
         """`is_removed` says whether the service with an id is being removed."""
@@ -29,23 +32,23 @@ class VolumeFence:
         self.waits: dict[str, str] = {}  # task id -> why it waits
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         return bool(self._changed)
 
-    def put(self, task: Task, node: NodeDescription) -> None:
+    def put_task(self, task: Task, node: NodeDescription) -> None:
         """Record a new or changed task that has a node."""
         container = task.spec.container_spec
         if container is None or not container.mounts:
             return
         if task.status.state.has_ended:
-            self.remove(task)
+            self.remove_task(task)
             return
         known = self._users.get(task.node_id, {}).get(task.id)
         if claims := (tuple(_claims(task, node)) if known is None else known[1]):
             self._users.setdefault(task.node_id, {})[task.id] = task, claims
             self._changed[task.node_id] = None
 
-    def remove(self, task: Task) -> None:
+    def remove_task(self, task: Task) -> None:
         users = self._users.get(task.node_id, {})
         if users.pop(task.id, None) is not None:
             self.waits.pop(task.id, None)
@@ -53,11 +56,11 @@ class VolumeFence:
             if not users:
                 del self._users[task.node_id]
 
-    def service_removed(self, tasks: Iterable[Task]) -> None:
+    def on_service_removed(self, tasks: Iterable[Task]) -> None:
         """Record that the service of `tasks` is being removed, so that they will be stopped."""
         self._changed |= {task.node_id: None for task in tasks if task.node_id in self._users}
 
-    def refresh(self) -> list[Task]:
+    def update_blocked_tasks(self) -> list[Task]:
         """Update `waits`. Return the tasks whose entry there has changed."""
         nodes, self._changed = self._changed, {}
         changed = []
@@ -84,11 +87,11 @@ class VolumeFence:
             # Only an update with start-first starts a task beside another one of its slot.
             start_first = (task.service_id, task.slot) in started
             reasons = (
-                volume_wait.reason(claim[0], old.name or old.id)
+                volume_wait_status.status_message(claim[0], old.name or old.id)
                 for claim in claims
                 for old in stopping.get(claim, ())
                 if old is not task and not (start_first and old.service_id == task.service_id)
-                if not may_overlap(task, old, staying.get(claim, ()))
+                if not may_run_concurrently(task, old, staying.get(claim, ()))
             )
             yield task, next(reasons, "") if _is_due(task) else ""
 
@@ -113,6 +116,6 @@ def _claims(task: Task, node: NodeDescription) -> Iterator[_Claim]:
         else:
             continue
         try:
-            yield expand_source(mount.source, context(task, node)), scope
+            yield expand_mount_source(mount.source, build_template_context(task, node)), scope
         except Invalid:
             continue  # the node rejects this task

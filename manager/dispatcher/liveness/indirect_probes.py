@@ -15,19 +15,22 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
-from common.protocol.path_checks import PathReport
+from common.protocol.data_path_checks import PathReport
 from manager.store.store import Store, Tx
 
 ROUND_S = 2.0
 SELDOM = 5  # a node that was given up and that nobody reaches is tried in one of this many rounds
-ASKED = 3  # number of nodes that are chosen at random to send the probes of a round
+PROBING_NODES = 3  # number of nodes that are chosen at random to send the probes of a round
 SILENT_MAX = 16  # maximum number of nodes that a round tries
 
 Probe = Callable[[Mapping[str, Sequence[int]]], Awaitable[dict[str, PathReport]]]
 
 
 async def run(store: Store, clock: Clock, rng: random.Random, probe: Probe) -> None:
-    """Keep `NodeStatus.reached_by` up to date until cancelled. `probe`: `PathChecks.try_now`."""
+    """Keep `NodeStatus.reached_by` up to date until cancelled.
+
+    `probe`: `ConnectivityChecks.probe_now`.
+    """
     for turn in itertools.count():
         await asyncio.sleep(ROUND_S)
         nodes = list(store.view().all(Node))
@@ -42,7 +45,7 @@ async def run(store: Store, clock: Clock, rng: random.Random, probe: Probe) -> N
         silent = rng.sample(silent, min(len(silent), SILENT_MAX))
         ready = [node.id for node in nodes if node.status.state is NodeState.READY and node.checks]
         asked = [node.status.reached_by for node in silent if node.status.reached_by]
-        asked += rng.sample(ready, min(len(ready), ASKED))
+        asked += rng.sample(ready, min(len(ready), PROBING_NODES))
         reports = await probe(dict.fromkeys(asked, tuple(node.index for node in silent)))
         for node in silent if reports else ():
             heard = (id for id in asked if id in reports and reports[id].lost.get(node.index) != 0)

@@ -23,19 +23,19 @@ other. Managers are an exception: if the new leader gets no Raft messages from a
 that node is lost after the usual time.
 
 After a power cut, some machines start more slowly than others. So a node gets a minute or more if
-the previous leader has not heard from it either, or if there was none (`start_patience.py`).
+the previous leader has not heard from it either, or if there was none (`startup_grace.py`).
 
 An overloaded machine may be silent, too. So before a silent node is lost, the leader tries to
-connect to its cluster listener. If that works, the node gets more time (`node_listener.py`). If
-most nodes are silent, they are declared lost in groups (`loss_limit.py`).
+connect to its cluster listener. If that works, the node gets more time (`tcp_probe.py`). If
+most nodes are silent, they are declared lost in groups (`node_loss_limit.py`).
 """
 
 import heapq
 from collections.abc import Callable
 
-from common.protocol.timing import MISSED_BEATS
-from manager.dispatcher.liveness.loss_limit import LossLimit
-from manager.dispatcher.liveness.start_patience import StartingNodes
+from common.protocol.timeouts import MISSED_BEATS
+from manager.dispatcher.liveness.node_loss_limit import NodeLossLimit
+from manager.dispatcher.liveness.startup_grace import StartingNodes
 
 SILENT_BEATS = 1.5  # a node counts as silent after this many heartbeat periods without a message
 BUSY_S = 60.0  # for this many seconds, a silent node gets more time if it accepts connections
@@ -69,38 +69,38 @@ class Liveness:
         # which the leader began to wait for the node.
         self._heard: dict[str, float] = {}
         self._starting = StartingNodes()
-        self._limit = LossLimit()
+        self._limit = NodeLossLimit()
         self._deadlines: dict[str, float] = {}
         # A heap with (time, node id). Each node has at least one item, with the node's deadline or
         # an earlier time.
         self._heap: list[tuple[float, str]] = []
 
-    def expect(self, node_id: str, now: float, *, starting: bool = False) -> None:
+    def expect_node(self, node_id: str, now: float, *, starting: bool = False) -> None:
         """Add a node that is not down, and that has to connect to this new leader.
 
         The node has at least twice `grace_s` to connect. But a manager that sends no Raft messages
         has only `grace_s`.
 
         With `starting`, the machine may still be starting. Then every node, even such a manager,
-        has at least twice `grace_s`, and at least a minute (`start_patience.py`).
+        has at least twice `grace_s`, and at least a minute (`startup_grace.py`).
         """
         self._heard[node_id] = now
         self._expected.add(node_id)
         if starting:
             self._starting.expect(node_id, now)
-        self._set(node_id, self._starting.until(node_id) or now + self.grace_s)
+        self._set(node_id, self._starting.deadline(node_id) or now + self.grace_s)
 
-    def heard(self, node_id: str, now: float) -> None:
+    def mark_alive(self, node_id: str, now: float) -> None:
         """Record a message from the node."""
         self._expected.discard(node_id)
-        self._starting.heard(node_id, now)
+        self._starting.on_connected(node_id, now)
         self._heard[node_id] = now
         self._set(node_id, now + self.grace_s)
 
-    def to_ask(self, now: float) -> list[str]:
+    def nodes_to_probe(self, now: float) -> list[str]:
         """Return the silent nodes that will soon be marked down, to check their listeners.
 
-        If no node is silent, this also resets the count of lost nodes in `loss_limit.py`.
+        If no node is silent, this also resets the count of lost nodes in `node_loss_limit.py`.
         """
         last = now + self.grace_s - SILENT_BEATS * self.period_s
         found = [node_id for node_id, at in self._deadlines.items() if at <= last]
@@ -108,18 +108,18 @@ class Liveness:
             self._limit.reset()
         return found
 
-    def busy(self, node_id: str, now: float) -> None:
+    def mark_busy(self, node_id: str, now: float) -> None:
         """Give more time to a node that accepts connections, but sends no messages.
 
         But do not extend the time to more than BUSY_S seconds after the node's last message, or
         after it should have started.
         """
         if node_id in self._deadlines:
-            since = self._starting.until(node_id) or self._heard[node_id]
+            since = self._starting.deadline(node_id) or self._heard[node_id]
             until = min(now + self.grace_s, since + BUSY_S)
             self._set(node_id, max(until, self._deadlines[node_id]))
 
-    def excuse(self, node_id: str, until: float) -> None:
+    def extend_deadline(self, node_id: str, until: float) -> None:
         """Accept the silence of a node up to the time `until`, because it announced a restart."""
         if node_id in self._deadlines:
             self._expected.discard(node_id)
@@ -127,17 +127,18 @@ class Liveness:
             self._heard[node_id] = until - self.grace_s
             self._set(node_id, until)
 
-    def forget(self, node_id: str) -> None:
+    def forget_node(self, node_id: str) -> None:
         """Forget a node that was removed from the cluster or has left."""
         self._expected.discard(node_id)
         self._starting.forget(node_id)
         self._deadlines.pop(node_id, None)
         self._heard.pop(node_id, None)
 
-    def lost(self, now: float) -> list[str]:
+    def pop_lost_nodes(self, now: float) -> list[str]:
         """Forget and return the nodes that have been silent for too long.
 
-        If most nodes are silent, some of them are returned only by later calls (`loss_limit.py`).
+        If most nodes are silent, some of them are returned only by later calls
+        (`node_loss_limit.py`).
         """
         found: list[str] = []
         # Number of silent nodes; calculated only if a node's deadline has passed
@@ -146,7 +147,7 @@ class Liveness:
         while (at := self.wake_at) is not None and at <= now:
             node_id = self._heap[0][1]
             # Other starting nodes have taken long, so this node gets more time, too.
-            starts_until = self._starting.until(node_id)
+            starts_until = self._starting.deadline(node_id)
             if starts_until is not None and starts_until > now:
                 self._deadlines[node_id] = starts_until
                 continue
@@ -157,7 +158,7 @@ class Liveness:
                 self._deadlines[node_id] = max(at, until)
                 continue
             silent = self._silent(now) if silent is None else silent
-            if not self._limit.admit(now, silent, len(self._deadlines)):
+            if not self._limit.try_declare_lost(now, silent, len(self._deadlines)):
                 self._deadlines[node_id] = self._limit.next_round
                 continue
             silent -= 1
@@ -183,7 +184,7 @@ class Liveness:
 
     @property
     def wake_at(self) -> float | None:
-        """Return the time at which `lost` may next return a node, or None if there are no nodes."""
+        """Return when `pop_lost_nodes` may next return a node, or None if there are no nodes."""
         while self._heap:
             at, node_id = self._heap[0]
             deadline = self._deadlines.get(node_id)
@@ -194,7 +195,7 @@ class Liveness:
                 heapq.heappush(self._heap, (deadline, node_id))
         return None
 
-    def alive(self) -> list[str]:
+    def live_nodes(self) -> list[str]:
         """Return all nodes that are not lost, whether they are connected or not."""
         return list(self._deadlines)
 
@@ -214,7 +215,7 @@ class Liveness:
             heapq.heappush(self._heap, (deadline, node_id))
 
 
-class RateLimit:
+class RegistrationRateLimit:
     """Limits how often a node may register.
 
     An agent that registers in an endless loop would overload the leader.
@@ -232,7 +233,7 @@ class RateLimit:
         return True
 
 
-class MessageLimit:
+class MessageRateLimit:
     """Limits the number of messages from one node, so that they do not overload the leader.
 
     A node may send MESSAGES_PER_S messages per second, and more for a short time. Each request of
@@ -242,7 +243,7 @@ class MessageLimit:
     def __init__(self, now: float) -> None:
         self._left, self._at = float(MESSAGES_AT_ONCE), now
 
-    def asked(self) -> None:
+    def allow_reply(self) -> None:
         """Allow one more message, because the leader has sent the node a request."""
         self._left += 1
 

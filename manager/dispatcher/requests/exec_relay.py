@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.protocol.exec import (
     COPY_PIECE,
     CREDIT,
@@ -25,15 +25,15 @@ from common.protocol.exec import (
     ExecRequest,
     ExecResize,
 )
-from manager.dispatcher.requests.table import OPEN_MAX, Reply, Requests
+from manager.dispatcher.requests.pending import OPEN_MAX, PendingRequests, Reply
 
-KEPT = 200  # number of remembered processes that have ended or were never started
+RETAINED_MAX = 200  # number of remembered processes that have ended or were never started
 
 
 class RemoteExec:
     """One process in the container of a task, with its input, output and exit code."""
 
-    def __init__(self, node_id: str, request: ExecRequest, requests: Requests) -> None:
+    def __init__(self, node_id: str, request: ExecRequest, requests: PendingRequests) -> None:
         self.node_id = node_id
         self.request = request
         self.exit_code: int | None = None
@@ -58,7 +58,7 @@ class RemoteExec:
         """
         if self.started:
             raise Conflict(f"exec {self.request.request_id} has been started already")
-        if not self._requests.open(self.node_id, self.request, self._take, CREDIT):
+        if not self._requests.start_request(self.node_id, self.request, self._take, CREDIT):
             raise Unavailable(f"node {self.node_id} is not connected; try again in a moment")
         self.started = True
 
@@ -69,7 +69,7 @@ class RemoteExec:
                 return None
             self._news.clear()
             await self._news.wait()
-        self._requests.send(ExecCredit(request_id=self.request.request_id))
+        self._requests.send_follow_up(ExecCredit(request_id=self.request.request_id))
         return self._output.popleft()
 
     async def write(self, data: bytes) -> None:
@@ -77,8 +77,8 @@ class RemoteExec:
 
         After the end of the process, the data is discarded.
         """
-        for begin in range(0, len(data), self.request.piece):
-            await self._input(data[begin : begin + self.request.piece])
+        for begin in range(0, len(data), self.request.max_chunk_size):
+            await self._input(data[begin : begin + self.request.max_chunk_size])
 
     async def close_stdin(self) -> None:
         await self._input(b"")
@@ -94,12 +94,12 @@ class RemoteExec:
 
     def resize(self, rows: int, columns: int) -> None:
         id = self.request.request_id
-        self._requests.send(ExecResize(request_id=id, rows=rows, columns=columns))
+        self._requests.send_follow_up(ExecResize(request_id=id, rows=rows, columns=columns))
 
     async def _input(self, data: bytes) -> None:
         if not self.ended.is_set():
             await self._may_send.acquire()
-            self._requests.send(ExecInput(request_id=self.request.request_id, data=data))
+            self._requests.send_follow_up(ExecInput(request_id=self.request.request_id, data=data))
 
     # Called for messages of the agent
 
@@ -109,7 +109,7 @@ class RemoteExec:
             case ExecOutput():
                 self.has_output = True
                 self.output_bytes += len(reply.data)
-                if self._requests.spend(reply.request_id) and len(reply.data) <= COPY_PIECE:
+                if self._requests.spend_credit(reply.request_id) and len(reply.data) <= COPY_PIECE:
                     self._output.append((reply.stream, reply.data))
                     self._news.set()
                 else:
@@ -117,7 +117,7 @@ class RemoteExec:
             case ExecInputAck():
                 self._may_send.release()
             case ExecEnd():
-                self._requests.close(reply.request_id)
+                self._requests.finish_request(reply.request_id)
                 self._finish(reply.exit_code, reply.error)
             case None:
                 rest = "" if self.request.transfer else "; the process may still be running"
@@ -143,7 +143,7 @@ R = TypeVar("R", bound=RemoteExec)
 class ExecRelay:
     """All processes that clients run in tasks through this leader."""
 
-    def __init__(self, ids: Ids, requests: Requests) -> None:
+    def __init__(self, ids: IdGenerator, requests: PendingRequests) -> None:
         self._ids = ids
         self._requests = requests
         self._execs: dict[str, RemoteExec] = {}
@@ -160,7 +160,7 @@ class ExecRelay:
         self._drop_old()
         if self._requests.is_full(ExecRequest):
             raise Unavailable(f"{OPEN_MAX} exec processes are running already; end some first")
-        id = self._ids.hex(64)
+        id = self._ids.new_hex(64)
         entry = kind(node_id, replace(request, request_id=id), self._requests)
         self._execs[id] = entry
         return entry
@@ -174,7 +174,7 @@ class ExecRelay:
         return self._execs[id]
 
     def _drop_old(self) -> None:
-        """Forget processes that have ended or were never started, except for the newest KEPT."""
+        """Forget processes that have ended or never started, except the newest RETAINED_MAX."""
         done = [id for id, each in self._execs.items() if each.ended.is_set() or not each.started]
-        for id in done[:-KEPT]:
+        for id in done[:-RETAINED_MAX]:
             del self._execs[id]

@@ -15,7 +15,7 @@ from functools import partial
 import msgspec
 
 from common.errors import Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.task import SECOND, Task
 from common.protocol.dispatcher import (
     LogCancel,
@@ -25,7 +25,7 @@ from common.protocol.dispatcher import (
     LogLine,
     LogRequest,
 )
-from manager.dispatcher.requests.table import Reply, Requests
+from manager.dispatcher.requests.pending import PendingRequests, Reply
 
 CREDIT = 8
 STDERR = 2
@@ -35,7 +35,7 @@ _INCOMPLETE = "incomplete log stream"
 
 
 @dataclass
-class _Part:
+class _NodeLogs:
     """The log lines that one node has to send. Each of its sessions gets a new request for them."""
 
     node_id: str
@@ -60,8 +60,10 @@ class _Subscription:
         self.followed_id = followed_id
         self.clock_ns = clock_ns
         self.open: list[str] = []  # ids of the open requests
-        self.waiting: list[_Part] = []  # requests to send again when their node is connected again
-        self.held: list[_Part] = []  # requests to send when the client has read more chunks
+        self.waiting: list[
+            _NodeLogs
+        ] = []  # requests to send again when their node is connected again
+        self.held: list[_NodeLogs] = []  # requests to send when the client has read more chunks
         self.tasks: set[str] = set()
         self.lines: deque[tuple[str, tuple[LogLine, ...]]] = deque()
         self.news = asyncio.Event()
@@ -70,7 +72,7 @@ class _Subscription:
         self.lines.append((request_id, lines))
         self.news.set()
 
-    def warn(self, part: _Part, text: str) -> None:
+    def warn(self, part: _NodeLogs, text: str) -> None:
         line = LogLine(
             task_id=part.current_id,
             stream=STDERR,
@@ -79,7 +81,7 @@ class _Subscription:
         )
         self.push("", (line,))
 
-    def end(self, part: _Part, warning: str) -> None:
+    def end(self, part: _NodeLogs, warning: str) -> None:
         self.open.remove(part.request_id)
         if warning:
             self.warn(part, f"{_INCOMPLETE}: {warning}")
@@ -103,8 +105,8 @@ class LogRelay:
 
     def __init__(
         self,
-        ids: Ids,
-        requests: Requests,
+        ids: IdGenerator,
+        requests: PendingRequests,
         clock_ns: Callable[[], int],
         node_name: Callable[[str], str] = str,
     ) -> None:
@@ -118,7 +120,7 @@ class LogRelay:
 
     # Called for clients
 
-    def named_task(self, id: str) -> Task | None:
+    def recently_logged_task(self, id: str) -> Task | None:
         """Return a task whose first line a client has just got, even if it is deleted by now."""
         task, at_ns = self._named.get(id, (None, 0))
         return task if abs(self._clock_ns() - at_ns) < LOOKUP_NS else None
@@ -141,7 +143,7 @@ class LogRelay:
         reader = _Subscription(request, followed_id, self._clock_ns)
         self._readers.append(reader)
         try:
-            self._ask(reader, tasks, request.tail, archives)
+            self._request_logs(reader, tasks, request.tail, archives)
             while reader.lines or not reader.done:
                 if not reader.lines:
                     if self._over:
@@ -152,7 +154,7 @@ class LogRelay:
                 request_id, lines = reader.lines.popleft()
                 for line in lines:
                     yield line
-                self._requests.send(LogCredit(request_id=request_id))
+                self._requests.send_follow_up(LogCredit(request_id=request_id))
                 held, reader.held = reader.held, []
                 for part in held:
                     self._open(reader, part)
@@ -163,7 +165,7 @@ class LogRelay:
 
     # Called by the dispatcher
 
-    def connected(self, node_id: str) -> None:
+    def on_node_connected(self, node_id: str) -> None:
         """Repeat the open requests to a node that is connected again."""
         for reader in self._readers:
             parts = [part for part in reader.waiting if part.node_id == node_id]
@@ -181,9 +183,9 @@ class LogRelay:
         """If `task` now has a node, request its log lines for clients that follow it."""
         for reader in self._readers:
             if reader.request.follow and reader.followed_id in {task.id, task.service_id} - {""}:
-                self._ask(reader, (task,), -1)  # -1: all lines, since the task is new
+                self._request_logs(reader, (task,), -1)  # -1: all lines, since the task is new
 
-    def _ask(
+    def _request_logs(
         self, reader: _Subscription, tasks: Iterable[Task], tail: int, archives: Iterable[str] = ()
     ) -> None:
         by_node: dict[str, list[Task]] = {node_id: [] for node_id in archives}
@@ -196,10 +198,10 @@ class LogRelay:
             ranks = ((not task.status.state.has_ended, task.created_at, task.id) for task in own)
             current_id = max(ranks)[-1] if own else ""
             by_id = {task.id: task for task in own}
-            part = _Part(node_id, self._node_name(node_id), by_id, tail, current_id, archive_of)
+            part = _NodeLogs(node_id, self._node_name(node_id), by_id, tail, current_id, archive_of)
             self._open(reader, part)
 
-    def _open(self, reader: _Subscription, part: _Part) -> None:
+    def _open(self, reader: _Subscription, part: _NodeLogs) -> None:
         now_ns = self._clock_ns()
         part.asked_ns = part.asked_ns or now_ns
         if not reader.has_room:
@@ -217,7 +219,9 @@ class LogRelay:
             after=reader.request.after | part.after,
             late_ns=reader.request.late_ns + max(now_ns - part.asked_ns, 0),
         )
-        if self._requests.open(part.node_id, request, partial(self._take, reader, part), CREDIT):
+        if self._requests.start_request(
+            part.node_id, request, partial(self._take, reader, part), CREDIT
+        ):
             reader.open.append(part.request_id)
             return
         text = f"node {part.node_name} is not available"
@@ -235,10 +239,10 @@ class LogRelay:
         if len(self._named) > LOOKUPS_MAX:
             del self._named[next(iter(self._named))]
 
-    def _take(self, reader: _Subscription, part: _Part, reply: Reply | None) -> None:
+    def _take(self, reader: _Subscription, part: _NodeLogs, reply: Reply | None) -> None:
         """Handle a node's reply. Lines of tasks that were not requested are dropped."""
         match reply:
-            case LogChunk() if self._requests.spend(part.request_id):
+            case LogChunk() if self._requests.spend_credit(part.request_id):
                 lines = tuple(line for line in reply.lines if line.task_id in part.tasks)
                 for id in {line.task_id for line in lines} - part.continue_ns.keys():
                     self._note_named(part.tasks[id])
@@ -254,7 +258,7 @@ class LogRelay:
                 self._requests.cancel(LogCancel(request_id=part.request_id))
                 reader.end(part, f"node {part.node_name} sent more lines than allowed")
             case LogEnd():
-                self._requests.close(part.request_id)
+                self._requests.finish_request(part.request_id)
                 reader.end(part, reply.error and f"node {part.node_name}: {reply.error}")
             case None if reader.request.follow:
                 reader.end(part, "")

@@ -4,7 +4,13 @@ import dataclasses
 import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
 
-from common.protocol.task_usage import TASKS_MAX, TaskUsage, UsageReport, UsageRequest, Used
+from common.protocol.task_usage import (
+    TASKS_MAX,
+    MeasuredUsage,
+    TaskUsage,
+    UsageReport,
+    UsageRequest,
+)
 
 Send = Callable[[str, UsageRequest], bool]
 
@@ -34,7 +40,7 @@ class TaskUsageCache:
         # Task id -> node id, for the tasks of the last call of `request`
         self._nodes: dict[str, str] = {}
         self._samples: dict[str, _Sample] = {}
-        self._used: dict[str, Used] = {}
+        self._used: dict[str, MeasuredUsage] = {}
 
     def request(self, tasks: Mapping[str, str]) -> None:
         """Request the CPU and memory use of `tasks` from their nodes.
@@ -52,10 +58,10 @@ class TaskUsageCache:
         for node_id, ids in by_node.items():
             self._send(node_id, UsageRequest(task_ids=tuple(ids[:TASKS_MAX])))
 
-    def get(self, task_id: str) -> Used | None:
+    def get(self, task_id: str) -> MeasuredUsage | None:
         return self._used.get(task_id)
 
-    def take(self, node_id: str, report: UsageReport) -> None:
+    def on_report(self, node_id: str, report: UsageReport) -> None:
         """Store a node's report about its own tasks. Values of tasks on other nodes are ignored."""
         for usage in self._own(node_id, report.tasks):
             before = self._samples.get(usage.task_id)
@@ -63,7 +69,7 @@ class TaskUsageCache:
                 continue
             self._samples[usage.task_id] = _Sample(report.at_ns, usage.cpu_ns)
             cpus = None if before is None else _rate(before, report.at_ns, usage.cpu_ns)
-            self._used[usage.task_id] = Used(cpus, max(usage.memory, 0), self._now())
+            self._used[usage.task_id] = MeasuredUsage(cpus, max(usage.memory, 0), self._now())
 
     def _own(self, node_id: str, tasks: Iterable[TaskUsage]) -> Iterable[TaskUsage]:
         return [each for each in tasks if self._nodes.get(each.task_id) == node_id]

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from common.errors import Conflict, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.protocol.local_volumes import CANCEL, VolumeReply, VolumeRequest
-from common.protocol.timing import WORK_S
-from common.waiting import wait_set
-from manager.dispatcher.requests.table import OPEN_MAX, Reply, Requests
+from common.protocol.timeouts import WORK_S
+from common.waiting import wait_for_event
+from manager.dispatcher.requests.pending import OPEN_MAX, PendingRequests, Reply
 
 COPIES_MAX = 64  # further copies of a node are checked in its next session
 
@@ -24,13 +24,13 @@ Progress = Callable[[VolumeReply], object]
 class VolumeRequests:
     """The unfinished requests about local volumes that this leader has sent."""
 
-    def __init__(self, ids: Ids, requests: Requests) -> None:
+    def __init__(self, ids: IdGenerator, requests: PendingRequests) -> None:
         self._ids = ids
         self._requests = requests
         self._copies: dict[str, tuple[str, ...]] = {}  # by node id, until they are checked
         self._has_copies = asyncio.Event()
 
-    async def ask(
+    async def request(
         self, node_id: str, request: VolumeRequest, progress: Progress = lambda _: None
     ) -> VolumeReply:
         """Send `request` with a new id, and return the node's last reply.
@@ -54,12 +54,12 @@ class VolumeRequests:
                 newest = reply
                 news.set()
                 if reply is not None and reply.is_done:
-                    self._requests.close(reply.request_id)
+                    self._requests.finish_request(reply.request_id)
 
-        if not self._requests.open(node_id, request, take):
+        if not self._requests.start_request(node_id, request, take):
             raise Unavailable(f"node {node_id} is not connected; try again in a moment")
         try:
-            while await wait_set(news, WORK_S):
+            while await wait_for_event(news, WORK_S):
                 news.clear()
                 if newest is None:
                     raise Unavailable(f"the connection to node {node_id} is lost; try again")
@@ -72,13 +72,13 @@ class VolumeRequests:
         finally:
             self._requests.cancel(replace(request, action=CANCEL))
 
-    def take_copies(self, node_id: str, copies: tuple[str, ...]) -> None:
-        """Keep the ids of the copies that a node reports for `next_copies`."""
+    def on_copies_reported(self, node_id: str, copies: tuple[str, ...]) -> None:
+        """Keep the ids of the copies that a node reports for `wait_reported_copies`."""
         if copies:
             self._copies[node_id] = copies[:COPIES_MAX]
             self._has_copies.set()
 
-    async def next_copies(self) -> tuple[str, tuple[str, ...]]:
+    async def wait_reported_copies(self) -> tuple[str, tuple[str, ...]]:
         """Wait until a node has reported copies of moves. Return its id and theirs."""
         while not self._copies:
             self._has_copies.clear()

@@ -4,14 +4,14 @@ import datetime as dt
 
 from aiohttp import web
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid
 from common.model.audit import AuditPage
-from common.model.caller import acting_as, current_caller
+from common.model.caller_context import acting_as, current_caller
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_list
+from node.api.server.route import Route, json_list_response
 
 LIMIT, LIMIT_MAX = 100, 10_000  # records in one answer
 _STEPS_A_PAGE = 100
@@ -22,18 +22,18 @@ class AuditRoutes:
         self._daemon = daemon
 
     def routes(self) -> list[Route]:
-        return [Route("GET", "/shoal/audit", self.index, on_leader=True, stale=True)]
+        return [Route("GET", "/shoal/audit", self.list_records, on_leader=True, stale=True)]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_records(self, request: web.Request) -> web.StreamResponse:
         """List the newest matching records that the sender may see, oldest first."""
         # Imported on first use, because only managers need them.
-        from manager.audit import pages
-        from manager.audit.search import Query, search
+        from manager.audit import storage
+        from manager.audit.search import AuditQuery, search_audit_log
 
         limit, given = params.number(request, "limit", LIMIT) or 0, request.query
         if not 1 <= limit <= LIMIT_MAX:
             raise Invalid(f"limit = {limit} is out of range; give 1 to {LIMIT_MAX}")
-        query = Query(
+        query = AuditQuery(
             limit=limit,
             who=given.get("who", ""),
             stack=given.get("stack", ""),
@@ -47,13 +47,15 @@ class AuditRoutes:
         reader = current_caller()
         with acting_as(None):  # a page has the records of all stacks; `search` chooses among them
             view = leading_manager(self._daemon).store.view()
-        if not pages.is_kept(view):
+        if not storage.is_enabled(view):
             raise Conflict(
-                f"the audit log begins when the cluster works as release {pages.RELEASE}; see: "
+                f"the audit log begins when the cluster works as release {storage.RELEASE}; see: "
                 "shoal swarm update --upgrade finish. Until then, each daemon logs its requests"
             )
         steps = view.count(AuditPage) * _STEPS_A_PAGE
-        return await json_list(await calculate(steps, lambda: search(view, query, reader)), list)
+        return await json_list_response(
+            await run_cpu_bound(steps, lambda: search_audit_log(view, query, reader)), list
+        )
 
 
 def _time(request: web.Request, name: str) -> dt.datetime | None:

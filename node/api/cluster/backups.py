@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model.backups import NewBackupPlan, version_of
+from common.model.backups import BackupPlanCreate, backup_version
 from common.protocol.exec import ExecRequest
 from node.api.cluster.services import leading_manager
 from node.api.server import params
@@ -19,10 +19,10 @@ from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
 
 if TYPE_CHECKING:
-    from manager.restores.request import RestoreRequest
+    from manager.backups.restore.request import RestoreRequest
 
 
-class RepositoryRoutes:
+class BackupRepositoryRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -31,16 +31,24 @@ class RepositoryRoutes:
             Route("GET", "/shoal/backups", self.overview, on_leader=True, stale=True),
             Route("POST", "/shoal/backups", self.enable, on_leader=True, endless=True),
             Route("DELETE", "/shoal/backups", self.disable, on_leader=True),
-            Route("GET", "/shoal/backups/kit", self.kit, on_leader=True),
-            Route("GET", "/shoal/backups/versions", self.versions, on_leader=True, endless=True),
-            Route("POST", "/shoal/backups/run", self.run, on_leader=True, endless=True),
-            Route("POST", "/shoal/backups/check", self.check, on_leader=True, endless=True),
+            Route("GET", "/shoal/backups/kit", self.recovery_kit, on_leader=True),
+            Route(
+                "GET", "/shoal/backups/versions", self.list_versions, on_leader=True, endless=True
+            ),
+            Route("POST", "/shoal/backups/run", self.run_backup, on_leader=True, endless=True),
+            Route("POST", "/shoal/backups/check", self.check_backups, on_leader=True, endless=True),
             Route("POST", "/shoal/backups/restore", self.restore, on_leader=True, endless=True),
             # Earlier releases would ignore `path` and restore everything, but refuse this route.
             Route(
                 "POST", "/shoal/backups/restore-path", self.restore, on_leader=True, endless=True
             ),
-            Route("POST", "/shoal/backups/copy-from", self.copy_from, on_leader=True, endless=True),
+            Route(
+                "POST",
+                "/shoal/backups/copy-from",
+                self.copy_from_backup,
+                on_leader=True,
+                endless=True,
+            ),
         ]
 
     async def overview(self, request: web.Request) -> web.StreamResponse:
@@ -50,52 +58,59 @@ class RepositoryRoutes:
         return json_response(overview(view, self._daemon.clock.now()))
 
     async def enable(self, request: web.Request) -> web.StreamResponse:
-        asked = await params.read(request, NewBackupPlan)
-        return await send_progress(request, leading_manager(self._daemon).term.plans.enable(asked))
+        asked = await params.read_body(request, BackupPlanCreate)
+        return await send_progress(
+            request, leading_manager(self._daemon).leader_components.plans.enable(asked)
+        )
 
     async def disable(self, request: web.Request) -> web.StreamResponse:
-        await leading_manager(self._daemon).term.plans.disable()
+        await leading_manager(self._daemon).leader_components.plans.disable()
         return web.Response(status=204)
 
-    async def kit(self, request: web.Request) -> web.StreamResponse:
-        return json_response(leading_manager(self._daemon).term.plans.kit())
+    async def recovery_kit(self, request: web.Request) -> web.StreamResponse:
+        return json_response(leading_manager(self._daemon).leader_components.plans.recovery_kit())
 
-    async def versions(self, request: web.Request) -> web.StreamResponse:
-        backups = leading_manager(self._daemon).term.backups
-        return json_response(await backups.versions(request.query.getall("name", [])))
+    async def list_versions(self, request: web.Request) -> web.StreamResponse:
+        backups = leading_manager(self._daemon).leader_components.backups
+        return json_response(await backups.list_snapshots(request.query.getall("name", [])))
 
-    async def run(self, request: web.Request) -> web.StreamResponse:
+    async def run_backup(self, request: web.Request) -> web.StreamResponse:
         """Each `allowEmpty` names a volume that may have become empty since its last backup."""
         names, empty = request.query.getall("name", []), request.query.getall("allowEmpty", [])
-        backups = leading_manager(self._daemon).term.backups
-        return await send_progress(request, backups.save(names, empty))
+        backups = leading_manager(self._daemon).leader_components.backups
+        return await send_progress(request, backups.back_up(names, empty))
 
-    async def check(self, request: web.Request) -> web.StreamResponse:
-        backups = leading_manager(self._daemon).term.backups
-        return await send_progress(request, backups.check(request.query.getall("name", [])))
+    async def check_backups(self, request: web.Request) -> web.StreamResponse:
+        backups = leading_manager(self._daemon).leader_components.backups
+        return await send_progress(request, backups.verify(request.query.getall("name", [])))
 
     async def restore(self, request: web.Request) -> web.StreamResponse:
         """Like `POST /shoal/services/{id}/restore`. `from` names another stack or volume."""
         if request.path.endswith("-path") and not request.query.get("path"):
             raise Invalid("parameter path is missing: give a file or directory")
-        return await restore(self._daemon, request, _one_name(request))
+        return await restore_from_repository(self._daemon, request, _one_name(request))
 
-    async def copy_from(self, request: web.Request) -> web.StreamResponse:
+    async def copy_from_backup(self, request: web.Request) -> web.StreamResponse:
         """Like `POST /services/{id}/copy-from`, for `path` in the backup `version`."""
         manager = leading_manager(self._daemon)
-        node_id, transfer = await manager.term.restores.download(_read(request, _one_name(request)))
+        node_id, transfer = await manager.leader_components.restores.prepare_download(
+            _read(request, _one_name(request))
+        )
         wanted = ExecRequest(request_id="", task_id="", command=(), transfer=transfer)
         id = manager.dispatcher.execs.create(node_id, wanted).request.request_id
         return json_response(
-            {"Id": id, "Version": version_of(transfer.snapshot.made_at)}, status=201
+            {"Id": id, "Version": backup_version(transfer.snapshot.made_at)}, status=201
         )
 
 
-async def restore(
+async def restore_from_repository(
     daemon: Backend, request: web.Request, name: str, *, prefers_job: bool = False
 ) -> web.StreamResponse:
     asked = replace(_read(request, name), prefers_job=prefers_job)
-    restores, background = leading_manager(daemon).term.restores, params.flag(request, "background")
+    restores, background = (
+        leading_manager(daemon).leader_components.restores,
+        params.flag(request, "background"),
+    )
     return await send_progress(request, await restores.restore(asked, background=background))
 
 
@@ -106,7 +121,7 @@ def _one_name(request: web.Request) -> str:
 
 
 def _read(request: web.Request, name: str) -> "RestoreRequest":
-    from manager.restores.request import RestoreRequest  # only managers need it
+    from manager.backups.restore.request import RestoreRequest  # only managers need it
 
     return RestoreRequest(
         name=name,

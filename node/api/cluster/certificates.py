@@ -3,7 +3,7 @@
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -18,21 +18,21 @@ class CertificateRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/shoal/certificates", self.index, on_leader=True, stale=True),
+            Route("GET", "/shoal/certificates", self.list_certificates, on_leader=True, stale=True),
             Route("POST", "/shoal/certificates/{host}/renew", self.renew, on_leader=True),
-            Route("GET", "/shoal/acme", self.account, on_leader=True, stale=True),
-            Route("POST", "/shoal/acme/enable", self.enable, on_leader=True),
-            Route("POST", "/shoal/acme/disable", self.disable, on_leader=True),
+            Route("GET", "/shoal/acme", self.acme_account, on_leader=True, stale=True),
+            Route("POST", "/shoal/acme/enable", self.enable_acme, on_leader=True),
+            Route("POST", "/shoal/acme/disable", self.disable_acme, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_certificates(self, request: web.Request) -> web.StreamResponse:
         """List all host names. Those of the stack `visit` are requested from outside."""
-        from manager.certificates.hosts import all_shown
-        from manager.certificates.visits import troubles
+        from manager.acme.host_certificates import describe_certificates
+        from manager.acme.https_checks import find_https_problems
         from manager.routes.listing import all_routes
 
         store = leading_manager(self._daemon).store
-        found = all_shown(store.view(), self._daemon.clock.now())
+        found = describe_certificates(store.view(), self._daemon.clock.now())
         if stack := request.query.get("visit"):
             own = (route for route in all_routes(store.view()) if route.stack == stack)
             names = {route.service.spec.name for route in own}
@@ -40,34 +40,34 @@ class CertificateRoutes:
                 whole = store.view()
             failing = {
                 host: replace(trouble, remedy=str(trouble.remedy))
-                for host, trouble in (await troubles(whole, names)).items()
+                for host, trouble in (await find_https_problems(whole, names)).items()
             }
             found = [replace(one, trouble=failing.get(one.host)) for one in found]
         return json_response(found)
 
     async def renew(self, request: web.Request) -> web.StreamResponse:
-        from manager.certificates.account import renew
+        from manager.acme.account import request_renewal
 
         store = leading_manager(self._daemon).store
-        await renew(store, self._daemon.clock, request.match_info["host"])
+        await request_renewal(store, self._daemon.clock, request.match_info["host"])
         return web.Response(status=204)
 
-    async def account(self, request: web.Request) -> web.StreamResponse:
-        from manager.certificates.account import shown_account
+    async def acme_account(self, request: web.Request) -> web.StreamResponse:
+        from manager.acme.account import describe_account
 
-        return json_response(shown_account(leading_manager(self._daemon).store.view()))
+        return json_response(describe_account(leading_manager(self._daemon).store.view()))
 
-    async def enable(self, request: web.Request) -> web.StreamResponse:
-        from manager.certificates.account import Settings, enable
-        from manager.certificates.acme_client import AcmeClient
+    async def enable_acme(self, request: web.Request) -> web.StreamResponse:
+        from manager.acme.account import AccountSettings, enable_acme
+        from manager.acme.acme_client import AcmeClient
 
-        settings = await params.read(request, Settings)
+        settings = await params.read_body(request, AccountSettings)
         authority = AcmeClient(proxies=self._daemon.config.proxies)
-        await enable(leading_manager(self._daemon).store, authority, settings)
+        await enable_acme(leading_manager(self._daemon).store, authority, settings)
         return web.Response(status=204)
 
-    async def disable(self, request: web.Request) -> web.StreamResponse:
-        from manager.certificates.account import disable
+    async def disable_acme(self, request: web.Request) -> web.StreamResponse:
+        from manager.acme.account import disable_acme
 
-        await disable(leading_manager(self._daemon).store)
+        await disable_acme(leading_manager(self._daemon).store)
         return web.Response(status=204)

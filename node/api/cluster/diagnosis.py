@@ -11,7 +11,7 @@ from aiohttp import web
 from common.clock import Clock
 from common.model.alert import Incident
 from common.model.base import Model
-from common.model.caller import acting_as, restricted_caller
+from common.model.caller_context import acting_as, restricted_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import OF_DAY, UsageSeries
@@ -19,14 +19,14 @@ from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import json_objects
+from node.api.server.streaming import stream_json_objects
 
 _LINES = "application/x-ndjson"
-PAUSE_S = 0.25  # shortest time between two messages to a client of `watch`, in seconds
+PAUSE_S = 0.25  # shortest time between two messages to a client of `stream_overview`, in seconds
 LOOK_S = 5.0  # after this many seconds without a change in the store, look for new problems
 
 if TYPE_CHECKING:
-    from manager.diagnosis.snapshot import ClusterSnapshot
+    from manager.diagnosis.cluster_snapshot import ClusterSnapshot
     from manager.history.timeline import TimelineEntry
     from manager.manager import Manager
     from manager.store.change import Event
@@ -42,15 +42,15 @@ class DiagnosisRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/shoal/problems", self.problems, on_leader=True, stale=True),
-            Route("GET", "/shoal/history", self.history, on_leader=True, stale=True),
-            Route("GET", "/shoal/incidents", self.incidents, on_leader=True, stale=True),
-            Route("GET", "/shoal/usage-history", self.usage, on_leader=True),
-            Route("POST", "/shoal/verdict", self.verdict, on_leader=True, endless=True),
-            Route("GET", "/shoal/watch", self.watch, on_leader=True, endless=True),
+            Route("GET", "/shoal/problems", self.list_problems, on_leader=True, stale=True),
+            Route("GET", "/shoal/history", self.event_history, on_leader=True, stale=True),
+            Route("GET", "/shoal/incidents", self.list_incidents, on_leader=True, stale=True),
+            Route("GET", "/shoal/usage-history", self.usage_history, on_leader=True),
+            Route("POST", "/shoal/verdict", self.stream_verdict, on_leader=True, endless=True),
+            Route("GET", "/shoal/watch", self.stream_overview, on_leader=True, endless=True),
         ]
 
-    async def problems(self, request: web.Request) -> web.StreamResponse:
+    async def list_problems(self, request: web.Request) -> web.StreamResponse:
         """List the problems of the cluster, or only those of `service`, the worst first."""
         # Imported on first use, because only managers need it.
         from manager.diagnosis.checks import diagnose
@@ -64,7 +64,7 @@ class DiagnosisRoutes:
         own_id, traffic = self._daemon.swarm.node_id, manager.recent_traffic
         return json_response(await diagnose(snapshot, whole, own_id, only=wanted, traffic=traffic))
 
-    async def history(self, request: web.Request) -> web.StreamResponse:
+    async def event_history(self, request: web.Request) -> web.StreamResponse:
         """List the events of the last hour, or only those of `service`, oldest first."""
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
@@ -72,7 +72,7 @@ class DiagnosisRoutes:
         timeline = _timeline(manager)
         return json_response([entry for entry in timeline if wanted in ("", entry.id)])
 
-    async def incidents(self, request: web.Request) -> web.StreamResponse:
+    async def list_incidents(self, request: web.Request) -> web.StreamResponse:
         """List the incidents of the last week that had not ended by `since`, oldest first."""
         # Imported on first use, because only managers need it.
         from manager.history.incidents import describe, duration_s, is_recent
@@ -97,7 +97,7 @@ class DiagnosisRoutes:
             ]
         )
 
-    async def usage(self, request: web.Request) -> web.StreamResponse:
+    async def usage_history(self, request: web.Request) -> web.StreamResponse:
         """Return the CPUs and memory in use in the last hour, one value for every 15 seconds.
 
         With `service`, the values are sums over the tasks of that service. Otherwise, return one
@@ -105,87 +105,94 @@ class DiagnosisRoutes:
         `day`, the values are the peaks of every 6 minutes in the last day.
         """
         # Imported on first use, because only managers need it.
-        from manager.history.usage import total
+        from manager.history.resource_usage import sum_usage
 
         manager = leading_manager(self._daemon)
         view, service = manager.store.view(), request.query.get("service", "")
         span = OF_DAY if params.flag(request, "day") else ""
         if not service:
-            found = await manager.usage_of(view.find(Node), span)
-            return json_response({id: _shown(series) for id, series in found.items()})
+            found = await manager.resource_usage(view.find(Node), span)
+            return json_response({id: _usage_json(series) for id, series in found.items()})
         wanted = manager.api.services.get(service)
         # Any node may have run tasks that are deleted by now.
-        found = await manager.usage_of(view.find(Node), span + wanted.id)
-        return json_response(_shown(total([*found.values()])))
+        found = await manager.resource_usage(view.find(Node), span + wanted.id)
+        return json_response(_usage_json(sum_usage([*found.values()])))
 
-    async def verdict(self, request: web.Request) -> web.StreamResponse:
+    async def stream_verdict(self, request: web.Request) -> web.StreamResponse:
         """Send the progress of services that were just changed, one JSON object in each line.
 
         The last one has the verdict, unless this manager has stopped leading before.
         """
         # Imported on first use, because only managers need it.
-        from manager.verdicts.service_changes import reports
+        from manager.verdicts.rollout_reports import stream_reports
 
-        manager, asked = leading_manager(self._daemon), await params.read(request, VerdictRequest)
+        manager, asked = (
+            leading_manager(self._daemon),
+            await params.read_body(request, VerdictRequest),
+        )
         await manager.catch_up()
         term, services = (
-            manager.term,
+            manager.leader_components,
             [*map(manager.api.services.get, dict.fromkeys(asked.services))],
         )
         flags = {name: params.strict_flag(request, name) for name in ("rollback", "forced")}
 
         async def while_leading() -> AsyncGenerator[object, None]:
-            found = reports(manager.store, self._daemon.clock, term.routes, services, **flags)
+            found = stream_reports(
+                manager.store, self._daemon.clock, term.routes, services, **flags
+            )
             async with aclosing(found):
                 async for report in found:
-                    if not manager.is_leader or manager.term is not term:
+                    if not manager.is_leader or manager.leader_components is not term:
                         return
                     yield report
 
-        return await json_objects(request, while_leading(), _LINES)
+        return await stream_json_objects(request, while_leading(), _LINES)
 
-    async def watch(self, request: web.Request) -> web.StreamResponse:
+    async def stream_overview(self, request: web.Request) -> web.StreamResponse:
         """Send an overview of services, nodes and problems, and then its changes.
 
         Each line is one JSON object. The stream ends when this manager no longer leads.
         """
         manager = leading_manager(self._daemon)
         changes = _changes(manager, self._daemon.clock, self._daemon.swarm.node_id)
-        return await json_objects(request, changes, _LINES)
+        return await stream_json_objects(request, changes, _LINES)
 
 
 async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenerator[object, None]:
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
-    from manager.diagnosis.overview import KINDS, Overview
-    from manager.diagnosis.route_watch import RouteWatch
+    from manager.diagnosis.console_overview import KINDS, ConsoleOverview
+    from manager.diagnosis.route_monitor import RouteMonitor
     from manager.store.watch import WatchLagged
 
-    routes = RouteWatch(own_id, manager.recent_traffic)
+    routes = RouteMonitor(own_id, manager.recent_traffic)
     with manager.store.watch(kinds=KINDS) as watcher, closing(routes):
-        overview = Overview(manager.store.view())
+        overview = ConsoleOverview(manager.store.view())
         while manager.is_leader:
             snapshot = _snapshot(manager, clock)
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
             probed = routes.problems(snapshot.view, whole, snapshot.now)
-            changes = await overview.update(snapshot, probed, trying_routes=routes.has_untried)
-            if changes.says_something:
+            changes = await overview.collect_changes(
+                snapshot, probed, trying_routes=routes.has_untried
+            )
+            if changes.has_changes:
                 yield changes
             await asyncio.sleep(PAUSE_S)
             await watcher.wait(PAUSE_S if routes.has_untried else LOOK_S)
             try:
-                overview.observe(_visible(manager, watcher.take()))
+                overview.on_events(_visible(manager, watcher.take_events()))
             except WatchLagged:
-                overview = Overview(manager.store.view())
+                overview = ConsoleOverview(manager.store.view())
 
 
 def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
     # Imported on first use, because only managers need them.
-    from manager.api.manager_status import managers_of
-    from manager.diagnosis.snapshot import ClusterSnapshot
+    from manager.api.manager_status import list_managers
+    from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
-    managers = managers_of(manager.raft.status)
+    managers = list_managers(manager.raft.status)
     return ClusterSnapshot(manager.store.view(), clock.now(), managers, _timeline(manager))
 
 
@@ -196,7 +203,7 @@ def _timeline(manager: "Manager") -> "list[TimelineEntry]":
         entry
         for entry in manager.history.timeline
         if caller is None
-        or caller.has_stack(entry.name if entry.kind == "stack" else "")
+        or caller.can_access_stack(entry.name if entry.kind == "stack" else "")
         or entry.kind == "node"
         or view.get(Service, entry.id) is not None
     ]
@@ -204,15 +211,15 @@ def _timeline(manager: "Manager") -> "list[TimelineEntry]":
 
 def _visible(manager: "Manager", events: "list[Event]") -> "list[Event]":
     # Imported on first use, because only managers need it.
-    from manager.access.scope import ScopedView
+    from manager.access.scoped_view import ScopedView
 
     view = manager.store.view()
     if not isinstance(view, ScopedView):
         return events
-    return [event for event in events if view.shown(event.old or event.object) is not None]
+    return [event for event in events if view.redact(event.old or event.object) is not None]
 
 
-def _shown(series: UsageSeries) -> dict[str, object]:
+def _usage_json(series: UsageSeries) -> dict[str, object]:
     end = dt.datetime.fromtimestamp(series.last * series.step_s, dt.UTC)
     return {
         "End": end,

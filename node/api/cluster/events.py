@@ -5,14 +5,14 @@ import logging
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
-from common.docker.list_filters import check_names
+from common.docker.list_filters import check_filter_names
 from common.errors import NoLeader
 from common.model.base import Object
 from common.model.network import OVERLAY, Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
-from node.api.cluster.on_leader import catch_up
+from node.api.cluster.leader_routing import sync_with_leader
 from node.api.server.params import Filters
 from node.api.server.streaming import aclosing_generator
 from worker.engine.events import EventBus
@@ -36,7 +36,7 @@ _FILTERS = {
 }  # fmt: skip
 
 
-def describe(event: "Event") -> tuple[str, str, dict[str, Any]] | None:
+def to_docker_event(event: "Event") -> tuple[str, str, dict[str, Any]] | None:
     """Return kind, action and actor of a change, or None if Docker has no event for it."""
     kind, name = _kind(event.object)
     action = _action(event)
@@ -116,9 +116,9 @@ def _image(service: Service) -> str:
     return "" if container is None else container.image
 
 
-def check(filters: Filters) -> Filters:
+def check_event_filters(filters: Filters) -> Filters:
     """Return `filters`. Raises Invalid if one of them has an unknown name."""
-    check_names(filters, _FILTERS)
+    check_filter_names(filters, _FILTERS)
     return filters
 
 
@@ -141,15 +141,15 @@ async def visible_events(
                 yield event
 
 
-async def relay(manager: "Manager", bus: EventBus) -> None:
+async def relay_cluster_events(manager: "Manager", bus: EventBus) -> None:
     """Publish the events of the cluster to `bus`, until cancelled."""
     # When a manager starts, it reads old changes from the Raft log. Do not report these as events.
-    while not await catch_up(manager):
+    while not await sync_with_leader(manager):
         with contextlib.suppress(NoLeader):
             await manager.wait_leader(_LEADER_S)
     while True:
         async with contextlib.aclosing(manager.store.events(_KINDS)) as changes:
             async for change in changes:
-                if (event := describe(change)) is not None:
+                if (event := to_docker_event(change)) is not None:
                     bus.publish_with_scope(*event, "swarm")
         log.info("docker events lacks some changes of the cluster, because there were too many")

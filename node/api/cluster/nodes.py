@@ -10,11 +10,11 @@ from common.model.base import Annotations, to_builtins
 from common.model.host_paths import PathQuery
 from common.model.node import Availability, Node, NodeSpec, NodeState, Role
 from common.releases import engine_version
-from node.api.cluster.listing import filtered
+from node.api.cluster.list_filters import filter_objects
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_list, json_response
+from node.api.server.route import Route, json_list_response, json_response
 
 _PROBED_MAX = 50
 
@@ -29,7 +29,7 @@ class NodeUpdate(Annotations, frozen=True, kw_only=True):
     role: Role | None = None
     availability: Availability | None = None
 
-    def spec(self) -> NodeSpec:
+    def to_spec(self) -> NodeSpec:
         """Return the spec. Raises Invalid if the role or the availability is missing."""
         if self.role is None:
             raise Invalid("Role is missing: give manager or worker; an update takes the whole spec")
@@ -43,7 +43,7 @@ class NodeUpdate(Annotations, frozen=True, kw_only=True):
         )
 
 
-class Probe(msgspec.Struct, frozen=True, rename="pascal"):
+class OverlayProbeRequest(msgspec.Struct, frozen=True, rename="pascal"):
     nodes: tuple[str, ...] = ()
 
 
@@ -53,20 +53,24 @@ class NodeRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/nodes", self.index, on_leader=True, stale=True),
+            Route("GET", "/nodes", self.list_nodes, on_leader=True, stale=True),
             Route("GET", "/nodes/{id}", self.inspect, on_leader=True, stale=True),
             Route("DELETE", "/nodes/{id}", self.remove, on_leader=True),
             Route("POST", "/nodes/{id}/update", self.update, on_leader=True),
             Route("POST", "/nodes/{id}/rebalance", self.rebalance, on_leader=True),
-            Route("GET", "/shoal/nodes/{id}/volumes", self.volumes, on_leader=True),
-            Route("POST", "/shoal/nodes/paths", self.paths, on_leader=True),
-            Route("POST", "/shoal/network/probe", self.probe, on_leader=True),
+            Route("GET", "/shoal/nodes/{id}/volumes", self.list_volumes, on_leader=True),
+            Route("POST", "/shoal/nodes/paths", self.check_host_paths, on_leader=True),
+            Route("POST", "/shoal/network/probe", self.probe_overlay, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_nodes(self, request: web.Request) -> web.StreamResponse:
         here = leading_manager(self._daemon)
-        nodes = await filtered(here.store, Node, params.filters(request), here.api.nodes.select)
-        return await json_list(nodes, lambda some: [_json(n) for n in here.api.nodes.shown(some)])
+        nodes = await filter_objects(
+            here.store, Node, params.filters(request), here.api.nodes.select
+        )
+        return await json_list_response(
+            nodes, lambda some: [_json(n) for n in here.api.nodes.describe(some)]
+        )
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         node = leading_manager(self._daemon).api.nodes.get(request.match_info["id"])
@@ -83,44 +87,51 @@ class NodeRoutes:
 
         With `dryRun`, only return the moves. Not in Docker's API.
         """
-        moved = await leading_manager(self._daemon).api.rebalancing.node(
+        moved = await leading_manager(self._daemon).api.rebalancing.rebalance_onto_node(
             request.match_info["id"], dry=params.strict_flag(request, "dryRun")
         )
         return json_response(moved)
 
-    async def volumes(self, request: web.Request) -> web.StreamResponse:
+    async def list_volumes(self, request: web.Request) -> web.StreamResponse:
         """List the local volumes of a node, with their sizes and the services that use them."""
         # Imported on first use, because only managers need it.
-        from manager.local_volumes.node_volumes import volumes_on
+        from manager.volume_operations.node_volumes import list_node_volumes
 
         manager = leading_manager(self._daemon)
         node = manager.api.nodes.get(request.match_info["id"])
-        found = await volumes_on(manager.store.view(), manager.dispatcher.local_volumes, node)
+        found = await list_node_volumes(
+            manager.store.view(), manager.dispatcher.local_volumes, node
+        )
         return json_response(found)
 
-    async def paths(self, request: web.Request) -> web.StreamResponse:
+    async def check_host_paths(self, request: web.Request) -> web.StreamResponse:
         """List for each node which of `Paths` it has."""
-        from manager.local_volumes.host_paths import ask_nodes
+        from manager.volume_operations.host_path_query import query_host_paths
 
-        asked, manager = await params.read(request, PathQuery), leading_manager(self._daemon)
+        asked, manager = await params.read_body(request, PathQuery), leading_manager(self._daemon)
         nodes = manager.store.view().find(Node)
-        return json_response(await ask_nodes(manager.dispatcher.local_volumes, nodes, asked.paths))
+        return json_response(
+            await query_host_paths(manager.dispatcher.local_volumes, nodes, asked.paths)
+        )
 
-    async def probe(self, request: web.Request) -> web.StreamResponse:
+    async def probe_overlay(self, request: web.Request) -> web.StreamResponse:
         """Send full-size packets over the overlay, between each of `Nodes` and all ready nodes.
 
         The paths work if the response has no `Problems`, and no nodes that were `Silent`.
         """
-        from manager.diagnosis.path_problems import in_reports
+        from manager.diagnosis.connectivity_problems import problems_from_probes
 
-        refs, manager = (await params.read(request, Probe)).nodes, leading_manager(self._daemon)
+        refs, manager = (
+            (await params.read_body(request, OverlayProbeRequest)).nodes,
+            leading_manager(self._daemon),
+        )
         if not 0 < len(refs) <= _PROBED_MAX:
             raise Invalid(f"Nodes has {len(refs)} names or ids: give 1 to {_PROBED_MAX}")
         chosen = {manager.api.nodes.get(ref).id for ref in refs}
         view = manager.store.view()
         nodes = [n for n in view.find(Node) if n.id in chosen or n.status.state is NodeState.READY]
         new = [node for node in nodes if node.id in chosen]
-        reports = await manager.dispatcher.paths.try_now(
+        reports = await manager.dispatcher.paths.probe_now(
             {
                 node.id: [
                     peer.index for peer in (nodes if node.id in chosen else new) if peer is not node
@@ -134,23 +145,23 @@ class NodeRoutes:
                 "Silent": [node.id for node in nodes if node.id not in reports],
                 "Problems": [
                     {"Text": one.text, "Reasons": one.reasons, "Remedy": str(one.remedy)}
-                    for one in in_reports(manager.store.view(), nodes, reports)
+                    for one in problems_from_probes(manager.store.view(), nodes, reports)
                 ],
             }
         )
 
     async def update(self, request: web.Request) -> web.StreamResponse:
-        spec = (await params.read(request, NodeUpdate)).spec()
+        spec = (await params.read_body(request, NodeUpdate)).to_spec()
         manager = leading_manager(self._daemon)
         api = manager.api
-        asked = request.match_info["id"], params.version(request), spec
+        asked = request.match_info["id"], params.object_version(request), spec
         if params.strict_flag(request, "dryRun"):
-            return json_response(await api.planner.plan(api.nodes.change(*asked)))
+            return json_response(await api.planner.plan(api.nodes.prepare_update(*asked)))
         node = api.nodes.get(asked[0])
         if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
             member = self._daemon.swarm.member
             if member is not None:
-                await member.images.hand_over(manager, node.id)
+                await member.images.hand_over_images(manager, node.id)
         await api.nodes.update(*asked)
         return web.Response(status=200)
 

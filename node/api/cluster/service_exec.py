@@ -8,7 +8,8 @@ message says what the message contains:
   to the leader       0: input; 1: end of the input
   from the leader     1: stdout; 2: stderr; 3: the end of a run (`stack_run.py`)
 
-With the parameter `paced`, which managers know from release 0.4.0 on, it is a `PacedStream`.
+With the parameter `paced`, which managers know from release 0.4.0 on, it is a
+`FlowControlledStream`.
 """
 
 import asyncio
@@ -23,17 +24,17 @@ from common.model.task import Task
 from common.protocol.exec import ExecRequest
 from common.releases import is_older
 from common.wire import rpc
+from common.wire.flow_control import with_flow_control
 from common.wire.message_stream import Stream, StreamClosed
-from common.wire.paced_stream import paced
-from node.api.cluster.on_leader import WRITE_WAIT_S, require_manager
-from node.api.cluster.service_transfers import ServiceTransferRoutes
+from node.api.cluster.copy_and_port_forward import ServiceTransferRoutes
+from node.api.cluster.leader_routing import WRITE_WAIT_S, require_manager
 from node.api.cluster.services import leading_manager
-from node.api.containers.containers import size
+from node.api.containers.containers import terminal_size
 from node.api.containers.exec import ExecStart
 from node.api.server import params
 from node.api.server.backend import Backend
+from node.api.server.caller_permissions import check_exec_allowed
 from node.api.server.hijack import attach_stream
-from node.api.server.own_stacks import check_exec
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig
 
@@ -65,7 +66,7 @@ class ServiceExecRoutes:
         The parameters `slot` and `node` select the task. If no such task is running, one that is
         starting is used.
         """
-        config = await params.read(request, ExecConfig)
+        config = await params.read_body(request, ExecConfig)
         if not config.cmd:
             raise Invalid("Cmd is missing: No exec command specified")
         if config.detach_keys:
@@ -73,10 +74,10 @@ class ServiceExecRoutes:
                 "DetachKeys cannot be chosen for processes of services: they are ctrl-p,ctrl-q"
             )
         found = leading_manager(self._daemon)
-        task = found.api.tasks.running_of(
+        task = found.api.tasks.find_running(
             request.match_info["id"], params.number(request, "slot"), request.query.get("node", "")
         )
-        check_exec(self._daemon, task, privileged=config.privileged)
+        check_exec_allowed(self._daemon, task, privileged=config.privileged)
         entry: RemoteExec = found.dispatcher.execs.create(
             task.node_id,
             ExecRequest(
@@ -97,10 +98,10 @@ class ServiceExecRoutes:
         return json_response(answer | {"Slot": task.slot}, status=201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
-        options = await params.read(request, ExecStart)
+        options = await params.read_body(request, ExecStart)
         id = request.match_info["id"]
         found = require_manager(self._daemon)
-        await found.wait_leader(found.patience_s(WRITE_WAIT_S))
+        await found.wait_leader(found.leader_timeout_s(WRITE_WAIT_S))
         if found.is_leader:
             entry = self._find(request)
             entry.start()
@@ -115,8 +116,10 @@ class ServiceExecRoutes:
         is_paced = not any(is_older(cluster.release, _PACED) for cluster in clusters)
         path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}&paced={int(is_paced)}"
         stream = await self._daemon.stream_to_leader(path)
-        async with paced(stream) if is_paced else contextlib.nullcontext(stream) as stream:
-            return await attach_stream(request, _Relayed(stream), tty=options.tty)
+        async with (
+            with_flow_control(stream) if is_paced else contextlib.nullcontext(stream) as stream
+        ):
+            return await attach_stream(request, _RelayedStdio(stream), tty=options.tty)
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Run the command, and connect its stdio to a WebSocket.
@@ -134,7 +137,7 @@ class ServiceExecRoutes:
             stream: Stream = await rpc.accept_stream(request)
             stack.push_async_callback(stream.close)
             if params.number(request, "paced", 0):
-                stream = await stack.enter_async_context(paced(stream))
+                stream = await stack.enter_async_context(with_flow_control(stream))
             try:
                 async with asyncio.TaskGroup() as group:
                     reader = group.create_task(_take_input(stream, entry), name="exec input")
@@ -146,7 +149,7 @@ class ServiceExecRoutes:
         return web.Response()
 
     async def resize(self, request: web.Request) -> web.StreamResponse:
-        height, width = size(request)
+        height, width = terminal_size(request)
         self._find(request).resize(height, width)
         return web.Response(status=200)
 
@@ -168,7 +171,7 @@ class ServiceExecRoutes:
         here = leading_manager(self._daemon)
         entry: RemoteExec = here.dispatcher.execs.find(request.match_info["id"])
         task = here.store.view().get(Task, entry.request.task_id)
-        check_exec(self._daemon, task, privileged=entry.request.privileged)
+        check_exec_allowed(self._daemon, task, privileged=entry.request.privileged)
         return entry
 
     def _leading(self) -> "Manager":
@@ -178,7 +181,7 @@ class ServiceExecRoutes:
         return found
 
 
-class _Relayed:
+class _RelayedStdio:
     """The stdio of a process, forwarded from the leader through a WebSocket."""
 
     def __init__(self, stream: Stream) -> None:

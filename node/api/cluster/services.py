@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.apart import calculate
+from common.cpu_offload import run_cpu_bound
 from common.errors import Unavailable
 from common.model.base import to_builtins
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task
-from node.api.cluster import node_checks
-from node.api.cluster.listing import filtered
-from node.api.containers.logs import cluster_logs
+from node.api.cluster import spec_validation
+from node.api.cluster.list_filters import filter_objects
+from node.api.containers.logs import service_or_task_logs
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_list, json_response
+from node.api.server.route import Route, json_list_response, json_response
 
 if TYPE_CHECKING:
     from manager.manager import Manager
@@ -28,44 +28,44 @@ class ServiceRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/services", self.index, on_leader=True, stale=True),
+            Route("GET", "/services", self.list_services, on_leader=True, stale=True),
             Route("POST", "/services/create", self.create, on_leader=True),
             Route("GET", "/services/{id}", self.inspect, on_leader=True, stale=True),
             Route("DELETE", "/services/{id}", self.remove, on_leader=True),
             Route("POST", "/services/{id}/update", self.update, on_leader=True),
-            Route("GET", "/services/{id}/history", self.history, on_leader=True, stale=True),
+            Route("GET", "/services/{id}/history", self.list_revisions, on_leader=True, stale=True),
             Route("POST", "/services/{id}/rebalance", self.rebalance, on_leader=True),
             Route("GET", "/services/{id}/logs", self.logs, on_leader=True, endless=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_services(self, request: web.Request) -> web.StreamResponse:
         here = leading_manager(self._daemon)
         api, statuses = here.api.services, None
-        services = await filtered(here.store, Service, params.filters(request), api.list)
+        services = await filter_objects(here.store, Service, params.filters(request), api.list)
         if params.strict_flag(request, "status"):
-            statuses = await calculate(
-                here.store.view().count(Task), lambda: api.statuses(services)
+            statuses = await run_cpu_bound(
+                here.store.view().count(Task), lambda: api.task_counts(services)
             )
 
         def rows(some: Sequence[Service]) -> list[dict[str, Any]]:
-            found = [_shown(api.shown(service)) for service in some]
+            found = [_service_json(api.describe(service)) for service in some]
             if statuses is not None:
                 for row in found:
                     row["ServiceStatus"] = to_builtins(statuses[row["ID"]])
             return found
 
-        return await json_list(services, rows)
+        return await json_list_response(services, rows)
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         auth = params.registry_auth(request)
-        spec = await params.read(request, ServiceSpec)
+        spec = await params.read_body(request, ServiceSpec)
         api = leading_manager(self._daemon).api
-        await node_checks.check_services([spec], self._daemon.config, api.services.get)
+        await spec_validation.check_service_specs([spec], self._daemon.config, api.services.get)
         if params.strict_flag(request, "dryRun"):
-            _, write = await api.services.creation(spec, auth)
+            _, write = await api.services.prepare_create(spec, auth)
             return json_response(await api.planner.plan(write))
         created = await api.services.create(spec, auth)
-        warnings = await api.services.calculated_warnings(created) or None
+        warnings = await api.services.compute_warnings(created) or None
         return json_response({"ID": created.id, "Warnings": warnings}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
@@ -73,9 +73,9 @@ class ServiceRoutes:
         service = api.get(request.match_info["id"])
         if params.strict_flag(request, "insertDefaults"):
             service = api.with_defaults(service)
-        return json_response(_shown(api.shown(service)))
+        return json_response(_service_json(api.describe(service)))
 
-    async def history(self, request: web.Request) -> web.StreamResponse:
+    async def list_revisions(self, request: web.Request) -> web.StreamResponse:
         """List the service's revisions, newest first.
 
         The first revision is the current one. Not in Docker's API.
@@ -103,24 +103,24 @@ class ServiceRoutes:
         rollback = request.query.get("rollback", "")
         if rollback == "none":  # the docker command sends this with each update, since 29.0
             rollback = ""
-        spec = await params.read(request, ServiceSpec)
+        spec = await params.read_body(request, ServiceSpec)
         api = leading_manager(self._daemon).api
-        asked = request.match_info["id"], params.version(request), spec, rollback
+        asked = request.match_info["id"], params.object_version(request), spec, rollback
         back_to = params.number(request, "rollbackTo")
         if not rollback and back_to is None:  # a rollback does not use the spec in the request
-            await node_checks.check_services([spec], self._daemon.config, api.services.get)
+            await spec_validation.check_service_specs([spec], self._daemon.config, api.services.get)
         if params.strict_flag(request, "dryRun"):
-            write = await api.services.change(*asked, back_to, auth, auth_from)
+            write = await api.services.prepare_update(*asked, back_to, auth, auth_from)
             return json_response(await api.planner.plan(write))
         changed = await api.services.update(*asked, back_to, auth, auth_from)
-        return json_response({"Warnings": await api.services.calculated_warnings(changed) or None})
+        return json_response({"Warnings": await api.services.compute_warnings(changed) or None})
 
     async def rebalance(self, request: web.Request) -> web.StreamResponse:
         """Begin to move tasks of the service to nodes with fewer tasks, and return the moves.
 
         With `dryRun`, only return the moves. Not in Docker's API.
         """
-        moved = await leading_manager(self._daemon).api.rebalancing.service(
+        moved = await leading_manager(self._daemon).api.rebalancing.rebalance_service(
             request.match_info["id"],
             force=params.flag(request, "force"),
             dry=params.strict_flag(request, "dryRun"),
@@ -131,10 +131,10 @@ class ServiceRoutes:
         service: Service = leading_manager(self._daemon).api.services.get(request.match_info["id"])
         container = service.spec.task_template.container_spec
         tty = container is not None and container.tty
-        return await cluster_logs(request, self._daemon, tty=tty, service_id=service.id)
+        return await service_or_task_logs(request, self._daemon, tty=tty, service_id=service.id)
 
 
-def _shown(service: Service) -> dict[str, Any]:
+def _service_json(service: Service) -> dict[str, Any]:
     """Return a service in the form of Docker's API, without its revisions and credentials."""
     shown = replace(service, revision=None, revisions=(), credentials=())
     plain: dict[str, Any] = to_builtins(shown)

@@ -2,17 +2,17 @@
 
 from aiohttp import web
 
-from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse
+from common.docker.image_reference import SHARED_HOST, Reference, is_shared_image, parse
 from common.errors import Hidden, Invalid, NoLeader, Unavailable
 from common.model.access import Caller
-from common.model.caller import restricted_caller
-from node.api.cluster.on_leader import catch_up, require_manager
+from common.model.caller_context import restricted_caller
+from node.api.cluster.leader_routing import require_manager, sync_with_leader
 from node.api.server.backend import Backend
-from node.api.server.own_stacks import needs_registry, references
+from node.api.server.caller_permissions import needs_registry_check, reference_checker
 from node.api.server.route import Route, json_response
 
 
-class ShareRoutes:
+class SharedImageRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -22,12 +22,12 @@ class ShareRoutes:
     def _check_own(self, caller: Caller, given: list[str], name: Reference | None) -> None:
         """Raise Hidden unless `caller` has built the images, or may use the shared one."""
         if name is None:
-            needs_registry(self._daemon, caller, given[0])
+            needs_registry_check(self._daemon, caller, given[0])
             return
-        allowed = references(self._daemon, caller)
-        allowed.check_name("shared image", name.path, caller.stacks[0])
+        allowed = reference_checker(self._daemon, caller)
+        allowed.check_name_free("shared image", name.path, caller.stacks[0])
         for image in given:
-            if not self._daemon.builds.was_built_by(caller.tenant, image):
+            if not self._daemon.builds.was_built_by(caller.tenant_key, image):
                 raise Hidden(
                     f"No such image: {image[:80]}; {caller.name} can share its builds only"
                 )
@@ -39,30 +39,30 @@ class ShareRoutes:
         `shoal.invalid/`. Without `name`, `image` is a shared name, whose copies are completed.
         """
         # Imported here, because daemons outside a cluster do not load the manager's code.
-        from node.membership.serving.image_holder import check_nodes
+        from node.membership.peer_api.image_replication import check_nodes_support_sharing
 
         images, manager = self._daemon.images, require_manager(self._daemon)
         member = self._daemon.swarm.member
         if member is None:
             raise Unavailable("this manager is starting or stopping; try again")
         given, path = request.query.getall("image", []), request.query.get("name", "")
-        if not given or not (path or (len(given) == 1 and is_shared(given[0]))):
+        if not given or not (path or (len(given) == 1 and is_shared_image(given[0]))):
             raise Invalid("give the parameters image and name, or a shared name as the only image")
-        if not await catch_up(manager):
+        if not await sync_with_leader(manager):
             raise NoLeader
-        check_nodes(manager)
+        check_nodes_support_sharing(manager)
         name = parse(f"{SHARED_HOST}/{path}" if path else given[0])
         tag = f":{name.tag}" if name.tag and ":" in (path or given[0].partition("@")[0]) else ""
         if caller := restricted_caller():
             self._check_own(caller, given, name if path else None)
-        async with images.incoming.keeping_files():
+        async with images.incoming.pause_gc():
             if path:
-                name = await images.name_shared(given, name)
+                name = await images.write_shared_manifest(given, name)
             holders = await member.images.share(manager, name)
         return json_response(
             {
                 "Image": f"{name.repository}{tag}@{name.digest}",
-                "Platforms": (await images.resolve(name.key)).platforms,
+                "Platforms": (await images.resolve(name.full_name)).platforms,
                 "Managers": holders,
             }
         )

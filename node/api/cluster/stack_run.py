@@ -25,22 +25,22 @@ class StackRunRoutes:
     async def create(self, request: web.Request) -> web.StreamResponse:
         """Store the job of a run, and wait until its task has a node."""
         # Imported on first use, because only managers need it.
-        from manager.api.runs import put_run
+        from manager.api.stack_run import store_one_off_job
 
-        config = await params.read(request, RunConfig)
+        config = await params.read_body(request, RunConfig)
         if not config.service:
             raise Invalid("Service is missing; name a service of the stack")
         here = leading_manager(self._daemon)
         stack, id = here.api.stacks.get(request.match_info["name"]).name, self._daemon.ids.new()
         runs = here.dispatcher.runs
-        entry = runs.expect(
+        entry = runs.register(
             id, ExecRequest(request_id="", task_id="", command=(), size=config.console_size)
         )
         try:
-            await here.store.update(lambda tx: put_run(tx, id, stack, config))
+            await here.store.update(lambda tx: store_one_off_job(tx, id, stack, config))
             await entry.placed.wait()
         except BaseException:
-            runs.give_up(id)
+            runs.cancel(id)
             raise
         if entry.error:
             raise Conflict(entry.error)

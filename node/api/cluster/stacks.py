@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.deployment import RUNNING, DeploymentRequest, RollbackRequest
-from common.model.stack import StackPart, StackSpec
-from node.api.cluster import image_volumes, node_checks
+from common.model.stack import StackObjectChange, StackSpec
+from node.api.cluster import data_loss_warnings, spec_validation
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -32,23 +32,23 @@ class StackRoutes:
     def routes(self) -> list[Route]:
         one = "/shoal/stacks/{name}"
         return [
-            Route("GET", "/shoal/stacks", self.index, on_leader=True, stale=True),
+            Route("GET", "/shoal/stacks", self.list_stacks, on_leader=True, stale=True),
             Route("GET", one, self.inspect, on_leader=True, stale=True),
             Route("POST", one, self.deploy, on_leader=True),
             Route("DELETE", one, self.remove, on_leader=True),
             # Not stale: clients wait for the outcome, and refuse to overtake other deployments.
-            Route("GET", f"{one}/deployments", self.history, on_leader=True),
-            Route("GET", f"{one}/deployments/{{number}}", self.deployment, on_leader=True),
-            Route("POST", f"{one}/deployments", self.start, on_leader=True),
+            Route("GET", f"{one}/deployments", self.list_deployments, on_leader=True),
+            Route("GET", f"{one}/deployments/{{number}}", self.inspect_deployment, on_leader=True),
+            Route("POST", f"{one}/deployments", self.start_deployment, on_leader=True),
             Route("POST", f"{one}/rollback", self.roll_back, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_stacks(self, request: web.Request) -> web.StreamResponse:
         return json_response(leading_manager(self._daemon).api.stacks.list(params.filters(request)))
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         stacks = leading_manager(self._daemon).api.stacks
-        get = stacks.get_with_inputs if params.flag(request, "inputs") else stacks.get
+        get = stacks.get_with_variables if params.flag(request, "inputs") else stacks.get
         return json_response(get(request.match_info["name"]))
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
@@ -57,10 +57,10 @@ class StackRoutes:
         Objects of the stack that are not in the body are removed, except with `prune=0`. With
         `dryRun`, only return the changes.
         """
-        spec = await params.read(request, StackSpec)
+        spec = await params.read_body(request, StackSpec)
         await _check(self._daemon, request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
-        prepared = await api.stacks.calculated(spec, api.stacks.prepared)
+        prepared = await api.stacks.offload_if_large(spec, api.stacks.prepare_spec)
         if not params.strict_flag(request, "dryRun"):
             done = await api.stacks.deploy(spec, prune=prune)
             ids = [part.id for part in done if part.kind == "service" and part.action != "remove"]
@@ -71,31 +71,33 @@ class StackRoutes:
             warnings = await self._with_losses(warnings, prepared)
             return json_response({"Parts": done, "Warnings": warnings or None})
         return json_response(
-            await self._plan(lambda tx: api.stacks.write(tx, prepared, prune=prune), prepared)
+            await self._plan(
+                lambda tx: api.stacks.write_objects(tx, prepared, prune=prune), prepared
+            )
         )
 
     async def _with_losses(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
-        more = await image_volumes.before_start(self._daemon, spec)
+        more = await data_loss_warnings.warnings_before_start(self._daemon, spec)
         return list(dict.fromkeys([*warnings, *more]))
 
     async def _plan(
-        self, change: Callable[["Tx"], Sequence[StackPart]], spec: StackSpec | None = None
+        self, change: Callable[["Tx"], Sequence[StackObjectChange]], spec: StackSpec | None = None
     ) -> dict[str, Any]:
-        parts: list[StackPart] = []
+        parts: list[StackObjectChange] = []
         planner = leading_manager(self._daemon).api.planner
         plan = await planner.plan(lambda tx: parts.extend(change(tx)))
         warnings = await self._with_losses(plan.warnings, spec) if spec else plan.warnings
         shown = to_builtins(replace(plan, warnings=()))
         return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 
-    async def history(self, request: web.Request) -> web.StreamResponse:
+    async def list_deployments(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
         name, api = request.match_info["name"], leading_manager(self._daemon).api
-        if (caller := restricted_caller()) and not caller.has_stack(name):
+        if (caller := restricted_caller()) and not caller.can_access_stack(name):
             raise NotFound(f"stack {name[:80]} not found")
         return json_response(await api.deployments.history(name))
 
-    async def deployment(self, request: web.Request) -> web.StreamResponse:
+    async def inspect_deployment(self, request: web.Request) -> web.StreamResponse:
         name, number = request.match_info["name"], request.match_info["number"]
         if not number.isdecimal() or len(number) > 18:
             raise Invalid(f"deployment {number[:80]!r} is not a number")
@@ -103,20 +105,20 @@ class StackRoutes:
         found = await deployments.get(name, int(number))
         # Some images are only known once their tasks have containers.
         names = [one.name for one in found.services if found.state != RUNNING]
-        warnings = await image_volumes.after_start(self._daemon, names)
-        warnings += deployments.absence_warnings(names) if names else ()
+        warnings = await data_loss_warnings.warnings_after_start(self._daemon, names)
+        warnings += deployments.absent_node_warnings(names) if names else ()
         return json_response(to_builtins(found) | {"Warnings": warnings})
 
-    async def start(self, request: web.Request) -> web.StreamResponse:
+    async def start_deployment(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
-        asked = await params.read(request, DeploymentRequest)
+        asked = await params.read_body(request, DeploymentRequest)
         if params.strict_flag(request, "dryRun"):
             return json_response(await self._dry_run(request, asked))
         if params.strict_flag(request, "checkOnly"):
             raise Invalid("checkOnly can only be used with dryRun")
         await _check(self._daemon, request, asked.stack)
         api = leading_manager(self._daemon).api
-        spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
+        spec = await api.stacks.offload_if_large(asked.stack, api.deployments.prepare_spec)
         started = await api.deployments.deploy(asked)
         warnings = await self._with_losses(started.warnings, spec)
         return json_response(replace(started, warnings=tuple(warnings)))
@@ -127,7 +129,7 @@ class StackRoutes:
 
         _check_name(request, asked.stack)
         if params.strict_flag(request, "checkOnly"):
-            found = await stack_preflight.check(self._daemon, asked)
+            found = await stack_preflight.check_deployment(self._daemon, asked)
             return {
                 "Problems": found.errors,
                 "IsRefused": bool(found.refusals),
@@ -136,26 +138,26 @@ class StackRoutes:
         api = leading_manager(self._daemon).api
         try:
             await _check(self._daemon, request, asked.stack)
-            spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
+            spec = await api.stacks.offload_if_large(asked.stack, api.deployments.prepare_spec)
             plan = await self._plan(
-                lambda tx: api.deployments.plan(tx, spec, prune=asked.prune), spec
+                lambda tx: api.deployments.dry_run(tx, spec, prune=asked.prune), spec
             )
         except (Invalid, NotFound, NotSupported, Conflict, Forbidden) as error:
-            found = await stack_preflight.check(self._daemon, asked)
+            found = await stack_preflight.check_deployment(self._daemon, asked)
             if any(text.startswith(str(error)) for text in found.errors):
                 error.args = ("\n".join(found.errors),)
             raise
-        found = await stack_preflight.examine(self._daemon, spec)
+        found = await stack_preflight.check_node_requirements(self._daemon, spec)
         return plan | {"Warnings": [*plan["Warnings"], *found.risks], "Problems": found.errors}
 
     async def roll_back(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment with the specs of an earlier one. With `dryRun`, only plan it."""
-        name, asked = request.match_info["name"], await params.read(request, RollbackRequest)
+        name, asked = request.match_info["name"], await params.read_body(request, RollbackRequest)
         deployments = leading_manager(self._daemon).api.deployments
         if not params.strict_flag(request, "dryRun"):
             return json_response(await deployments.roll_back(name, asked))
         return json_response(
-            await self._plan(lambda tx: deployments.rollback_plan(tx, name, asked.to))
+            await self._plan(lambda tx: deployments.dry_run_rollback(tx, name, asked.to))
         )
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
@@ -165,8 +167,8 @@ class StackRoutes:
 
 def _check_name(request: web.Request, spec: StackSpec) -> None:
     name = request.match_info["name"]
-    if (caller := restricted_caller()) and not caller.has_stack(name):
-        raise Forbidden(f"{caller.limit}, not {name[:80]}")
+    if (caller := restricted_caller()) and not caller.can_access_stack(name):
+        raise Forbidden(f"{caller.permission_summary}, not {name[:80]}")
     if spec.name != name:
         raise Invalid(
             f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
@@ -174,9 +176,9 @@ def _check_name(request: web.Request, spec: StackSpec) -> None:
 
 
 async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
-    from manager.specs import stack_paths  # only managers need it
+    from manager.api import legacy_bind_paths  # only managers need it
 
     _check_name(request, spec)
-    stack_paths.check_known(leading_manager(daemon).store.view(), spec)
+    legacy_bind_paths.check_stored_paths_used(leading_manager(daemon).store.view(), spec)
     find = leading_manager(daemon).api.services.get
-    await node_checks.check_services(spec.services, daemon.config, find)
+    await spec_validation.check_service_specs(spec.services, daemon.config, find)

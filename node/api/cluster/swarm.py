@@ -6,16 +6,16 @@ from aiohttp import web
 
 from common.errors import Invalid, Unavailable
 from common.model.base import Model, to_builtins
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.cluster import Cluster, ClusterSpec
 from common.reasons import Reason
-from node.api.cluster.node_checks import check_log_driver
 from node.api.cluster.services import leading_manager
+from node.api.cluster.spec_validation import check_log_driver
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.host.node_description import tls_info
-from node.membership.addresses.requests import InitRequest, JoinRequest
+from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
 
 
 class UnlockRequest(Model, frozen=True, kw_only=True):
@@ -35,19 +35,19 @@ class SwarmRoutes:
             Route("POST", "/swarm/join", self.join),
             Route("POST", "/swarm/leave", self.leave),
             Route("POST", "/swarm/unlock", self.unlock),
-            Route("GET", "/swarm/unlockkey", self.unlock_key, on_leader=True),
+            Route("GET", "/swarm/unlockkey", self.get_unlock_key, on_leader=True),
             Route("POST", "/swarm/update", self.update, on_leader=True),
         ]
 
     async def init(self, request: web.Request) -> web.StreamResponse:
         from node.membership.create_cluster import create_cluster
-        from node.membership.recover_cluster import force_new_cluster, force_prospect
+        from node.membership.recover_cluster import force_new_cluster, preview_force_new_cluster
 
-        asked = await params.read(request, InitRequest)
+        asked = await params.read_body(request, InitRequest)
         if params.strict_flag(request, "dryRun"):
             if not asked.force_new_cluster:
                 raise Invalid("dryRun can only be used with ForceNewCluster")
-            return json_response(await force_prospect(self._daemon.load_swarm()))
+            return json_response(await preview_force_new_cluster(self._daemon.load_swarm()))
         if asked.force_new_cluster and self._daemon.swarm.state != "inactive":
             return json_response(await force_new_cluster(self._daemon.load_swarm(), asked))
         self._refuse_member()
@@ -58,7 +58,7 @@ class SwarmRoutes:
         from node.membership.join_cluster import join_cluster
 
         self._refuse_member()
-        await join_cluster(self._daemon.load_swarm(), await params.read(request, JoinRequest))
+        await join_cluster(self._daemon.load_swarm(), await params.read_body(request, JoinRequest))
         return web.Response(status=200)
 
     def _refuse_member(self) -> None:
@@ -84,28 +84,28 @@ class SwarmRoutes:
         )
 
     async def update(self, request: web.Request) -> web.StreamResponse:
-        spec = await params.read(request, ClusterSpec)
+        spec = await params.read_body(request, ClusterSpec)
         api = leading_manager(self._daemon).api.cluster
         if spec.task_defaults != api.get().spec.task_defaults:
             check_log_driver(spec.task_defaults.log_driver, self._daemon.config)
         cluster = await api.update(
             spec,
-            params.version(request),
+            params.object_version(request),
             rotate_worker_token=params.strict_flag(request, "rotateWorkerToken"),
             rotate_manager_token=params.strict_flag(request, "rotateManagerToken"),
             rotate_unlock_key=params.strict_flag(request, "rotateManagerUnlockKey"),
         )
         if (member := self._daemon.swarm.member) is not None:
-            await member.lock.wait(cluster.version.index)
+            await member.lock.wait_applied(cluster.version.index)
         return web.Response(status=200)
 
     async def unlock(self, request: web.Request) -> web.StreamResponse:
         await self._daemon.load_swarm().unlock(
-            (await params.read(request, UnlockRequest)).unlock_key
+            (await params.read_body(request, UnlockRequest)).unlock_key
         )
         return web.Response(status=200)
 
-    async def unlock_key(self, request: web.Request) -> web.StreamResponse:
+    async def get_unlock_key(self, request: web.Request) -> web.StreamResponse:
         """Return the unlock key. It is empty if autolock is off."""
         return json_response(
             {"UnlockKey": leading_manager(self._daemon).api.cluster.get().unlock_key}
@@ -123,7 +123,7 @@ def cluster_json(cluster: Cluster, *, tokens: bool) -> dict[str, Any]:
     if restricted_caller():  # the options of a log driver may have a password
         data["Spec"]["TaskDefaults"] = {}
     data |= {
-        "TLSInfo": to_builtins(tls_info(cluster.root_ca.wanted.encode())),
+        "TLSInfo": to_builtins(tls_info(cluster.root_ca.target_root.encode())),
         "RootRotationInProgress": cluster.root_ca.is_rotating,
         "DataPathPort": cluster.data_path_port,
         "DefaultAddrPool": list(cluster.default_addr_pool),

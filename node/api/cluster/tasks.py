@@ -8,16 +8,16 @@ from typing import Any
 from aiohttp import web
 
 from common.model.base import to_builtins
-from common.model.caller import current_caller
+from common.model.caller_context import current_caller
 from common.model.network import OVERLAY, VNI_OPTION, Network
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from node.api.cluster.listing import filtered
+from node.api.cluster.list_filters import filter_objects
 from node.api.cluster.services import leading_manager
-from node.api.containers.logs import cluster_logs, logged_task
+from node.api.containers.logs import find_task_for_logs, service_or_task_logs
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_list, json_response
+from node.api.server.route import Route, json_list_response, json_response
 
 USAGE_MAX = 5000  # maximum number of tasks in a response of /shoal/usage
 
@@ -28,13 +28,13 @@ class TaskRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/tasks", self.index, on_leader=True, stale=True),
+            Route("GET", "/tasks", self.list_tasks, on_leader=True, stale=True),
             Route("GET", "/tasks/{id}", self.inspect, on_leader=True, stale=True),
             Route("GET", "/tasks/{id}/logs", self.logs, on_leader=True, endless=True),
-            Route("GET", "/shoal/usage", self.usage, on_leader=True),
+            Route("GET", "/shoal/usage", self.resource_usage, on_leader=True),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_tasks(self, request: web.Request) -> web.StreamResponse:
         """List the tasks.
 
         With `limit`, return at most this many tasks, sorted by id. For the next page, the client
@@ -44,11 +44,11 @@ class TaskRoutes:
         api, limit = here.api.tasks, params.number(request, "limit")
         if limit is None:
             self._note_proxy(request, filters.get("service", ()))
-            tasks = await filtered(here.store, Task, filters, api.list)
+            tasks = await filter_objects(here.store, Task, filters, api.list)
         else:
-            page = partial(api.page, limit=limit, after=request.query.get("after", ""))
-            tasks = await filtered(here.store, Task, filters, page)
-        return await json_list(tasks, self._shown)
+            page = partial(api.list_page, limit=limit, after=request.query.get("after", ""))
+            tasks = await filter_objects(here.store, Task, filters, page)
+        return await json_list_response(tasks, self._tasks_json)
 
     def _note_proxy(self, request: web.Request, service_ids: Iterable[str]) -> None:
         """If Traefik asks, tell the dispatcher, which stops no task that Traefik may still use."""
@@ -62,19 +62,21 @@ class TaskRoutes:
             # Traefik asks for the tasks of all services, but can use only those with its labels.
             service = here.store.view().get(Service, id)
             if service and any(name.startswith("traefik.") for name in service.spec.labels):
-                here.dispatcher.stops.polled(id, proxy)
+                here.dispatcher.stops.on_proxy_polled(id, proxy)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         here, ref = leading_manager(self._daemon), request.match_info["id"]
-        return json_response(self._shown([logged_task(here, ref) or here.api.tasks.get(ref)])[0])
+        return json_response(
+            self._tasks_json([find_task_for_logs(here, ref) or here.api.tasks.get(ref)])[0]
+        )
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])
         container = task.spec.container_spec
         tty = container is not None and container.tty
-        return await cluster_logs(request, self._daemon, tty=tty, task_id=task.id)
+        return await service_or_task_logs(request, self._daemon, tty=tty, task_id=task.id)
 
-    async def usage(self, request: web.Request) -> web.StreamResponse:
+    async def resource_usage(self, request: web.Request) -> web.StreamResponse:
         """Return the CPU and memory use of up to `USAGE_MAX` running tasks. Not in Docker's API.
 
         Each call returns the latest values that the nodes have sent, and asks them for new ones.
@@ -90,10 +92,10 @@ class TaskRoutes:
             {id: {"CPUs": used.cpus, "MemoryBytes": used.memory} for id, used in known.items()}
         )
 
-    def _shown(self, tasks: Sequence[Task]) -> list[dict[str, Any]]:
+    def _tasks_json(self, tasks: Sequence[Task]) -> list[dict[str, Any]]:
         """Return tasks in the form of Docker's API, with a description of each network."""
         rows, networks = [_json(task) for task in tasks], dict[str, Any]()
-        attached = leading_manager(self._daemon).api.tasks.networks(tasks)
+        attached = leading_manager(self._daemon).api.tasks.network_attachments(tasks)
         for row, found in zip(rows, attached, strict=True):
             for network, _ in found:
                 if network is not None and network.id not in networks:

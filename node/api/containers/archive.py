@@ -18,12 +18,12 @@ from common.model.container import ContainerConfig
 from common.model.image import ImageConfig
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_response, readable
-from node.api.server.streaming import send_tar, timestamp
-from worker.engine.config.container_settings import environment
+from node.api.server.route import Route, json_response, printable_path
+from node.api.server.streaming import format_timestamp, send_tar
+from worker.engine.config.container_settings import merge_environment
 from worker.engine.filesystem.tar_writer import PathStat
 from worker.engine.model.container import Container
-from worker.images.commit_changes import apply
+from worker.images.change_instructions import apply
 from worker.images.store.history import CommitInfo
 
 CHUNK = 1024 * 1024  # size of the pieces of an archive, in bytes
@@ -33,7 +33,7 @@ IDLE_S = 60.0
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 
 
-class FileRoutes:
+class ContainerFileRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -41,8 +41,8 @@ class FileRoutes:
         archive = "/containers/{id}/archive"
         return [
             Route("HEAD", archive, self.stat),
-            Route("GET", archive, self.read),
-            Route("PUT", archive, self.write),
+            Route("GET", archive, self.get_archive),
+            Route("PUT", archive, self.put_archive),
             Route("GET", "/containers/{id}/changes", self.changes),
             Route("GET", "/containers/{id}/export", self.export),
             Route("POST", "/commit", self.commit),
@@ -50,37 +50,39 @@ class FileRoutes:
 
     async def stat(self, request: web.Request) -> web.StreamResponse:
         found = await self._daemon.engine.files.stat(request.match_info["id"], _path(request))
-        return web.Response(headers={STAT_HEADER: stat_header(found)})
+        return web.Response(headers={STAT_HEADER: path_stat_header(found)})
 
-    async def read(self, request: web.Request) -> web.StreamResponse:
+    async def get_archive(self, request: web.Request) -> web.StreamResponse:
         files, ref, path = self._daemon.engine.files, request.match_info["id"], _path(request)
         found = await files.stat(ref, path)
-        headers = {STAT_HEADER: stat_header(found)}
-        self._daemon.engine.events.publish_for(self._daemon.engine.find(ref), "archive-path")
-        return await send_tar(request, files.read(ref, path), headers, IDLE_S)
+        headers = {STAT_HEADER: path_stat_header(found)}
+        self._daemon.engine.events.publish_container_event(
+            self._daemon.engine.find(ref), "archive-path"
+        )
+        return await send_tar(request, files.get_archive(ref, path), headers, IDLE_S)
 
-    async def write(self, request: web.Request) -> web.StreamResponse:
+    async def put_archive(self, request: web.Request) -> web.StreamResponse:
         container = self._daemon.engine.find(request.match_info["id"])
-        await self._daemon.engine.files.write(
+        await self._daemon.engine.files.put_archive(
             container.id,
             _path(request),
             _received(request),
             keep_kinds=params.flag(request, "noOverwriteDirNonDir"),
             to_user=params.flag(request, "copyUIDGID"),
         )
-        self._daemon.engine.events.publish_for(container, "extract-to-dir")
+        self._daemon.engine.events.publish_container_event(container, "extract-to-dir")
         return web.Response(status=200)
 
     async def changes(self, request: web.Request) -> web.StreamResponse:
         found = await self._daemon.engine.files.changes(request.match_info["id"])
-        shown = [{"Path": readable(one.path), "Kind": one.kind} for one in found]
+        shown = [{"Path": printable_path(one.path), "Kind": one.kind} for one in found]
         return json_response(shown or None)
 
     async def export(self, request: web.Request) -> web.StreamResponse:
         container = self._daemon.engine.find(request.match_info["id"])
         chunks = self._daemon.engine.files.export(container.id)
         response = await send_tar(request, chunks, idle_s=IDLE_S)
-        self._daemon.engine.events.publish_for(container, "export")
+        self._daemon.engine.events.publish_container_event(container, "export")
         return response
 
     async def commit(self, request: web.Request) -> web.StreamResponse:
@@ -91,7 +93,7 @@ class FileRoutes:
         query, engine = request.query, self._daemon.engine
         container = engine.find(query.get("container", ""))
         named = _name(query.get("repo", ""), query.get("tag", ""))
-        own = image_settings(container, await _config(request))
+        own = committed_image_config(container, await _config(request))
         settings = apply(_lines(query.getall("changes", [])), own)
         note = CommitInfo(
             created=_now(self._daemon.clock.now()),
@@ -101,14 +103,14 @@ class FileRoutes:
         )
         async with contextlib.AsyncExitStack() as stack:
             if params.flag(request, "pause", default=True):
-                await stack.enter_async_context(engine.frozen(container.id))
-            layer = engine.files.layer(container.id)
+                await stack.enter_async_context(engine.keep_paused(container.id))
+            layer = engine.files.export_layer(container.id)
             chunks = await stack.enter_async_context(contextlib.aclosing(layer))
             image_id = await self._daemon.images.archives.commit(
                 container.image_id, chunks, settings, note, named
             )
-        told = {"imageID": image_id, "imageRef": named[0].familiar if named else ""}
-        engine.events.publish_for(container, "commit", {"comment": note.comment} | told)
+        told = {"imageID": image_id, "imageRef": named[0].familiar_name if named else ""}
+        engine.events.publish_container_event(container, "commit", {"comment": note.comment} | told)
         return json_response({"Id": image_id}, status=201)
 
 
@@ -120,17 +122,17 @@ def _path(request: web.Request) -> str:
     return query["path"][0]
 
 
-def stat_header(found: PathStat) -> str:
+def path_stat_header(found: PathStat) -> str:
     """Return the header with a file's properties.
 
     The docker CLI reads this header before it copies the file.
     """
     shown = {
-        "name": readable(found.name),
+        "name": printable_path(found.name),
         "size": found.size,
         "mode": found.mode,
-        "mtime": timestamp(found.mtime_ns),
-        "linkTarget": readable(found.link_target),
+        "mtime": format_timestamp(found.mtime_ns),
+        "linkTarget": printable_path(found.link_target),
     }
     return base64.b64encode(msgspec.json.encode(shown)).decode()
 
@@ -166,10 +168,10 @@ async def _config(request: web.Request) -> ContainerConfig | None:
     raw = await request.read()
     if not raw or raw.strip() == b"null":
         return None
-    return await params.read(request, ContainerConfig)
+    return await params.read_body(request, ContainerConfig)
 
 
-def image_settings(container: Container, own: ContainerConfig | None) -> dict[str, Any]:
+def committed_image_config(container: Container, own: ContainerConfig | None) -> dict[str, Any]:
     """Return the configuration of an image that is committed from `container`.
 
     Values in `own` replace those of the container, but variables, labels, ports and volumes are
@@ -181,7 +183,7 @@ def image_settings(container: Container, own: ContainerConfig | None) -> dict[st
     for name in ("Labels", "ExposedPorts", "Volumes"):
         sent[name] = (known.get(name) or {}) | (sent.get(name) or {})
     if own is not None and own.env:
-        sent["Env"] = list(environment(container.config.env or (), own.env))
+        sent["Env"] = list(merge_environment(container.config.env or (), own.env))
     if sent.get("Entrypoint"):  # the container's command was meant for another program
         known.pop("Cmd", None)
     chosen = {name: sent.get(name) or known.get(name) for name in names}

@@ -10,22 +10,22 @@ from aiohttp import web
 
 from common.docker import detach_keys
 from common.errors import Forbidden, Invalid, NotFound, ShoalError
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from node.api.containers import create
-from node.api.containers.filters import selected
-from node.api.containers.inspect_cache import Inspected
+from node.api.containers.filters import filter_containers
+from node.api.containers.inspect_cache import InspectCache
 from node.api.containers.logs import container_logs
 from node.api.server import api_versions, params, websocket
 from node.api.server.api_versions import CONTAINER, CONTAINER_ROW, STATS
 from node.api.server.backend import Backend
+from node.api.server.caller_permissions import visible_task
 from node.api.server.hijack import attach_stream
-from node.api.server.own_stacks import task_of
-from node.api.server.route import Route, as_json, json_response
-from node.api.server.streaming import json_objects
-from worker.engine.config import kernel_limits
-from worker.engine.config.update import ContainerUpdate
+from node.api.server.route import Route, json_response, raw_json_response
+from node.api.server.streaming import stream_json_objects
+from worker.engine.config import unsupported_limits
+from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.model.container import Container
-from worker.engine.stats import is_plain
+from worker.engine.stats_and_top import are_safe_ps_options
 
 # How long to wait for the removal of a container with --rm that failed to start.
 REMOVAL_S = 5.0
@@ -35,12 +35,12 @@ STATS_S = 1.0  # time between two samples of a container's statistics
 class ContainerRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._inspected = Inspected(lambda container: daemon.engine.inspect(container.id))
+        self._inspected = InspectCache(lambda container: daemon.engine.inspect(container.id))
 
     def routes(self) -> list[Route]:
         container = "/containers/{id}"
         return [
-            Route("GET", "/containers/json", self.index),
+            Route("GET", "/containers/json", self.list_containers),
             Route("POST", "/containers/create", self.create),
             Route("GET", f"{container}/json", self.inspect),
             Route("DELETE", container, self.remove),
@@ -61,7 +61,7 @@ class ContainerRoutes:
             Route("POST", f"{container}/update", self.update),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_containers(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         wanted = params.filters(request)
         for name in ("before", "since"):  # docker-py sends these two filters as separate parameters
@@ -71,41 +71,43 @@ class ContainerRoutes:
         show_all = (
             params.flag(request, "all") or limit > 0 or bool({"status", "exited"} & set(wanted))
         )
-        found = selected(self._daemon, engine.list(all=show_all), wanted)[::-1]
+        found = filter_containers(self._daemon, engine.list(all=show_all), wanted)[::-1]
         if restricted_caller():
-            found = [one for one in found if task_of(self._daemon, one) is not None]
+            found = [one for one in found if visible_task(self._daemon, one) is not None]
         found = found[:limit] if limit > 0 else found
         with_sizes = params.flag(request, "size")
         rows, image_id = [], functools.cache(self._image_id)
         for container in found:
-            row = CONTAINER_ROW.shown(request, engine.summary(container))
+            row = CONTAINER_ROW.adapt_response(request, engine.summary(container))
             if "@" not in row["Image"] and image_id(row["Image"]) != container.image_id:
                 # Show the image's id, because its name was removed or now belongs to another image.
                 row["Image"] = container.image_id
             with contextlib.suppress(NotFound):  # the container was removed meanwhile
-                taken = await sizes(self._daemon, container) if with_sizes else {}
+                taken = await container_sizes(self._daemon, container) if with_sizes else {}
                 rows.append(row | taken)
         return json_response(rows)
 
     def _image_id(self, name: str) -> str:
         with contextlib.suppress(NotFound, Invalid):
-            return self._daemon.images.record(name).id
+            return self._daemon.images.get_record(name).id
         return ""
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        return await create.create(request, self._daemon)
+        return await create.create_container(request, self._daemon)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         container = await engine.wait_until_restarted(request.match_info["id"])
         if params.flag(request, "size"):
-            shown = CONTAINER.shown(request, engine.inspect(container.id))
-            return json_response(shown | await sizes(self._daemon, container))
-        return as_json(self._inspected.json(container, api_versions.of(request)))
+            shown = CONTAINER.adapt_response(request, engine.inspect(container.id))
+            return json_response(shown | await container_sizes(self._daemon, container))
+        return raw_json_response(
+            self._inspected.json(container, api_versions.client_version(request))
+        )
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         # In Docker, `link` removes only a link, and not the container.
-        params.refuse(request, "link")
+        params.reject_unsupported(request, "link")
         await self._daemon.engine.remove(
             request.match_info["id"],
             force=params.flag(request, "force"),
@@ -115,7 +117,7 @@ class ContainerRoutes:
         return web.Response(status=204)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
-        params.refuse(request, "detachKeys", "checkpoint", "checkpoint-dir")
+        params.reject_unsupported(request, "detachKeys", "checkpoint", "checkpoint-dir")
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         if container.state == "running":
@@ -123,7 +125,7 @@ class ContainerRoutes:
         try:
             await engine.start(container.id)
         except ShoalError:
-            if container.host_config.auto_remove and not container.live:
+            if container.host_config.auto_remove and not container.has_process:
                 # Wait for the removal, because clients expect that the container is gone when they
                 # get this response.
                 with contextlib.suppress(NotFound, TimeoutError):
@@ -202,18 +204,20 @@ class ContainerRoutes:
         return response
 
     async def resize(self, request: web.Request) -> web.StreamResponse:
-        height, width = size(request)
+        height, width = terminal_size(request)
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         await engine.streams.resize(container.id, height, width)
-        engine.events.publish_for(container, "resize", {"height": str(height), "width": str(width)})
+        engine.events.publish_container_event(
+            container, "resize", {"height": str(height), "width": str(width)}
+        )
         return web.Response(status=200)
 
     async def attach(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        keys = detach_keys.keys(request.query.get("detachKeys", ""))
-        has_marks, losses = params.flag(request, "marks"), engine.streams.losses
+        keys = detach_keys.parse_detach_keys(request.query.get("detachKeys", ""))
+        has_marks, losses = params.flag(request, "marks"), engine.streams.shim_disconnect_count
         duplex = await engine.streams.attach(
             container.id,
             stdin=params.flag(request, "stdin"),
@@ -227,8 +231,10 @@ class ContainerRoutes:
             duplex,
             tty=container.config.tty,
             detach_keys=keys,
-            detached=lambda: engine.events.publish_for(container, "detach"),
-            is_whole=(lambda: engine.streams.losses == losses) if has_marks else None,
+            detached=lambda: engine.events.publish_container_event(container, "detach"),
+            is_whole=(lambda: engine.streams.shim_disconnect_count == losses)
+            if has_marks
+            else None,
         )
 
     async def attach_websocket(self, request: web.Request) -> web.StreamResponse:
@@ -236,11 +242,11 @@ class ContainerRoutes:
 
         Clients older than API 1.42 get all streams, even if they ask for only some of them.
         """
-        websocket.check(request)
+        websocket.check_upgrade(request)
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        keys = detach_keys.keys(request.query.get("detachKeys", ""))
-        older = api_versions.of(request) < (1, 42)
+        keys = detach_keys.parse_detach_keys(request.query.get("detachKeys", ""))
+        older = api_versions.client_version(request) < (1, 42)
         duplex = await engine.streams.attach(
             container.id,
             stdin=older or params.flag(request, "stdin"),
@@ -254,7 +260,7 @@ class ContainerRoutes:
             duplex,
             tty=container.config.tty,
             detach_keys=keys,
-            detached=lambda: engine.events.publish_for(container, "detach"),
+            detached=lambda: engine.events.publish_container_event(container, "detach"),
         )
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
@@ -264,20 +270,20 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         arguments = request.query.get("ps_args", "")
-        if (caller := restricted_caller()) is not None and not is_plain(arguments):
+        if (caller := restricted_caller()) is not None and not are_safe_ps_options(arguments):
             raise Forbidden(
                 f"{caller.name} may not give ps the options {arguments[:80]!r}: that needs the "
                 "role admin; use aux, -ef, or -eo pid,COLUMN,…"
             )
         found = await engine.statistics.top(container.id, arguments)
-        engine.events.publish_for(container, "top")
+        engine.events.publish_container_event(container, "top")
         return json_response(found)
 
     async def update(self, request: web.Request) -> web.StreamResponse:
-        changes = await params.read(request, ContainerUpdate)
+        changes = await params.read_body(request, ContainerUpdate)
         container = self._daemon.engine.find(request.match_info["id"])
         await self._daemon.engine.update(container.id, changes)
-        notes = kernel_limits.discarded(changes, container.host_config)
+        notes = unsupported_limits.dropped_limit_warnings(changes, container.host_config)
         return json_response({"Warnings": notes or None})
 
     async def stats(self, request: web.Request) -> web.StreamResponse:
@@ -289,13 +295,15 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         if params.flag(request, "stream", default=True):
-            return await json_objects(request, self._stats(container.id, api_versions.of(request)))
+            return await stream_json_objects(
+                request, self._stats(container.id, api_versions.client_version(request))
+            )
         before = None
         if not params.flag(request, "one-shot"):
             before = await engine.statistics.stats(container.id)
             await asyncio.sleep(STATS_S)
         return json_response(
-            STATS.shown(request, await engine.statistics.stats(container.id, before))
+            STATS.adapt_response(request, await engine.statistics.stats(container.id, before))
         )
 
     async def _stats(
@@ -305,19 +313,19 @@ class ContainerRoutes:
         with contextlib.suppress(NotFound):  # the container was removed
             while True:
                 before = await self._daemon.engine.statistics.stats(container_id, before)
-                yield STATS.fit(version, before)
+                yield STATS.adapt_to_version(version, before)
                 await asyncio.sleep(STATS_S)
 
 
-async def sizes(daemon: Backend, container: Container) -> dict[str, int]:
+async def container_sizes(daemon: Backend, container: Container) -> dict[str, int]:
     """Return the size of a container's changed files, without and with the size of its image."""
-    own = total = await daemon.engine.files.size(container.id)
+    own = total = await daemon.engine.files.writable_layer_size(container.id)
     with contextlib.suppress(NotFound, Invalid):  # a corrupt container may have no image
         total += daemon.images.get(container.image_id).size
     return {"SizeRw": own, "SizeRootFs": total}
 
 
-def size(request: web.Request) -> tuple[int, int]:
+def terminal_size(request: web.Request) -> tuple[int, int]:
     """Return the height and width of a terminal, in characters.
 
     Raises Invalid if one of the two parameters is missing or not a number.

@@ -9,13 +9,13 @@ from node.api.images.platforms import check_platform
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.route import json_response
-from worker.engine.config import kernel_limits
+from worker.engine.config import unsupported_limits
 from worker.engine.model.container import Container
-from worker.images.store.manifest import platform
+from worker.images.store.manifest import parse_platform
 
 
-async def create(request: web.Request, daemon: Backend) -> web.StreamResponse:
-    spec = await params.read(request, ContainerCreate)
+async def create_container(request: web.Request, daemon: Backend) -> web.StreamResponse:
+    spec = await params.read_body(request, ContainerCreate)
     if not spec.image:
         raise Invalid("Image is missing: name the image that the container is made from")
     image, wanted = daemon.images.get(spec.image), request.query.get("platform", "")
@@ -24,7 +24,7 @@ async def create(request: web.Request, daemon: Backend) -> web.StreamResponse:
     if spec.runtime and not spec.host_config.runtime:
         changed = msgspec.structs.replace(spec.host_config, runtime=spec.runtime)
         spec = msgspec.structs.replace(spec, host_config=changed)
-    version = api_versions.of(request)
+    version = api_versions.client_version(request)
     spec, notes = _without_unbound_ports(spec, version)
     container_id = await daemon.engine.create(spec, request.query.get("name", ""))
     host, made = spec.host_config, daemon.engine.find(container_id)
@@ -32,9 +32,9 @@ async def create(request: web.Request, daemon: Backend) -> web.StreamResponse:
         notes.append(f"Published ports are discarded when using {host.network_mode} network mode")
     elif made.record.host_ports and _is_sealed(daemon, made):
         notes.append("Published ports are discarded: the container is on internal networks only")
-    notes += kernel_limits.discarded(host, made.host_config)
-    own, here = image.platform, platform()
-    if not wanted and not own.suits(here):
+    notes += unsupported_limits.dropped_limit_warnings(host, made.host_config)
+    own, here = image.platform, parse_platform()
+    if not wanted and not own.matches(here):
         notes.append(
             f"The requested image's platform ({own}) does not match the detected host platform "
             f"({here}) and no specific platform was requested"

@@ -6,12 +6,12 @@ from aiohttp import web
 from common.docker import detach_keys
 from common.errors import Conflict, Invalid
 from common.model.base import Model
-from common.model.caller import restricted_caller
-from node.api.containers.containers import size
+from common.model.caller_context import restricted_caller
+from node.api.containers.containers import terminal_size
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
+from node.api.server.caller_permissions import check_exec_allowed, visible_task
 from node.api.server.hijack import attach_stream
-from node.api.server.own_stacks import check_exec, task_of
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.stdio import NullStdio
@@ -38,19 +38,21 @@ class ExecRoutes:
         ]
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        config = await params.read(request, ExecConfig)
+        config = await params.read_body(request, ExecConfig)
         if not config.cmd:
             raise Invalid("Cmd is missing: No exec command specified")
-        detach_keys.keys(config.detach_keys)
+        detach_keys.parse_detach_keys(config.detach_keys)
         daemon = self._daemon
         container = daemon.engine.find(request.match_info["id"])
         if restricted_caller():
-            check_exec(daemon, task_of(daemon, container), privileged=config.privileged)
+            check_exec_allowed(
+                daemon, visible_task(daemon, container), privileged=config.privileged
+            )
         exec_id = daemon.engine.execs.create(container, config)
         return json_response({"Id": exec_id}, status=201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
-        options = await params.read(request, ExecStart)
+        options = await params.read_body(request, ExecStart)
         engine, exec_id = self._daemon.engine, request.match_info["id"]
         try:
             duplex = await engine.execs.start(exec_id, tty=options.tty, detach=options.detach)
@@ -66,18 +68,18 @@ class ExecRoutes:
             return await attach_stream(request, told, tty=options.tty)
         if duplex is None:
             return web.Response(status=200)
-        if options.tty and options.console_size and api_versions.of(request) >= (1, 42):
+        if options.tty and options.console_size and api_versions.client_version(request) >= (1, 42):
             engine.execs.resize(exec_id, *options.console_size)
         return await attach_stream(
             request,
             duplex,
             tty=options.tty,
             ended=lambda: engine.execs.wait(exec_id),
-            detach_keys=detach_keys.keys(engine.execs.inspect(exec_id)["DetachKeys"]),
+            detach_keys=detach_keys.parse_detach_keys(engine.execs.inspect(exec_id)["DetachKeys"]),
         )
 
     async def resize(self, request: web.Request) -> web.StreamResponse:
-        height, width = size(request)
+        height, width = terminal_size(request)
         self._daemon.engine.execs.resize(request.match_info["id"], height, width)
         return web.Response(status=200)
 

@@ -4,7 +4,13 @@ import json
 import re
 from collections.abc import Callable
 
-from common.docker.list_filters import check_names, has_label, id_matches, name_matches, parse_bool
+from common.docker.list_filters import (
+    check_filter_names,
+    has_label,
+    id_matches,
+    name_matches,
+    parse_bool,
+)
 from common.errors import Invalid, NotFound
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
@@ -16,14 +22,16 @@ _HEALTH = ("starting", "healthy", "unhealthy", "none")
 _PORTS = re.compile(r"^(\d+)(?:-(\d+))?(?:/(tcp|udp|sctp))?\Z")
 
 
-def selected(daemon: Backend, containers: list[Container], wanted: Filters) -> list[Container]:
+def filter_containers(
+    daemon: Backend, containers: list[Container], wanted: Filters
+) -> list[Container]:
     """Return the containers that match the filters. Raises Invalid, NotFound.
 
     A container must match all values of `label`, `before` and `since`, and at least one value of
     every other filter.
     """
     checks = _checks(daemon)
-    check_names(wanted, {*checks, "before", "since"})
+    check_filter_names(wanted, {*checks, "before", "since"})
     _check_values(wanted)
     found = containers
     for name, values in wanted.items():
@@ -63,7 +71,7 @@ def _checks(daemon: Backend) -> dict[str, Callable[[Container, str], bool]]:
         "volume": _has_volume,
         "publish": lambda c, value: _has_port(c, value, published=True),
         "expose": lambda c, value: _has_port(c, value, published=False),
-        "health": lambda c, value: (inspect.health(c) or "none") == value,
+        "health": lambda c, value: (inspect.health_status(c) or "none") == value,
         "is-task": lambda c, value: (
             parse_bool("is-task", value) == ("com.docker.swarm.task.id" in (c.config.labels or {}))
         ),
@@ -71,7 +79,7 @@ def _checks(daemon: Backend) -> dict[str, Callable[[Container, str], bool]]:
 
 
 def _exited(container: Container) -> bool:
-    return not container.live and container.started_at.year > 1
+    return not container.has_process and container.started_at.year > 1
 
 
 def _descends(daemon: Backend, container: Container, ref: str) -> bool:
@@ -85,7 +93,7 @@ def _descends(daemon: Backend, container: Container, ref: str) -> bool:
         if container.image_id == above.id:
             return True
         own = daemon.images.get(container.image_id)
-        record = daemon.images.record(own.id)
+        record = daemon.images.get_record(own.id)
     except (NotFound, Invalid):
         return False
     made_here = bool(record.parent) or not (record.manifests or record.loaded)
@@ -116,7 +124,7 @@ def _has_port(container: Container, text: str, published: bool) -> bool:
     match = _PORTS.match(text)
     assert match is not None, "`_check_values` accepted it"
     wanted = range(int(match[1]), int(match[2] or match[1]) + 1)
-    for key, bindings in inspect.ports(container).items():
+    for key, bindings in inspect.ports_json(container).items():
         inner, _, protocol = key.partition("/")
         numbers = [int(b["HostPort"]) for b in bindings or ()] if published else [int(inner)]
         if protocol == (match[3] or "tcp") and any(number in wanted for number in numbers):

@@ -10,10 +10,10 @@ from common.model.base import to_json
 from node.api.server.api_versions import CONTAINER, Version
 from worker.engine.model.container import Container
 
-KEPT = 64  # highest number of cached responses; most take 3 kB
+CACHED_MAX = 64  # highest number of cached responses; most take 3 kB
 
 
-class Inspected:
+class InspectCache:
     def __init__(self, inspect: Callable[[Container], dict[str, Any]]) -> None:
         self._inspect = inspect
         # The last entry is the most recently used one.
@@ -21,11 +21,11 @@ class Inspected:
 
     def json(self, container: Container, version: Version) -> bytes:
         """Return the container's JSON for a client with this API version."""
-        key, data = (container.id, version), container.inspect_data()
+        key, data = (container.id, version), container.inspect_cache_key()
         answer = self._answers.pop(key, None)
         if answer is None or answer[0] != data:
-            answer = data, to_json(CONTAINER.fit(version, self._inspect(container)))
+            answer = data, to_json(CONTAINER.adapt_to_version(version, self._inspect(container)))
         self._answers[key] = answer
-        if len(self._answers) > KEPT:
+        if len(self._answers) > CACHED_MAX:
             del self._answers[next(iter(self._answers))]
         return answer[1]

@@ -10,24 +10,24 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.asyncio_tasks import race
-from common.audit_trail import current_trail
+from common.audit_context import current_audit_context
 from common.docker.image_reference import Reference, parse
-from common.errors import Forbidden, Hidden, Invalid, ShoalError, machine_errors
+from common.errors import Forbidden, Hidden, Invalid, ShoalError, wrap_system_errors
 from common.model.access import AccessRole
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 from common.model.task import Ulimit
-from node.api.images.buildkit import BuildKit, Report, remote
-from node.api.images.tenants import confined
+from node.api.images.build_restrictions import restrict_build
+from node.api.images.buildkit import BuildKitRoutes, Report, remote_context_url
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.own_stacks import HOW_TO_BUILD
+from node.api.server.caller_permissions import HOW_TO_BUILD
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import start
+from node.api.server.streaming import start_response
 from node.listeners.http_connection import is_disconnected
-from worker.builder.request import HOST_NETWORK, ClientWithLogins, Request
-from worker.engine.stats import available_memory
+from worker.builder.build_request import HOST_NETWORK, BuildRequest, StaticAuthSession
+from worker.engine.stats_and_top import available_memory
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
 HANG_UP_CHECK_S = 0.5  # how often to check that the client is still connected
@@ -37,36 +37,38 @@ BACKGROUND_SHARES = 128  # an eighth of the CPU weight of a container
 class BuildRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._kit = BuildKit(daemon)
+        self._kit = BuildKitRoutes(daemon)
 
     def routes(self) -> list[Route]:
         return [
             Route("POST", "/build", self.build),
-            Route("GET", "/shoal/build-context", self.kept_context),
+            Route("GET", "/shoal/build-context", self.cached_context),
             *self._kit.routes(),
         ]
 
-    async def kept_context(self, request: web.Request) -> web.StreamResponse:
+    async def cached_context(self, request: web.Request) -> web.StreamResponse:
         """Say which files this node has kept from the caller's last build with `keptAs`."""
         caller = restricted_caller()
-        key = caller.tenant if caller else "", request.query.get("keptAs", "")
-        version, fingerprints = await self._daemon.builds.contexts.listing(key)
+        key = caller.tenant_key if caller else "", request.query.get("keptAs", "")
+        version, fingerprints = await self._daemon.builds.contexts.list_fingerprints(key)
         return json_response({"Version": version, "Fingerprints": fingerprints})
 
     async def build(self, request: web.Request) -> web.StreamResponse:
         """Build an image. The build is cancelled if its client disconnects."""
-        wanted = asked(request)
+        wanted = parse_build_request(request)
         caller = restricted_caller()
         if request.query.get("version") == "2":
             if caller is not None:
-                raise Forbidden(f"{caller.lacks(AccessRole.ADMIN)}: {HOW_TO_BUILD}")
+                raise Forbidden(f"{caller.missing_role_error(AccessRole.ADMIN)}: {HOW_TO_BUILD}")
             return await _streamed(request, partial(self._kit.build, request, wanted))
-        params.refuse(request, "outputs")
-        wanted = replace(wanted, remote=remote(request))
+        params.reject_unsupported(request, "outputs")
+        wanted = replace(wanted, remote=remote_context_url(request))
         if caller is not None:
-            wanted = confined(self._daemon, wanted, caller)
+            wanted = restrict_build(self._daemon, wanted, caller)
         if session := request.query.get("session"):
-            given = ClientWithLogins(_credentials(request), await self._kit.client(session))
+            given = StaticAuthSession(
+                _credentials(request), await self._kit.client_session(session)
+            )
             wanted = replace(wanted, client=given)
         chunks = request.content.iter_chunked(CHUNK)
         quiet = params.flag(request, "q")
@@ -79,17 +81,17 @@ class BuildRoutes:
         return await _streamed(request, work)
 
 
-def asked(request: web.Request) -> Request:
+def parse_build_request(request: web.Request) -> BuildRequest:
     """Return the build that the parameters ask for. Raises Invalid, NotSupported.
 
     The containers of build steps are always removed. `rm` and `forcerm` are ignored, because
     Docker's SDKs send 0 for them by default.
     """
     query = request.query
-    params.refuse(request, "squash")
+    params.reject_unsupported(request, "squash")
     if request.query.get("isolation", "") not in ("", "default"):
-        params.refuse(request, "isolation")
-    return Request(
+        params.reject_unsupported(request, "isolation")
+    return BuildRequest(
         dockerfile=query.get("dockerfile") or "Dockerfile",
         names=tuple(_name(text) for text in dict.fromkeys(query.getall("t", [])) if text),
         arguments=params.json_query(request, "buildargs", dict[str, str | None]) or {},
@@ -103,7 +105,7 @@ def asked(request: web.Request) -> Request:
         platform=query.get("platform", ""),
         host=_host(request),
         allowed=_allowed(query.getall("allow", [])),
-        client=ClientWithLogins(_credentials(request)),
+        client=StaticAuthSession(_credentials(request)),
     )
 
 
@@ -182,21 +184,21 @@ async def _streamed(
     async def report(item: dict[str, Any]) -> None:
         nonlocal response
         if response is None:
-            response = await start(request, "application/json")
+            response = await start_response(request, "application/json")
         await response.write(msgspec.json.encode(item) + b"\r\n")
 
     async with race(work(report), _gone(request), cancel_once=True, name="build") as tasks:
         try:
             for task in tasks:
                 if task.done():
-                    with machine_errors():
+                    with wrap_system_errors():
                         task.result()
         except ShoalError as error:
             if response is None:
                 raise
             if isinstance(error, Forbidden | Hidden) and restricted_caller() is not None:
-                current_trail().refusal = error
-            await report(failure(error))
+                current_audit_context().refusal = error
+            await report(build_error_json(error))
     assert response is not None
     await response.write_eof()
     return response
@@ -209,7 +211,7 @@ async def _gone(request: web.Request) -> None:
     raise ConnectionResetError("the client has disconnected")
 
 
-def failure(error: ShoalError) -> dict[str, Any]:
+def build_error_json(error: ShoalError) -> dict[str, Any]:
     """Return the JSON object that ends the stream of a failed build.
 
     If the command of a RUN instruction failed, `code` is its exit code.

@@ -20,11 +20,11 @@ from common.errors import Conflict, Invalid, Unavailable
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route
-from worker.builder.request import Request
+from worker.builder.build_request import BuildRequest
 
 if TYPE_CHECKING:  # imported on first use: it takes memory, and most nodes never build
-    from node.buildkit.controller import Service
-    from node.buildkit.session import Session
+    from node.buildkit.controller import BuildKitService
+    from node.buildkit.session import BuildKitSession
 
 Report = Callable[[dict[str, Any]], Awaitable[None]]
 # Value of the parameter `remote` if the client sends its files through the session.
@@ -49,58 +49,58 @@ class _Upload:
         self.done = asyncio.Event()
 
 
-def remote(request: web.Request) -> str:
+def remote_context_url(request: web.Request) -> str:
     """Return the address of a build's files, or "" if the request contains them. Raises Invalid."""
     address = request.query.get("remote", "")
     if address in ("", "-"):
         return ""
     # Imported on first use, because the builder takes memory.
-    from worker.builder.http_source import is_remote
+    from worker.builder.http_source import is_remote_context
 
-    if not is_remote(address):
+    if not is_remote_context(address):
         raise Invalid(
             f"remote = {address[:200]!r} is not the address of a repository, archive or Dockerfile"
         )
     return address
 
 
-class BuildKit:
+class BuildKitRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._service: Service | None = None
+        self._service: BuildKitService | None = None
         # Running builds, by the id that the client chose.
         self._making: dict[str, asyncio.Task[str]] = {}
         self._uploads: dict[str, _Upload] = {}  # uploads, by the id of their build
 
     def routes(self) -> list[Route]:
         return [
-            Route("POST", "/grpc", self.calls),
-            Route("POST", "/session", self.session),
+            Route("POST", "/grpc", self.serve_grpc),
+            Route("POST", "/session", self.serve_session),
             Route("POST", "/build/cancel", self.cancel),
         ]
 
-    async def calls(self, request: web.Request) -> web.StreamResponse:
+    async def serve_grpc(self, request: web.Request) -> web.StreamResponse:
         """Serve the client's calls to the builder."""
         return await (await self._load_service()).serve(request)
 
-    async def session(self, request: web.Request) -> web.StreamResponse:
+    async def serve_session(self, request: web.Request) -> web.StreamResponse:
         """Open a session, in which the builder calls the client."""
         return await (await self._load_service()).sessions.serve(request)
 
-    async def client(self, session: str) -> "Session":
+    async def client_session(self, session: str) -> "BuildKitSession":
         """Return the session through which this daemon can call the client.
 
         Raises Unavailable if the client does not open the session in time.
         """
         return await (await self._load_service()).sessions.get(session)
 
-    async def _load_service(self) -> "Service":
+    async def _load_service(self) -> "BuildKitService":
         module = await read_in_thread(importlib.import_module, "node.buildkit.controller")
         if self._service is None:
-            self._service = module.Service(self._daemon.builds, self._daemon.clock)
+            self._service = module.BuildKitService(self._daemon.builds, self._daemon.clock)
         return self._service
 
-    async def build(self, request: web.Request, wanted: Request, report: Report) -> None:
+    async def build(self, request: web.Request, wanted: BuildRequest, report: Report) -> None:
         """Build an image, and send progress messages.
 
         If `buildid` begins with "upload-request:", this request starts no build. It only uploads
@@ -110,7 +110,7 @@ class BuildKit:
         if id.startswith(f"{_UPLOAD}:"):
             return await self._receive_upload(id.partition(":")[2], request, report)
         if source not in (_FILES, _UPLOAD):
-            wanted = replace(wanted, remote=remote(request))
+            wanted = replace(wanted, remote=remote_context_url(request))
 
         async def tell(status: bytes) -> None:
             await report({"id": "moby.buildkit.trace", "aux": base64.b64encode(status).decode()})
@@ -119,7 +119,7 @@ class BuildKit:
         given = [{"type": one.kind, "attrs": one.attrs or {}} for one in outputs]
         service, session = await self._load_service(), request.query.get("session", "")
         async with self._uploaded(id if source == _UPLOAD else "") as tar:
-            work = service.solver.make_and_report(wanted, session, given, tell, tar)
+            work = service.solver.build_with_progress(wanted, session, given, tell, tar)
             making = self._making[id] = asyncio.get_running_loop().create_task(work, name="build")
             try:
                 await asyncio.wait((making,))

@@ -5,15 +5,15 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from common.docker.dockerignore import glob
-from common.docker.list_filters import check_names, has_label, parse_bool
+from common.docker.dockerignore import compile_glob
+from common.docker.list_filters import check_filter_names, has_label, parse_bool
 from common.errors import Invalid
 from node.api.server import params
 from node.api.server.backend import Backend
 from worker.images.store.image import Image
 
 
-def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
+def filter_images(daemon: Backend, wanted: params.Filters) -> list[Image]:
     """Return the images that match the filters. Raises Invalid, NotFound.
 
     An image must match at least one value of `reference` and `dangling`, and all other values. With
@@ -29,9 +29,9 @@ def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:
         "label": lambda image, value: has_label(image.config.labels or {}, value),
         "before": lambda image, value: image.created < images.get(value).created,
         "since": lambda image, value: image.created > images.get(value).created,
-        "until": lambda image, value: image.created < params.moment(value, now),
+        "until": lambda image, value: image.created < params.parse_filter_time(value, now),
     }
-    check_names(wanted, checks)
+    check_filter_names(wanted, checks)
     found = images.list()
     for name, values in wanted.items():
         every = all if name in ("label", "before", "since", "until") else any
@@ -56,7 +56,7 @@ def _pattern(text: str) -> re.Pattern[str]:
     if text.startswith("docker.io/"):  # image names are shown without this prefix
         text = text.removeprefix("docker.io/").removeprefix("library/")
     try:
-        return glob(text)
+        return compile_glob(text)
     except ValueError as error:
         raise Invalid(f"invalid filter 'reference={text[:80]}': {error}") from error
 

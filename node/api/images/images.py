@@ -10,19 +10,19 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.config import Proxies
-from common.docker.image_reference import has_tag_or_digest, retagged
-from common.errors import Invalid, NotSupported, ShoalError, machine_errors, reason_of
+from common.config import ProxyConfig
+from common.docker.image_reference import has_tag_or_digest, replace_tag
+from common.errors import Invalid, NotSupported, ShoalError, error_reason_code, wrap_system_errors
 from common.model.base import to_builtins
 from node.api.images import filters
-from node.api.images.platforms import check_descriptions, described
+from node.api.images.platforms import check_oci_platforms, parse_oci_platform
 from node.api.server import api_versions, params
 from node.api.server.api_versions import IMAGE, IMAGE_ROW
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import send_tar, start
+from node.api.server.streaming import send_tar, start_response
 from worker.images.store.image import Image
-from worker.images.store.manifest import platform
+from worker.images.store.manifest import parse_platform
 
 # While this many messages wait for a slow client, updates of progress bars are dropped.
 PROGRESS_QUEUE = 256
@@ -37,8 +37,8 @@ class ImageRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("GET", "/images/json", self.index),
-            Route("POST", "/images/create", self.create),
+            Route("GET", "/images/json", self.list_images),
+            Route("POST", "/images/create", self.pull_or_import),
             Route("POST", "/images/load", self.load),
             Route("GET", "/images/get", self.save),
             Route("GET", "/images/{name:.+}/get", self.save),
@@ -48,7 +48,7 @@ class ImageRoutes:
             Route("DELETE", "/images/{name:.+}", self.remove),
         ]
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
+    async def list_images(self, request: web.Request) -> web.StreamResponse:
         """List the images.
 
         The parameter `manifests` adds nothing to the list. Docker uses it for images that are
@@ -59,19 +59,19 @@ class ImageRoutes:
                 "identity = 1 requires manifests = 1, as the identity is part of each manifest"
             )
         wanted = params.filters(request)
-        if (name := request.query.get("filter")) and api_versions.of(request) < (1, 41):
+        if (name := request.query.get("filter")) and api_versions.client_version(request) < (1, 41):
             wanted.setdefault("reference", []).append(name)
-        found = filters.selected(self._daemon, wanted)
+        found = filters.filter_images(self._daemon, wanted)
         shared = params.flag(request, "shared-size")
         sizes = self._daemon.images.layer_sizes(packed=False) if shared else None
-        rows = summaries(self._daemon, found, sizes)
-        return json_response([IMAGE_ROW.shown(request, row) for row in rows])
+        rows = image_summaries(self._daemon, found, sizes)
+        return json_response([IMAGE_ROW.adapt_response(request, row) for row in rows])
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         image = self._image(request)
         if params.flag(request, "manifests") and "platform" in request.query:
             raise Invalid("conflicting options: manifests and platform cannot both be set")
-        return json_response(IMAGE.shown(request, _inspect(image)))
+        return json_response(IMAGE.adapt_response(request, _inspect(image)))
 
     def _image(self, request: web.Request) -> Image:
         """Return the image whose name or id is in the request's path.
@@ -79,7 +79,7 @@ class ImageRoutes:
         Raises Invalid, and NotFound if there is no such image for the requested platform.
         """
         image = self._daemon.images.get(request.match_info["name"])
-        check_descriptions(image, filter(None, request.query.getall("platform", [])))
+        check_oci_platforms(image, filter(None, request.query.getall("platform", [])))
         return image
 
     async def history(self, request: web.Request) -> web.StreamResponse:
@@ -97,7 +97,7 @@ class ImageRoutes:
         ]
         return json_response(rows)
 
-    async def create(self, request: web.Request) -> web.StreamResponse:
+    async def pull_or_import(self, request: web.Request) -> web.StreamResponse:
         """Handle `docker pull` (with `fromImage`) and `docker import` (with `fromSrc`)."""
         query = request.query
         images = self._daemon.images
@@ -105,7 +105,7 @@ class ImageRoutes:
             chunks = (
                 _chunks(request)
                 if source == "-"
-                else _downloaded(source, self._daemon.images.proxies)
+                else _downloaded(source, self._daemon.images.http_proxies)
             )
             repository, tag = query.get("repo", ""), query.get("tag", "")
 
@@ -120,11 +120,11 @@ class ImageRoutes:
                 )
                 progress({"status": image_id})
 
-            return await with_progress(request, import_archive)
+            return await run_with_progress(request, import_archive)
         name = query.get("fromImage", "")
         if not name:
             raise Invalid("name the image in fromImage, or send an archive with fromSrc=-")
-        reference = retagged(name, query.get("tag", ""))
+        reference = replace_tag(name, query.get("tag", ""))
         auth = params.registry_auth(request)
 
         async def pull(progress: Progress) -> None:
@@ -132,15 +132,16 @@ class ImageRoutes:
             if has_tag_or_digest(reference):
                 await images.pull(reference, auth, wanted, progress)
             else:
-                await images.pull_all(reference, auth, wanted, progress)
+                await images.pull_all_tags(reference, auth, wanted, progress)
 
-        return await with_progress(request, pull)
+        return await run_with_progress(request, pull)
 
     async def load(self, request: web.Request) -> web.StreamResponse:
         for text in filter(None, request.query.getall("platform", [])):
-            if not platform().suits(wanted := described(text)):
+            if not parse_platform().matches(wanted := parse_oci_platform(text)):
                 raise NotSupported(
-                    f"platform = {wanted}: only images for this machine's {platform()} are loaded"
+                    f"platform = {wanted}: only images for this machine's {parse_platform()} "
+                    "are loaded"
                 )
 
         quiet = params.flag(request, "quiet")
@@ -155,13 +156,16 @@ class ImageRoutes:
             try:
                 names = await self._daemon.images.archives.load(_chunks(request), steps, aliases)
             except ShoalError as error:
-                progress(failure(error) | ({"reasonCode": reason_of(error)} if aliases else {}))
+                progress(
+                    stream_error_json(error)
+                    | ({"reasonCode": error_reason_code(error)} if aliases else {})
+                )
                 return
             for name in names:
                 what = "Loaded image ID" if name.startswith("sha256:") else "Loaded image"
                 progress({"stream": f"{what}: {name}\n"})
 
-        return await with_progress(request, load_archive)
+        return await run_with_progress(request, load_archive)
 
     async def save(self, request: web.Request) -> web.StreamResponse:
         names = [request.match_info["name"]] if "name" in request.match_info else []
@@ -169,8 +173,10 @@ class ImageRoutes:
         if not names:
             raise Invalid("name at least one image in the names parameter")
         platforms = list(filter(None, request.query.getall("platform", [])))
-        for image in (one for name in names for one in self._daemon.images.archives.saved(name)):
-            check_descriptions(image, platforms)
+        for image in (
+            one for name in names for one in self._daemon.images.archives.images_to_save(name)
+        ):
+            check_oci_platforms(image, platforms)
         return await send_tar(request, self._daemon.images.archives.save(names))
 
     async def tag(self, request: web.Request) -> web.StreamResponse:
@@ -185,21 +191,21 @@ class ImageRoutes:
     async def remove(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
         if platforms := list(filter(None, request.query.getall("platforms", []))):
-            check_descriptions(self._daemon.images.get(name), platforms)
+            check_oci_platforms(self._daemon.images.get(name), platforms)
         removed = await self._daemon.images.remove(
             name,
             force=params.flag(request, "force"),
             in_use=self._daemon.engine.references.image_users,
-            running=self._daemon.engine.references.runs_image,
+            running=self._daemon.engine.references.has_running_container,
         )
         return json_response(removed)
 
 
-def _downloaded(source: str, proxies: Proxies) -> AsyncIterator[bytes]:
+def _downloaded(source: str, proxies: ProxyConfig) -> AsyncIterator[bytes]:
     # Imported on first use, because few people need it.
-    from worker.builder.http_source import content
+    from worker.builder.http_source import stream_url
 
-    return content(source if "://" in source else f"http://{source}", proxies)
+    return stream_url(source if "://" in source else f"http://{source}", proxies)
 
 
 async def _chunks(request: web.Request) -> AsyncIterator[bytes]:
@@ -207,7 +213,7 @@ async def _chunks(request: web.Request) -> AsyncIterator[bytes]:
         yield chunk
 
 
-async def with_progress(
+async def run_with_progress(
     request: web.Request, work: Callable[[Progress], Awaitable[None]]
 ) -> web.StreamResponse:
     """Run `work`, and send its progress reports as JSON objects.
@@ -224,7 +230,7 @@ async def with_progress(
 
     async def run() -> None:
         try:
-            with machine_errors():
+            with wrap_system_errors():
                 await work(report)
         finally:
             queue.put_nowait(None)
@@ -234,14 +240,14 @@ async def with_progress(
         first = await queue.get()
         if first is None:
             await task  # raises the error of `work`
-        response = await start(request, "application/json")
+        response = await start_response(request, "application/json")
         while first is not None:
             await response.write(msgspec.json.encode(first) + b"\r\n")
             first = await queue.get()
         try:
             await task
         except ShoalError as error:
-            await response.write(msgspec.json.encode(failure(error)) + b"\r\n")
+            await response.write(msgspec.json.encode(stream_error_json(error)) + b"\r\n")
         await response.write_eof()
         return response
     finally:
@@ -249,12 +255,12 @@ async def with_progress(
         await asyncio.gather(task, return_exceptions=True)
 
 
-def failure(error: ShoalError) -> dict[str, Any]:
+def stream_error_json(error: ShoalError) -> dict[str, Any]:
     """Return the last object of a stream that ended with an error."""
     return {"errorDetail": {"message": str(error)}, "error": str(error)}
 
 
-def summaries(
+def image_summaries(
     daemon: Backend, images: list[Image], sizes: Mapping[str, int] | None
 ) -> list[dict[str, Any]]:
     """Return the JSON objects for a list of images.

@@ -6,7 +6,7 @@ import msgspec
 
 from common.errors import Invalid, NotFound
 from worker.images.store.image import Image
-from worker.images.store.manifest import Platform, platform
+from worker.images.store.manifest import Platform, parse_platform
 
 
 def check_platform(image: Image, wanted: str) -> None:
@@ -15,19 +15,19 @@ def check_platform(image: Image, wanted: str) -> None:
     After NotFound, clients pull the image for their platform. Raises Invalid if `wanted` is not a
     platform.
     """
-    _check(image, platform(wanted))
+    _check(image, parse_platform(wanted))
 
 
-def check_descriptions(image: Image, wanted: Iterable[str]) -> None:
+def check_oci_platforms(image: Image, wanted: Iterable[str]) -> None:
     """Raise NotFound if `image` is not for all platforms in `wanted`.
 
     Each platform is an object in OCI's JSON. Raises Invalid for any other text.
     """
     for text in wanted:
-        _check(image, described(text))
+        _check(image, parse_oci_platform(text))
 
 
-def described(text: str) -> Platform:
+def parse_oci_platform(text: str) -> Platform:
     """Decode a platform from `text`, an object in OCI's JSON. Raises Invalid."""
     try:
         return msgspec.json.decode(text, type=Platform)
@@ -38,6 +38,6 @@ def described(text: str) -> Platform:
 
 
 def _check(image: Image, wanted: Platform) -> None:
-    if not image.platform.suits(wanted):
+    if not image.platform.matches(wanted):
         own = image.platform
         raise NotFound(f"image {image.id} is for {own}, not for the specified platform {wanted}")

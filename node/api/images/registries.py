@@ -7,14 +7,14 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.config import DaemonConfig, Proxies
-from common.docker.image_reference import DEFAULT_HOST, is_shared, parse
-from common.docker.list_filters import check_names, parse_bool
+from common.config import DaemonConfig, ProxyConfig
+from common.docker.image_reference import DEFAULT_HOST, is_shared_image, parse
+from common.docker.list_filters import check_filter_names, parse_bool
 from common.errors import Hidden, Invalid
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.image import RegistryAuth
-from common.printable import printable
-from node.api.images.images import Progress, with_progress
+from common.redaction import redact_credentials
+from node.api.images.images import Progress, run_with_progress
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
@@ -31,12 +31,12 @@ class RegistryRoutes:
         return [
             Route("POST", "/auth", self.login),
             Route("GET", "/images/search", self.search),
-            Route("GET", "/distribution/{name:.+}/json", self.inspect),
+            Route("GET", "/distribution/{name:.+}/json", self.inspect_distribution),
             Route("POST", "/images/{name:.+}/push", self.push),
         ]
 
     async def login(self, request: web.Request) -> web.StreamResponse:
-        token = await self._daemon.images.login(await params.read(request, RegistryAuth))
+        token = await self._daemon.images.login(await params.read_body(request, RegistryAuth))
         return json_response({"Status": "Login Succeeded", "IdentityToken": token})
 
     async def search(self, request: web.Request) -> web.StreamResponse:
@@ -44,16 +44,16 @@ class RegistryRoutes:
         if not 1 <= limit <= _HITS_MAX:
             raise Invalid(f"limit = {limit}: ask for 1 to {_HITS_MAX} repositories")
         wanted = params.filters(request)
-        passes = hit_filter(wanted)
+        passes = search_result_filter(wanted)
         hits = await self._daemon.images.search(
             request.query.get("term", ""), limit, params.registry_auth(request)
         )
         return json_response([msgspec.to_builtins(hit) for hit in hits if passes(hit)])
 
-    async def inspect(self, request: web.Request) -> web.StreamResponse:
+    async def inspect_distribution(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
         # Only those who know its digest can use a shared image.
-        if restricted_caller() and is_shared(name) and not parse(name).digest:
+        if restricted_caller() and is_shared_image(name) and not parse(name).digest:
             raise Hidden(f"No such image: {name}")
         found = await self._daemon.images.resolve(name, params.registry_auth(request))
         return json_response(
@@ -68,7 +68,7 @@ class RegistryRoutes:
         )
 
     async def push(self, request: web.Request) -> web.StreamResponse:
-        params.refuse(request, "platform")
+        params.reject_unsupported(request, "platform")
         auth = params.registry_auth(request)
 
         async def push(progress: Progress) -> None:
@@ -76,12 +76,12 @@ class RegistryRoutes:
                 request.match_info["name"], request.query.get("tag", ""), auth, progress
             )
 
-        return await with_progress(request, push)
+        return await run_with_progress(request, push)
 
 
-def hit_filter(wanted: params.Filters) -> Callable[[SearchResult], bool]:
+def search_result_filter(wanted: params.Filters) -> Callable[[SearchResult], bool]:
     """Return a function that checks whether a search result matches the filters. Raises Invalid."""
-    check_names(wanted, ("is-official", "is-automated", "stars"))
+    check_filter_names(wanted, ("is-official", "is-automated", "stars"))
     stars = wanted.get("stars", [])
     for value in stars:
         if not re.fullmatch("[0-9]{1,9}", value):
@@ -101,7 +101,7 @@ def registry_config(config: DaemonConfig) -> dict[str, Any]:
     networks = [one for one in config.insecure_registries if "/" in one]
     hosts = [one for one in config.insecure_registries if "/" not in one]
     mirrors = {
-        name: [printable(f"{url}/") for url in urls]
+        name: [redact_credentials(f"{url}/") for url in urls]
         for name, urls in config.registry_mirrors.items()
     }
 
@@ -124,7 +124,7 @@ def registry_config(config: DaemonConfig) -> dict[str, Any]:
     }
 
 
-def proxy_config(used: Proxies) -> dict[str, str]:
+def http_proxy_info(used: ProxyConfig) -> dict[str, str]:
     """Return the addresses of the proxies in use, without passwords, for /info."""
     return {
         "HttpProxy": used.http.rpartition("@")[2],

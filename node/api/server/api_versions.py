@@ -21,8 +21,8 @@ from common.errors import Invalid
 from common.model.container import ContainerCreate, NetworkConnect
 from common.model.network import NetworkSpec
 from common.model.service import ServiceSpec
-from node.api.server.route import API_VERSION_ASKED, Handler
-from worker.engine.config.update import ContainerUpdate
+from node.api.server.route import CLIENT_API_VERSION, Handler
+from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.exec import ExecConfig
 
 Version = tuple[int, int]
@@ -30,31 +30,31 @@ Version = tuple[int, int]
 OLDEST, NEWEST = "1.24", "1.56"
 
 
-def parse(text: str) -> Version:
+def parse_version(text: str) -> Version:
     major, _, minor = text.partition(".")
     return int(major), int(minor)
 
 
-_NEWEST = parse(NEWEST)
+_NEWEST = parse_version(NEWEST)
 
 
-def of(request: web.Request) -> Version:
+def client_version(request: web.Request) -> Version:
     """Return the API version that the client of `request` uses."""
-    version: Version = request.get(API_VERSION_ASKED, _NEWEST)
+    version: Version = request.get(CLIENT_API_VERSION, _NEWEST)
     return version
 
 
-def has_cluster_volumes(request: web.Request) -> bool:
+def supports_cluster_volumes(request: web.Request) -> bool:
     """Whether the client's API version has cluster volumes."""
-    return of(request) >= (1, 42)
+    return client_version(request) >= (1, 42)
 
 
-def has_event(version: Version, event: Mapping[str, object]) -> bool:
+def supports_event(version: Version, event: Mapping[str, object]) -> bool:
     """Whether clients of this API version receive this event."""
     return version >= (1, 46) or (event["Type"], event["Action"]) != ("image", "create")
 
 
-class Rule(msgspec.Struct, frozen=True):
+class VersionRule(msgspec.Struct, frozen=True):
     """Lists the fields or parameters that only the API versions from `first` to `last` have.
 
     A rule with `change` lists nothing. Instead, `change` converts responses for these versions.
@@ -66,29 +66,33 @@ class Rule(msgspec.Struct, frozen=True):
     change: Callable[[Any], None] | None = None
 
 
-def since(version: str, *parts: str) -> Rule:
-    return Rule(parse(version), parse(NEWEST), tuple(part.split(".") for part in parts))
+def since_version(version: str, *parts: str) -> VersionRule:
+    return VersionRule(
+        parse_version(version), parse_version(NEWEST), tuple(part.split(".") for part in parts)
+    )
 
 
-def until(version: str, *parts: str) -> Rule:
-    return Rule(parse(OLDEST), parse(version), tuple(part.split(".") for part in parts))
+def until_version(version: str, *parts: str) -> VersionRule:
+    return VersionRule(
+        parse_version(OLDEST), parse_version(version), tuple(part.split(".") for part in parts)
+    )
 
 
-def changed_until(version: str, change: Callable[[Any], None]) -> Rule:
-    return Rule(parse(OLDEST), parse(version), change=change)
+def convert_until_version(version: str, change: Callable[[Any], None]) -> VersionRule:
+    return VersionRule(parse_version(OLDEST), parse_version(version), change=change)
 
 
 Tree = dict[str, Any]  # {"Config": {"Hostname": {}, "Image": {}}}: Config.Hostname and Config.Image
 
 
-class Rules:
+class VersionRules:
     """All rules for one kind of response, request body or query."""
 
-    def __init__(self, *rules: Rule) -> None:
+    def __init__(self, *rules: VersionRule) -> None:
         self._rules = rules
 
     @functools.cache  # noqa: B019 - few versions exist, and rules are never deleted
-    def missing(self, version: Version) -> Tree:
+    def unsupported_fields(self, version: Version) -> Tree:
         """Return the fields and parameters that this API version does not have."""
         tree: Tree = {}
         absent = (rule.parts for rule in self._rules if not rule.first <= version <= rule.last)
@@ -105,16 +109,16 @@ class Rules:
     def _changes(self, version: Version) -> tuple[Callable[[Any], None], ...]:
         return tuple(r.change for r in self._rules if r.change and r.first <= version <= r.last)
 
-    def fit(self, version: Version, value: dict[str, Any]) -> dict[str, Any]:
+    def adapt_to_version(self, version: Version, value: dict[str, Any]) -> dict[str, Any]:
         """Change `value` into the form of `version`, and return it."""
-        _drop(value, self.missing(version))
+        _drop(value, self.unsupported_fields(version))
         for change in self._changes(version):
             change(value)
         return value
 
-    def shown(self, request: web.Request, answer: dict[str, Any]) -> dict[str, Any]:
+    def adapt_response(self, request: web.Request, answer: dict[str, Any]) -> dict[str, Any]:
         """Change `answer` into the form of the client's API version, and return it."""
-        return self.fit(of(request), answer)
+        return self.adapt_to_version(client_version(request), answer)
 
 
 def _drop(value: object, parts: Tree) -> None:
@@ -227,148 +231,158 @@ def _uncounted(image: dict[str, Any]) -> None:
 
 _ENDPOINTS = "NetworkSettings.Networks.*."
 
-CONTAINER = Rules(
-    changed_until("1.44", _ids_among_aliases),
-    since("1.43", "HostConfig.Annotations"),
-    since("1.44", f"{_ENDPOINTS}DNSNames"),
-    since("1.48", f"{_ENDPOINTS}GwPriority"),
-    changed_until("1.51", _default_bridge_on_top),
-    until("1.51", "Config.MacAddress"),
+CONTAINER = VersionRules(
+    convert_until_version("1.44", _ids_among_aliases),
+    since_version("1.43", "HostConfig.Annotations"),
+    since_version("1.44", f"{_ENDPOINTS}DNSNames"),
+    since_version("1.48", f"{_ENDPOINTS}GwPriority"),
+    convert_until_version("1.51", _default_bridge_on_top),
+    until_version("1.51", "Config.MacAddress"),
 )
-CONTAINER_ROW = Rules(
-    since("1.44", f"{_ENDPOINTS}DNSNames"),
-    since("1.46", "HostConfig.Annotations"),
-    since("1.48", f"{_ENDPOINTS}GwPriority"),
-    since("1.52", "Health"),
+CONTAINER_ROW = VersionRules(
+    since_version("1.44", f"{_ENDPOINTS}DNSNames"),
+    since_version("1.46", "HostConfig.Annotations"),
+    since_version("1.48", f"{_ENDPOINTS}GwPriority"),
+    since_version("1.52", "Health"),
 )
-IMAGE = Rules(
-    until("1.43", "VirtualSize"),
-    changed_until("1.44", _container_committed),
-    changed_until("1.49", _container_words_in_image),
-    changed_until("1.51", _legacy_image),
+IMAGE = VersionRules(
+    until_version("1.43", "VirtualSize"),
+    convert_until_version("1.44", _container_committed),
+    convert_until_version("1.49", _container_words_in_image),
+    convert_until_version("1.51", _legacy_image),
 )
-IMAGE_ROW = Rules(
-    changed_until("1.42", _nameless),
-    until("1.43", "VirtualSize"),
-    changed_until("1.50", _uncounted),
+IMAGE_ROW = VersionRules(
+    convert_until_version("1.42", _nameless),
+    until_version("1.43", "VirtualSize"),
+    convert_until_version("1.50", _uncounted),
 )
-NETWORK = Rules(since("1.48", "EnableIPv4"), since("1.52", "Status"))
-NETWORK_ROW = Rules(
-    Rule(parse("1.28"), parse(NEWEST), change=_without_containers), since("1.48", "EnableIPv4")
+NETWORK = VersionRules(since_version("1.48", "EnableIPv4"), since_version("1.52", "Status"))
+NETWORK_ROW = VersionRules(
+    VersionRule(parse_version("1.28"), parse_version(NEWEST), change=_without_containers),
+    since_version("1.48", "EnableIPv4"),
 )
-STATS = Rules(since("1.52", "os_type"))
-EVENT = Rules(changed_until("1.51", _event_on_top))
-INFO = Rules(
-    since("1.44", "Runtimes.*.status", "CDISpecDirs"),
-    until("1.48", "ContainerdCommit.Expected", "RuncCommit.Expected", "InitCommit.Expected"),
-    since("1.49", "FirewallBackend"),
-    until("1.49", "BridgeNfIptables", "BridgeNfIp6tables"),
-    since("1.50", "DiscoveredDevices"),
+STATS = VersionRules(since_version("1.52", "os_type"))
+EVENT = VersionRules(convert_until_version("1.51", _event_on_top))
+INFO = VersionRules(
+    since_version("1.44", "Runtimes.*.status", "CDISpecDirs"),
+    until_version(
+        "1.48", "ContainerdCommit.Expected", "RuncCommit.Expected", "InitCommit.Expected"
+    ),
+    since_version("1.49", "FirewallBackend"),
+    until_version("1.49", "BridgeNfIptables", "BridgeNfIp6tables"),
+    since_version("1.50", "DiscoveredDevices"),
 )
-USAGE = Rules(
-    until("1.41", "BuilderSize"),
-    until("1.43", "Images.*.VirtualSize", "ImageUsage.Items.*.VirtualSize"),
-    until("1.52", "LayersSize", "Images", "Containers", "Volumes", "BuildCache"),
-    since("1.52", "ImageUsage", "ContainerUsage", "VolumeUsage", "BuildCacheUsage"),
-    since("1.52", "LogUsage", "SharedImageUsage", "Largest"),
+USAGE = VersionRules(
+    until_version("1.41", "BuilderSize"),
+    until_version("1.43", "Images.*.VirtualSize", "ImageUsage.Items.*.VirtualSize"),
+    until_version("1.52", "LayersSize", "Images", "Containers", "Volumes", "BuildCache"),
+    since_version("1.52", "ImageUsage", "ContainerUsage", "VolumeUsage", "BuildCacheUsage"),
+    since_version("1.52", "LogUsage", "SharedImageUsage", "Largest"),
 )
 
 # --- rules for request bodies, by the type of the body
 
 _CONTAINER_SPEC = "TaskTemplate.ContainerSpec."
-_BODIES: dict[type, Rules] = {
-    ContainerCreate: Rules(
-        since("1.25", "HostConfig.AutoRemove"),  # older clients remove the container themselves
-        until("1.41", "HostConfig.KernelMemory"),
-        since("1.42", "HostConfig.ConsoleSize", "HostConfig.Mounts.*.BindOptions.CreateMountpoint"),
-        since("1.43", "HostConfig.Annotations"),
-        since("1.44", "Healthcheck.StartInterval"),
-        since(
+_BODIES: dict[type, VersionRules] = {
+    ContainerCreate: VersionRules(
+        # Older clients remove the container themselves.
+        since_version("1.25", "HostConfig.AutoRemove"),
+        until_version("1.41", "HostConfig.KernelMemory"),
+        since_version(
+            "1.42", "HostConfig.ConsoleSize", "HostConfig.Mounts.*.BindOptions.CreateMountpoint"
+        ),
+        since_version("1.43", "HostConfig.Annotations"),
+        since_version("1.44", "Healthcheck.StartInterval"),
+        since_version(
             "1.48",
             "NetworkingConfig.EndpointsConfig.*.GwPriority",
             "HostConfig.Mounts.*.ImageOptions",
         ),
-        until("1.51", "HostConfig.KernelMemoryTCP"),
+        until_version("1.51", "HostConfig.KernelMemoryTCP"),
     ),
-    ContainerUpdate: Rules(
-        since("1.40", "PidsLimit"),
-        until("1.41", "KernelMemory"),
-        until("1.51", "KernelMemoryTCP"),
+    ContainerUpdate: VersionRules(
+        since_version("1.40", "PidsLimit"),
+        until_version("1.41", "KernelMemory"),
+        until_version("1.51", "KernelMemoryTCP"),
     ),
-    ExecConfig: Rules(since("1.42", "ConsoleSize")),
-    NetworkSpec: Rules(since("1.48", "EnableIPv4")),
-    NetworkConnect: Rules(since("1.48", "EndpointConfig.GwPriority")),
-    ServiceSpec: Rules(
-        since("1.40", f"{_CONTAINER_SPEC}Sysctls", "TaskTemplate.Placement.MaxReplicas"),
-        since(
+    ExecConfig: VersionRules(since_version("1.42", "ConsoleSize")),
+    NetworkSpec: VersionRules(since_version("1.48", "EnableIPv4")),
+    NetworkConnect: VersionRules(since_version("1.48", "EndpointConfig.GwPriority")),
+    ServiceSpec: VersionRules(
+        since_version("1.40", f"{_CONTAINER_SPEC}Sysctls", "TaskTemplate.Placement.MaxReplicas"),
+        since_version(
             "1.41",
             *(f"{_CONTAINER_SPEC}{name}" for name in ("CapabilityAdd", "CapabilityDrop")),
             f"{_CONTAINER_SPEC}Ulimits",
             "TaskTemplate.Resources.Limits.Pids",
         ),
-        since(
+        since_version(
             "1.44",
             *(f"{_CONTAINER_SPEC}Privileges.{name}" for name in ("Seccomp", "AppArmor")),
             f"{_CONTAINER_SPEC}Privileges.NoNewPrivileges",
             f"{_CONTAINER_SPEC}Healthcheck.StartInterval",
         ),
-        since("1.46", f"{_CONTAINER_SPEC}OomScoreAdj"),
-        since("1.46", f"{_CONTAINER_SPEC}Mounts.*.TmpfsOptions.Options"),
-        since("1.52", *(f"TaskTemplate.Resources.{n}" for n in ("SwapBytes", "MemorySwappiness"))),
+        since_version("1.46", f"{_CONTAINER_SPEC}OomScoreAdj"),
+        since_version("1.46", f"{_CONTAINER_SPEC}Mounts.*.TmpfsOptions.Options"),
+        since_version(
+            "1.52", *(f"TaskTemplate.Resources.{n}" for n in ("SwapBytes", "MemorySwappiness"))
+        ),
     ),
 }
 
 # --- rules for query parameters, by the request's path
 
-_PARAMETERS: dict[str, Rules] = {
-    "/containers/create": Rules(since("1.41", "platform")),
-    "/containers/{id}/stats": Rules(since("1.41", "one-shot")),
-    "/containers/{id}/stop": Rules(since("1.42", "signal")),
-    "/containers/{id}/restart": Rules(since("1.42", "signal")),
-    "/containers/{id}/wait": Rules(since("1.30", "condition")),
-    "/images/json": Rules(
-        since("1.42", "shared-size"),
-        since("1.47", "manifests"),
-        since("1.54", "identity"),
+_PARAMETERS: dict[str, VersionRules] = {
+    "/containers/create": VersionRules(since_version("1.41", "platform")),
+    "/containers/{id}/stats": VersionRules(since_version("1.41", "one-shot")),
+    "/containers/{id}/stop": VersionRules(since_version("1.42", "signal")),
+    "/containers/{id}/restart": VersionRules(since_version("1.42", "signal")),
+    "/containers/{id}/wait": VersionRules(since_version("1.30", "condition")),
+    "/images/json": VersionRules(
+        since_version("1.42", "shared-size"),
+        since_version("1.47", "manifests"),
+        since_version("1.54", "identity"),
     ),
-    "/images/create": Rules(since("1.32", "platform")),
-    "/images/load": Rules(since("1.48", "platform")),
-    "/images/get": Rules(since("1.48", "platform")),
-    "/images/{name:.+}": Rules(since("1.50", "platforms")),
-    "/images/{name:.+}/get": Rules(since("1.48", "platform")),
-    "/images/{name:.+}/history": Rules(since("1.48", "platform")),
-    "/images/{name:.+}/json": Rules(since("1.48", "manifests"), since("1.49", "platform")),
-    "/images/{name:.+}/push": Rules(since("1.46", "platform")),
-    "/services": Rules(since("1.41", "status")),
-    "/system/df": Rules(since("1.42", "type"), since("1.52", "verbose")),
+    "/images/create": VersionRules(since_version("1.32", "platform")),
+    "/images/load": VersionRules(since_version("1.48", "platform")),
+    "/images/get": VersionRules(since_version("1.48", "platform")),
+    "/images/{name:.+}": VersionRules(since_version("1.50", "platforms")),
+    "/images/{name:.+}/get": VersionRules(since_version("1.48", "platform")),
+    "/images/{name:.+}/history": VersionRules(since_version("1.48", "platform")),
+    "/images/{name:.+}/json": VersionRules(
+        since_version("1.48", "manifests"), since_version("1.49", "platform")
+    ),
+    "/images/{name:.+}/push": VersionRules(since_version("1.46", "platform")),
+    "/services": VersionRules(since_version("1.41", "status")),
+    "/system/df": VersionRules(since_version("1.42", "type"), since_version("1.52", "verbose")),
 }
 
 
 # --- functions that apply the rules
 
 
-def understood(version: Version, kind: type, data: object) -> object:
+def drop_unsupported_fields(version: Version, kind: type, data: object) -> object:
     """Return the request body `data` without the fields that API `version` does not have.
 
     `kind` is the type of the body. `data` itself is changed.
     """
     if isinstance(data, dict) and kind in _BODIES:
-        _BODIES[kind].fit(version, data)
+        _BODIES[kind].adapt_to_version(version, data)
     return data
 
 
 @functools.lru_cache(64)
-def asked(text: str) -> Version:
+def parse_path_version(text: str) -> Version:
     """Parse `text`, the API version in a request's path. Without a version, return the newest one.
 
     Raises Invalid if Shoal does not support this version.
     """
-    version = parse(text or NEWEST)
-    if version > parse(NEWEST):
+    version = parse_version(text or NEWEST)
+    if version > parse_version(NEWEST):
         raise Invalid(
             f"client version {text} is too new. Maximum supported API version is {NEWEST}"
         )
-    if version < parse(OLDEST):
+    if version < parse_version(OLDEST):
         raise Invalid(
             f"client version {text} is too old. Minimum supported API version is {OLDEST}, "
             "please upgrade your client to a newer version"
@@ -376,14 +390,14 @@ def asked(text: str) -> Version:
     return version
 
 
-def reading(path: str, handler: Handler) -> Handler:
+def ignore_unsupported_params(path: str, handler: Handler) -> Handler:
     """Return a handler that ignores query parameters that the client's version does not have."""
     rules = _PARAMETERS.get(path)
     if rules is None:
         return handler
 
     async def read(request: web.Request) -> web.StreamResponse:
-        names = set(rules.missing(of(request))) & set(request.query)
+        names = set(rules.unsupported_fields(client_version(request))) & set(request.query)
         if names:
             request = request.clone(rel_url=request.rel_url.without_query_params(*names))
         return await handler(request)

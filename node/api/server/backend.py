@@ -6,15 +6,15 @@ from aiohttp import web
 
 from common.clock import Clock
 from common.config import DaemonConfig
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.wire.message_stream import Stream
-from node.listeners.access_port import AccessPort
+from node.listeners.remote_access import RemoteAccessListener
 from node.membership.local_state import LocalNodeState
-from worker.builder.build_service import Builds
+from worker.builder.build_service import BuildService
 from worker.engine.engine import Engine
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
-from worker.task_needs import TaskNeeds
+from worker.prune_protection import ResourcesUsedByTasks
 
 if TYPE_CHECKING:
     from manager.manager import Manager
@@ -32,13 +32,13 @@ class Backend(Protocol):
     @property
     def clock(self) -> Clock: ...
     @property
-    def ids(self) -> Ids: ...
+    def ids(self) -> IdGenerator: ...
     @property
     def engine(self) -> Engine: ...
     @property
-    def images(self) -> Images: ...
+    def images(self) -> ImageService: ...
     @property
-    def builds(self) -> Builds: ...
+    def builds(self) -> BuildService: ...
     @property
     def networks(self) -> NetworkController: ...
     @property
@@ -46,7 +46,7 @@ class Backend(Protocol):
         """One warning for each nearly full disk that holds files of Shoal."""
         ...
 
-    def task_needs(self) -> TaskNeeds:
+    def task_references(self) -> ResourcesUsedByTasks:
         """Return what the unfinished tasks of this node use."""
         ...
 
@@ -55,7 +55,7 @@ class Backend(Protocol):
         ...
 
     @property
-    def access(self) -> AccessPort: ...
+    def access(self) -> RemoteAccessListener: ...
     @property
     def manager(self) -> "Manager | None": ...
     @property

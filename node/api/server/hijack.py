@@ -17,10 +17,10 @@ from typing import Protocol
 
 from aiohttp import web
 
-from common.docker.detach_keys import DEFAULT, DetachKeys
-from common.waiting import at_most, wait_set
-from node.api.server.streaming import frame, output_type
-from node.listeners.http_connection import Hijacked, is_disconnected
+from common.docker.detach_keys import DEFAULT, DetachKeyScanner
+from common.waiting import at_most, wait_for_event
+from node.api.server.streaming import encode_stdio_frame, output_content_type
+from node.listeners.http_connection import HijackedResponse, is_disconnected
 
 HANG_UP_CHECK_S = 2.0  # how often to check that a client of a silent process is still connected
 # How long to wait before each check that the client has read the response's head: 0.8 s in total.
@@ -35,7 +35,7 @@ UNREAD_S = 60.0
 _SOCKET_BUFFER_MAX = 16 << 20  # bytes; far more than Linux lets a socket hold by default
 
 
-class Duplex(Protocol):
+class ProcessStdio(Protocol):
     """The stdio of a process."""
 
     async def read(self) -> tuple[int, bytes] | None:
@@ -157,7 +157,7 @@ class _Connection(asyncio.Protocol):
             hung_up = select.poll()
             hung_up.register(raw.fileno(), 0)  # poll() always reports a hang-up and errors
             while not self._lost.is_set() and not hung_up.poll(0):
-                await wait_set(self._lost, HANG_UP_CHECK_S)
+                await wait_for_event(self._lost, HANG_UP_CHECK_S)
         taken = -1
         while not copying.done() and taken < self._taken:
             taken = self._taken
@@ -167,7 +167,7 @@ class _Connection(asyncio.Protocol):
 
 async def attach_stream(
     request: web.Request,
-    duplex: Duplex,
+    duplex: ProcessStdio,
     *,
     tty: bool,
     ended: Callable[[], Awaitable[None]] | None = None,
@@ -196,9 +196,9 @@ async def attach_stream(
     if is_disconnected(request):
         connection.eof_received()
     transport.set_protocol(connection)
-    mark = frame(0, b"") if is_whole and not tty else b""
+    mark = encode_stdio_frame(0, b"") if is_whole and not tty else b""
     transport.write(_head(request, tty) + mark)
-    escape = DetachKeys(detach_keys) if tty else None
+    escape = DetachKeyScanner(detach_keys) if tty else None
     with contextlib.closing(transport):
         try:
             async with asyncio.TaskGroup() as group:
@@ -219,12 +219,12 @@ async def attach_stream(
         finally:
             await duplex.close()
         await connection.finish()
-    return Hijacked()
+    return HijackedResponse()
 
 
 def _head(request: web.Request, tty: bool) -> bytes:
     """Return the response's head: status 101 if the client asked for an upgrade, or else 200."""
-    content_type = output_type(request, tty)
+    content_type = output_content_type(request, tty)
     if request.headers.get("Upgrade", "").lower() == "tcp":
         return (
             f"HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\n"
@@ -233,7 +233,9 @@ def _head(request: web.Request, tty: bool) -> bytes:
     return f"HTTP/1.1 200 OK\r\nContent-Type: {content_type}\r\n\r\n".encode()
 
 
-async def _copy_in(connection: _Connection, duplex: Duplex, escape: DetachKeys | None) -> None:
+async def _copy_in(
+    connection: _Connection, duplex: ProcessStdio, escape: DetachKeyScanner | None
+) -> None:
     """Copy the client's input to the process. Raises _Detached after the detach keys."""
     while (data := await connection.receive()) is not None:
         leave = False
@@ -246,7 +248,7 @@ async def _copy_in(connection: _Connection, duplex: Duplex, escape: DetachKeys |
     await duplex.close_stdin()
 
 
-async def _copy_out(connection: _Connection, duplex: Duplex, tty: bool) -> None:
+async def _copy_out(connection: _Connection, duplex: ProcessStdio, tty: bool) -> None:
     while (output := await duplex.read()) is not None:
         stream, data = output
-        await connection.send(data if tty else frame(stream, data))
+        await connection.send(data if tty else encode_stdio_frame(stream, data))

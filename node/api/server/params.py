@@ -17,10 +17,10 @@ from typing import Any, TypeVar, Union, get_origin
 import msgspec
 from aiohttp import web
 
-from common.apart import calculate
-from common.docker import docker_values
+from common.cpu_offload import run_cpu_bound
+from common.docker import value_syntax
 from common.errors import Invalid, NotSupported
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
@@ -38,7 +38,7 @@ _OUTCOME = (
 )  # fmt: skip
 
 
-async def read(request: web.Request, kind: type[T]) -> T:
+async def read_body(request: web.Request, kind: type[T]) -> T:
     """Return the JSON body of `request` as an object of type `kind`.
 
     Raises Invalid, NotSupported for a value in a field that Shoal does not know, and Forbidden for
@@ -53,18 +53,24 @@ async def read(request: web.Request, kind: type[T]) -> T:
     values = raw.count(b",") + raw.count(b"{") + raw.count(b"[")
     if values > VALUES_MAX and restricted_caller() is not None:
         raise Invalid(f"the request has more than {VALUES_MAX:,} values; send a smaller one")
-    return await calculate(values, lambda: _body(request, raw, kind))
+    return await run_cpu_bound(values, lambda: _body(request, raw, kind))
 
 
 def _body(request: web.Request, raw: bytes, kind: type[T]) -> T:
     data = _without_parameters(_cleaned(_decoded(raw), kind), kind)
-    body = _made(api_versions.understood(api_versions.of(request), kind, data), kind)
+    body = _made(
+        api_versions.drop_unsupported_fields(api_versions.client_version(request), kind, data), kind
+    )
     if caller := restricted_caller():
         # Imported on first use, because only managers need them.
-        from manager.access import fields, ownership
+        from manager.access import field_permissions, stack_ownership
 
-        for path in fields.closed(body) if isinstance(body, fields.REQUESTS) else ():
-            raise ownership.refusal(caller, f"use {path}")
+        for path in (
+            field_permissions.forbidden_fields(body)
+            if isinstance(body, field_permissions.REQUESTS)
+            else ()
+        ):
+            raise stack_ownership.admin_only_error(caller, f"use {path}")
     return body
 
 
@@ -80,9 +86,9 @@ def _without_parameters(data: object, kind: Any) -> object:
     return {name: v for name, v in data.items() if name.lower() in fields or not name[:1].islower()}
 
 
-def parse(raw: bytes, kind: type[T]) -> T:
+def parse_json(raw: bytes, kind: type[T]) -> T:
     """Return the JSON text `raw` as an object of type `kind`. Raises Invalid, NotSupported."""
-    return convert(_decoded(raw), kind)
+    return convert_json(_decoded(raw), kind)
 
 
 def _decoded(raw: bytes) -> object:
@@ -96,7 +102,7 @@ def _decoded(raw: bytes) -> object:
         raise Invalid("the request's body is nested too deeply") from error
 
 
-def convert(data: object, kind: type[T]) -> T:
+def convert_json(data: object, kind: type[T]) -> T:
     """Return `data`, decoded from JSON, as an object of type `kind`.
 
     Raises Invalid, NotSupported.
@@ -109,7 +115,7 @@ def _made(data: object, kind: type[T]) -> T:
         value = msgspec.convert(data, kind)
     except msgspec.ValidationError as error:
         raise Invalid(_what_is_wrong(str(error), kind)) from error
-    for path, found in unknown(data, kind):
+    for path, found in unknown_fields(data, kind):
         raise NotSupported(
             f"{path} = {json.dumps(found)[:80]} is not supported by this version of Shoal; "
             "leave it out"
@@ -212,7 +218,7 @@ def _choices(kind: Any, place: str) -> list[str]:
     ]
 
 
-def unknown(data: object, kind: Any, path: str = "") -> Iterator[tuple[str, object]]:
+def unknown_fields(data: object, kind: Any, path: str = "") -> Iterator[tuple[str, object]]:
     """Yield the path and value of each field in `data` that `kind` does not have.
 
     `data` comes from `_cleaned`. Empty fields are left out. In an EndpointConfig, the fields in
@@ -223,14 +229,14 @@ def unknown(data: object, kind: Any, path: str = "") -> Iterator[tuple[str, obje
         for name, value in data.items():
             at = f"{path}.{name}" if path else name
             if name.lower() in fields:
-                yield from unknown(value, fields[name.lower()][1], at)
+                yield from unknown_fields(value, fields[name.lower()][1], at)
             elif others is not None:
-                yield from unknown(value, others, at)
+                yield from unknown_fields(value, others, at)
             elif fields and not _empty(value) and not (name in _OUTCOME and _is_endpoint(kind)):
                 yield at, value
     elif isinstance(data, list) and (inner := _items(kind)) is not None:
         for position, value in enumerate(data):
-            yield from unknown(value, inner, f"{path}[{position}]")
+            yield from unknown_fields(value, inner, f"{path}[{position}]")
 
 
 def _is_endpoint(kind: Any) -> bool:
@@ -301,12 +307,12 @@ def strict_flag(request: web.Request, name: str) -> bool:
     Capital letters are accepted, too, and an empty text is false. Raises Invalid for other values.
     """
     value = request.query.get(name, "")
-    if (found := docker_values.boolean(value or "false")) is None:
+    if (found := value_syntax.parse_bool(value or "false")) is None:
         raise Invalid(f"invalid value for {name}: {value[:80]!r}; write true or false")
     return found
 
 
-def refuse(request: web.Request, *names: str) -> None:
+def reject_unsupported(request: web.Request, *names: str) -> None:
     """Raise NotSupported if one of the parameters `names` has a value other than 0 or false."""
     for name in names:
         value = request.query.get(name, "")
@@ -341,7 +347,7 @@ def time_ns(request: web.Request, name: str) -> int:
     return min(int(seconds) * 1_000_000_000 + int(fraction.ljust(9, "0")), 2**63 - 1)
 
 
-def moment(text: str, now: dt.datetime) -> dt.datetime:
+def parse_filter_time(text: str, now: dt.datetime) -> dt.datetime:
     """Return the time in a filter: RFC 3339, a date, seconds since 1970, or an age such as 1h30m.
 
     Raises Invalid.
@@ -350,7 +356,7 @@ def moment(text: str, now: dt.datetime) -> dt.datetime:
         if re.fullmatch(r"\d+(\.\d+)?", text):
             return dt.datetime.fromtimestamp(float(text), dt.UTC)
         if text[-1:] in "smhdw":
-            return now - dt.timedelta(microseconds=docker_values.duration(text) / 1000)
+            return now - dt.timedelta(microseconds=value_syntax.parse_duration(text) / 1000)
         found = dt.datetime.fromisoformat(text)
         return found if found.tzinfo else found.astimezone()  # local time, as in Docker
     except (Invalid, ValueError, OverflowError, OSError):
@@ -359,7 +365,7 @@ def moment(text: str, now: dt.datetime) -> dt.datetime:
         ) from None
 
 
-def version(request: web.Request) -> int:
+def object_version(request: web.Request) -> int:
     """Return the `version` parameter of an update of a cluster's object. Raises Invalid."""
     value = number(request, "version")
     if value is None:

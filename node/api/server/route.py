@@ -10,7 +10,7 @@ from aiohttp import web
 T = TypeVar("T")
 _ITEMS_A_TURN = 100  # a few milliseconds of work
 
-API_VERSION_ASKED: web.RequestKey[tuple[int, int]] = web.RequestKey("api_version", tuple)
+CLIENT_API_VERSION: web.RequestKey[tuple[int, int]] = web.RequestKey("api_version", tuple)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -34,10 +34,10 @@ class Route(msgspec.Struct, frozen=True):
 
 def json_response(value: object, status: int = 200) -> web.Response:
     """Return `value`, a model or plain data, as a response in Docker's JSON."""
-    return as_json(_encoder.encode(value), status)
+    return raw_json_response(_encoder.encode(value), status)
 
 
-async def json_list(
+async def json_list_response(
     items: Sequence[T], shown: Callable[[Sequence[T]], Sequence[object]]
 ) -> web.Response:
     """Return a list as a response. `shown` converts some items; in between, other work runs."""
@@ -46,15 +46,15 @@ async def json_list(
         if begin:
             await asyncio.sleep(0)
         parts.append(_encoder.encode(shown(items[begin : begin + _ITEMS_A_TURN]))[1:-1])
-    return as_json(b"[" + b",".join(parts) + b"]")
+    return raw_json_response(b"[" + b",".join(parts) + b"]")
 
 
-def as_json(text: bytes, status: int = 200) -> web.Response:
+def raw_json_response(text: bytes, status: int = 200) -> web.Response:
     """Return a response whose body is `text`, which is already JSON."""
     return web.Response(body=text, status=status, content_type="application/json")
 
 
-def readable(path: str) -> str:
+def printable_path(path: str) -> str:
     """Return a file name with replacement characters for bytes that are not UTF-8.
 
     JSON cannot contain such bytes.

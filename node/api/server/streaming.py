@@ -24,34 +24,34 @@ _LINES = ("application/x-ndjson", "application/jsonl")
 _SEQUENCE = "application/json-seq"
 
 
-def output_type(request: web.Request, tty: bool) -> str:
+def output_content_type(request: web.Request, tty: bool) -> str:
     """Return the content type of a process's output.
 
     Since API version 1.42, output with Docker's framing has its own content type.
     """
-    return MULTIPLEXED if not tty and api_versions.of(request) >= (1, 42) else RAW
+    return MULTIPLEXED if not tty and api_versions.client_version(request) >= (1, 42) else RAW
 
 
-def frame(stream: int, payload: bytes) -> bytes:
+def encode_stdio_frame(stream: int, payload: bytes) -> bytes:
     """Return `payload` with Docker's header: the stream's number, three zeros and the length."""
     return bytes((stream, 0, 0, 0)) + len(payload).to_bytes(4, "big") + payload
 
 
-def timestamp(time_ns: int) -> str:
+def format_timestamp(time_ns: int) -> str:
     """Return a time in nanoseconds since 1970 as RFC 3339 text, as in Docker's logs."""
     seconds, fraction = divmod(time_ns, 1_000_000_000)
     moment = dt.datetime.fromtimestamp(seconds, dt.UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{fraction:09d}Z"
 
 
-async def start(request: web.Request, content_type: str) -> web.StreamResponse:
+async def start_response(request: web.Request, content_type: str) -> web.StreamResponse:
     """Start a response, and send its head at once, because clients wait for it."""
     response = web.StreamResponse(headers={"Content-Type": content_type})
     await response.prepare(request)
     return response
 
 
-def until_gone(handler: Handler) -> Handler:
+def cancel_on_disconnect(handler: Handler) -> Handler:
     """Return a handler that runs `handler`, and cancels it when the client disconnects.
 
     Otherwise, the server would notice a lost client only at the next write.
@@ -86,7 +86,7 @@ def until_gone(handler: Handler) -> Handler:
     return serve
 
 
-class Sink:
+class ResponseWriter:
     """A streamed response.
 
     An error breaks the connection. This tells the client that the response is incomplete.
@@ -109,7 +109,7 @@ class Sink:
         self._idle_s = idle_s
         self.response = web.StreamResponse(headers={"Content-Type": content_type, **headers})
 
-    async def __aenter__(self) -> "Sink":
+    async def __aenter__(self) -> "ResponseWriter":
         await self.response.prepare(self._request)
         return self
 
@@ -137,7 +137,7 @@ async def send_tar(
     """Send a tar file. An error before the first byte becomes an ordinary error response."""
     async with contextlib.aclosing(chunks) as source:
         first = await anext(source, b"")
-        async with Sink(
+        async with ResponseWriter(
             request=request, content_type="application/x-tar", headers=headers or {}, idle_s=idle_s
         ) as sink:
             await sink.write(first)
@@ -146,7 +146,7 @@ async def send_tar(
         return sink.response
 
 
-def accepted(request: web.Request) -> str:
+def json_stream_content_type(request: web.Request) -> str:
     """Return the content type for a stream of JSON objects.
 
     This is the first type in the client's `Accept` header that is also in `_LINES` or `_SEQUENCE`,
@@ -159,13 +159,13 @@ def accepted(request: web.Request) -> str:
     return "application/json"
 
 
-async def json_objects(
+async def stream_json_objects(
     request: web.Request,
     objects: AsyncIterator[object],
     content_type: str = "application/json",
 ) -> web.StreamResponse:
     """Send each JSON object as soon as it is available, in a line of its own."""
-    response = await start(request, content_type)
+    response = await start_response(request, content_type)
     before = b"\x1e" if content_type == _SEQUENCE else b""  # the separator of RFC 7464
     async with contextlib.aclosing(aclosing_generator(objects)) as source:
         async for item in source:

@@ -14,7 +14,7 @@ from yarl import URL
 _VERSION = re.compile(r"/v([0-9]{1,4}\.[0-9]{1,4})(/.*)")
 
 
-class _Bare:
+class _RoutingRequest:
     """The parts of a request that aiohttp's router uses."""
 
     def __init__(self, method: str, path: str) -> None:
@@ -41,9 +41,9 @@ class VersionedPaths(web.AbstractResource):
         self, request: web.Request
     ) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
         match = _VERSION.fullmatch(request.rel_url.raw_path.removeprefix(self._prefix))
-        if match is None or isinstance(request, _Bare):  # the path has no version, or two
+        if match is None or isinstance(request, _RoutingRequest):  # the path has no version, or two
             return None, set()
-        bare = cast(web.Request, _Bare(request.method, self._prefix + match[2]))
+        bare = cast(web.Request, _RoutingRequest(request.method, self._prefix + match[2]))
         found = await self._router.resolve(bare)
         if isinstance(found.http_exception, web.HTTPMethodNotAllowed):
             return None, found.http_exception.allowed_methods

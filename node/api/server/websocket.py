@@ -10,15 +10,15 @@ from collections.abc import Callable
 
 from aiohttp import WSMsgType, web
 
-from common.docker.detach_keys import DEFAULT, DetachKeys
+from common.docker.detach_keys import DEFAULT, DetachKeyScanner
 from common.errors import Invalid
-from node.api.server.hijack import Duplex
+from node.api.server.hijack import ProcessStdio
 
 # Seconds between two pings. A client that does not answer within half of this time counts as lost.
 PING_S = 30.0
 
 
-class _Left(Exception):
+class _ClientDetached(Exception):
     """The client closed the connection, or typed the detach keys. The process continues."""
 
     def __init__(self, by_keys: bool = False) -> None:
@@ -26,7 +26,7 @@ class _Left(Exception):
         self.by_keys = by_keys
 
 
-def check(request: web.Request) -> None:
+def check_upgrade(request: web.Request) -> None:
     """Raise Invalid if the request cannot become a WebSocket."""
     if not web.WebSocketResponse().can_prepare(request).ok:
         raise Invalid("this path needs a WebSocket: ask for an upgrade, or use POST …/attach")
@@ -34,7 +34,7 @@ def check(request: web.Request) -> None:
 
 async def attach_websocket(
     request: web.Request,
-    duplex: Duplex,
+    duplex: ProcessStdio,
     *,
     tty: bool,
     detach_keys: bytes = DEFAULT,
@@ -46,7 +46,7 @@ async def attach_websocket(
     closed.
     """
     connection = web.WebSocketResponse(heartbeat=PING_S)
-    escape = DetachKeys(detach_keys) if tty else None
+    escape = DetachKeyScanner(detach_keys) if tty else None
     try:
         await connection.prepare(request)
         async with asyncio.TaskGroup() as group:
@@ -56,8 +56,8 @@ async def attach_websocket(
             incoming.cancel()
     except* ConnectionResetError:
         pass  # the client has disconnected; the process continues
-    except* _Left as left:
-        if any(isinstance(error, _Left) and error.by_keys for error in left.exceptions):
+    except* _ClientDetached as left:
+        if any(isinstance(error, _ClientDetached) and error.by_keys for error in left.exceptions):
             detached()
     finally:
         await duplex.close()
@@ -66,7 +66,7 @@ async def attach_websocket(
 
 
 async def _copy_in(
-    connection: web.WebSocketResponse, duplex: Duplex, escape: DetachKeys | None
+    connection: web.WebSocketResponse, duplex: ProcessStdio, escape: DetachKeyScanner | None
 ) -> None:
     """Copy the client's messages to the process's stdin. At the end, always raises _Left."""
     async for message in connection:
@@ -79,5 +79,5 @@ async def _copy_in(
         if data:
             await duplex.write(data)
         if leave:
-            raise _Left(by_keys=True)
-    raise _Left
+            raise _ClientDetached(by_keys=True)
+    raise _ClientDetached

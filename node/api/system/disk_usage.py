@@ -9,16 +9,16 @@ from typing import Any
 from aiohttp import web
 
 from common.asyncio_tasks import read_in_thread
-from common.disk import consumers
-from common.disk.consumers import Consumer
+from common.disk import usage_breakdown
+from common.disk.usage_breakdown import DiskConsumer
 from common.errors import Invalid, NotFound
 from common.model.base import to_builtins
-from node.api.containers.containers import sizes
-from node.api.images.images import summaries
+from node.api.containers.containers import container_sizes
+from node.api.images.images import image_summaries
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from worker.builder.build_service import Cached
+from worker.builder.build_service import BuildCacheEntry
 
 _KINDS = {
     "container": ("ContainerUsage", "Containers"),
@@ -29,7 +29,7 @@ _KINDS = {
 _ALIVE = ("running", "paused", "restarting")
 
 
-class UsageRoutes:
+class DiskUsageRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -49,7 +49,7 @@ class UsageRoutes:
         if unknown := set(kinds) - set(_KINDS):
             raise Invalid(f"type = {sorted(unknown)[0]!r} is not known: use {', '.join(_KINDS)}")
         shown: dict[str, Any] = {"BuilderSize": 0}
-        found: list[Consumer] = []
+        found: list[DiskConsumer] = []
         for kind in dict.fromkeys(kinds):
             usage, items = await self._of(kind)
             found += _consumers(kind, usage, items)
@@ -57,7 +57,9 @@ class UsageRoutes:
                 logs = await read_in_thread(_logs, self._daemon.config.state_dir, items)
                 shown["LogUsage"] = _log_usage(items, logs, params.strict_flag(request, "verbose"))
                 found += logs
-            if kind == "image" and (held := await read_in_thread(self._daemon.images.shared.sizes)):
+            if kind == "image" and (
+                held := await read_in_thread(self._daemon.images.shared.image_sizes)
+            ):
                 rows = [{"Id": digest, "Size": size} for digest, size in held.items()]
                 totals, _ = _sums(rows, [(size, True) for size in held.values()])
                 shown["SharedImageUsage"] = totals | {"Items": rows}
@@ -71,8 +73,8 @@ class UsageRoutes:
                     shown["LayersSize"] = usage["TotalSize"]
             if kind == "build-cache":
                 shown["BuilderSize"] = usage["TotalSize"]
-        shown["Largest"] = consumers.advice(found)
-        return json_response(api_versions.USAGE.shown(request, shown))
+        shown["Largest"] = usage_breakdown.cleanup_advice(found)
+        return json_response(api_versions.USAGE.adapt_response(request, shown))
 
     async def _of(self, kind: str) -> tuple[dict[str, int], list[dict[str, Any]]]:
         match kind:
@@ -88,7 +90,7 @@ class UsageRoutes:
     def _images(self) -> tuple[dict[str, int], list[dict[str, Any]]]:
         images = self._daemon.images
         found, layers = images.list(), images.layer_sizes()
-        rows = summaries(self._daemon, found, layers)
+        rows = image_summaries(self._daemon, found, layers)
         # In this response, the size of an image includes its compressed layers.
         for image, row in zip(found, rows, strict=True):
             row["Size"] = row["VirtualSize"] = sum(layers.get(id, 0) for id in set(image.layers))
@@ -108,7 +110,7 @@ class UsageRoutes:
         rows = []
         for container in engine.list(all=True):
             with contextlib.suppress(NotFound):  # the container was removed meanwhile
-                taken = await sizes(self._daemon, container)
+                taken = await container_sizes(self._daemon, container)
                 rows.append(engine.summary(container) | taken)
         return _sums(rows, [(row["SizeRw"], row["State"] in _ALIVE) for row in rows])
 
@@ -118,12 +120,15 @@ class UsageRoutes:
         for volume in volumes.list():
             name = volume["Name"]
             with contextlib.suppress(NotFound):  # the volume was removed meanwhile
-                used = {"RefCount": len(volumes.users(name)), "Size": await volumes.size(name)}
+                used = {
+                    "RefCount": len(volumes.container_ids(name)),
+                    "Size": await volumes.size(name),
+                }
                 rows.append(volume | {"UsageData": used})
         data = [row["UsageData"] for row in rows]
         usage, _ = _sums(rows, [(one["Size"], bool(one["RefCount"])) for one in data])
         for row, one in zip(rows, data, strict=True):
-            if volumes.is_kept(str(row["Name"])) and not one["RefCount"]:  # no prune takes it
+            if volumes.is_protected(str(row["Name"])) and not one["RefCount"]:  # no prune takes it
                 usage["Reclaimable"] -= max(one["Size"], 0)
         return usage, rows
 
@@ -132,34 +137,36 @@ class UsageRoutes:
 
         In the totals, an entry whose last layer is also in an image counts as 0 bytes.
         """
-        found = await self._daemon.builds.cached()
+        found = await self._daemon.builds.cache_entries()
         taken = [(0 if one.shared else one.size, one.in_use) for one in found]
         return _sums([_cached(one) for one in found], taken)
 
 
-def _consumers(kind: str, usage: dict[str, int], rows: list[dict[str, Any]]) -> list[Consumer]:
+def _consumers(kind: str, usage: dict[str, int], rows: list[dict[str, Any]]) -> list[DiskConsumer]:
     match kind:
         case "container":
-            return [Consumer("containers", row["SizeRw"], _name(row)) for row in rows]
+            return [DiskConsumer("containers", row["SizeRw"], _name(row)) for row in rows]
         case "volume":
             sizes = [max(row["UsageData"]["Size"], 0) for row in rows]
-            return [Consumer("volumes", n, row["Name"]) for n, row in zip(sizes, rows, strict=True)]
+            return [
+                DiskConsumer("volumes", n, row["Name"]) for n, row in zip(sizes, rows, strict=True)
+            ]
         case _:
-            return [Consumer("images" if kind == "image" else "builds", usage["TotalSize"])]
+            return [DiskConsumer("images" if kind == "image" else "builds", usage["TotalSize"])]
 
 
 def _name(container: dict[str, Any]) -> str:
     return str(container["Names"][0]).lstrip("/")
 
 
-def _logs(state_dir: Path, containers: list[dict[str, Any]]) -> list[Consumer]:
+def _logs(state_dir: Path, containers: list[dict[str, Any]]) -> list[DiskConsumer]:
     """Measure the log of each container. It blocks."""
     places = [(_name(row), state_dir / "containers" / row["Id"]) for row in containers]
-    return [Consumer("logs", consumers.log_size(at), name, at) for name, at in places]
+    return [DiskConsumer("logs", usage_breakdown.log_size(at), name, at) for name, at in places]
 
 
 def _log_usage(
-    containers: list[dict[str, Any]], logs: list[Consumer], verbose: bool
+    containers: list[dict[str, Any]], logs: list[DiskConsumer], verbose: bool
 ) -> dict[str, Any]:
     """Return the totals of the containers' logs, and with `verbose` each log, the largest first."""
     pairs = list(zip(containers, logs, strict=True))
@@ -168,7 +175,7 @@ def _log_usage(
     return usage | ({"Items": sorted(rows, key=lambda row: -row["Size"])} if verbose else {})
 
 
-def _cached(one: Cached) -> dict[str, Any]:
+def _cached(one: BuildCacheEntry) -> dict[str, Any]:
     created, used = (dt.datetime.fromtimestamp(t, dt.UTC) for t in (one.created, one.used))
     return {
         "ID": one.key,

@@ -13,19 +13,19 @@ from typing import Any
 
 from aiohttp import web
 
-from common.docker.list_filters import check_names, has_label, id_matches, parse_bool
+from common.docker.list_filters import check_filter_names, has_label, id_matches, parse_bool
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
-from node.api.cluster.on_leader import on_leader
+from node.api.cluster.leader_routing import route_to_leader
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
-from worker.builder.build_service import Cached
+from worker.builder.build_service import BuildCacheEntry
 from worker.engine.model.container import BUILD
 from worker.images.store.image import Image
-from worker.volumes.api_view import ANONYMOUS, warnings
+from worker.volumes.api_json import ANONYMOUS, status_warnings
 
 # Parameter with the names of the local networks that the client's manager has removed. There is a
 # limit, because a URL cannot be longer than 8 kB.
@@ -36,7 +36,7 @@ _AT_REST = ("created", "exited", "dead")
 class PruneRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
-        self._prune_overlays = on_leader(daemon, self._overlays)
+        self._prune_overlays = route_to_leader(daemon, self._overlays)
 
     def routes(self) -> list[Route]:
         return [
@@ -44,16 +44,16 @@ class PruneRoutes:
             Route("POST", "/images/prune", self.images),
             Route("POST", "/volumes/prune", self.volumes),
             Route("POST", "/networks/prune", self.networks),
-            Route("POST", "/build/prune", self.builds),
+            Route("POST", "/build/prune", self.build_cache),
         ]
 
     async def containers(self, request: web.Request) -> web.StreamResponse:
         engine, wanted = self._daemon.engine, _filters(request, "until", "label", "label!")
         until = _until(wanted, self._daemon.clock.now())
-        gone, freed, needs = [], 0, self._daemon.task_needs()
+        gone, freed, needs = [], 0, self._daemon.task_references()
         for container in engine.list(all=True):
             is_busy = container.owner == BUILD or container.restarted_by_user
-            if is_busy or needs.has_task(container.task):
+            if is_busy or needs.has_task(container.task_id):
                 continue
             old = until is None or container.record.created_at < until
             labels = container.config.labels or {}
@@ -61,14 +61,14 @@ class PruneRoutes:
                 continue
             # Skip a container that was removed or started meanwhile.
             with contextlib.suppress(NotFound, Conflict):
-                size = await engine.files.size(container.id)
+                size = await engine.files.writable_layer_size(container.id)
                 await engine.remove(container.id)
                 gone.append(container.id)
                 freed += size
-        self._tell("container", freed)
+        self._publish_event("container", freed)
         return json_response({"ContainersDeleted": gone or None, "SpaceReclaimed": freed})
 
-    def _tell(self, kind: str, freed: int = 0) -> None:
+    def _publish_event(self, kind: str, freed: int = 0) -> None:
         self._daemon.engine.events.publish(kind, "prune", "", {"reclaimed": str(freed)})
 
     async def images(self, request: web.Request) -> web.StreamResponse:
@@ -87,19 +87,19 @@ class PruneRoutes:
         for image in found:
             if image.repo_tags and not dangling and not self._is_used(image):
                 gone += await self._remove(image)
-        needed = await images.tagged_platforms()  # of the tags that are left
+        needed = await images.multi_platform_image_ids()  # of the tags that are left
         for image in found:
             if not image.repo_tags and image.id not in needed and not self._is_used(image):
                 gone += await self._remove(image)
         # Layers that the build cache uses stay until the build cache is pruned.
         freed = sum(size for layer, size in before.items() if not images.has_layer(layer))
-        self._tell("image", freed)
+        self._publish_event("image", freed)
         return json_response({"ImagesDeleted": gone or None, "SpaceReclaimed": freed})
 
     def _is_used(self, image: Image) -> bool:
         if self._daemon.engine.references.image_users(image.id):
             return True
-        for ref in self._daemon.task_needs().images:
+        for ref in self._daemon.task_references().images:
             with contextlib.suppress(NotFound, Invalid, Conflict):  # it is not pulled yet
                 if self._daemon.images.get(ref).id == image.id:
                     return True
@@ -124,31 +124,34 @@ class PruneRoutes:
         because its labels are unknown. So does one that a service counts on: `VolumesKept`, which
         Docker lacks, has their names.
         """
-        volumes, is_old = self._daemon.engine.volumes, api_versions.of(request) < (1, 42)
+        volumes, is_old = (
+            self._daemon.engine.volumes,
+            api_versions.client_version(request) < (1, 42),
+        )
         wanted = _filters(request, "label", "label!", *(() if is_old else ("all",)))
         every = is_old or _flag(wanted, "all", default=False)
         unused = [
             volume["Name"]
             for volume in volumes.list()
-            if not volumes.users(volume["Name"]) and not warnings([volume])
+            if not volumes.container_ids(volume["Name"]) and not status_warnings([volume])
             # Without its options, the name would mean an empty directory at its next use.
             if not volume.get("Options")
             if every or ANONYMOUS in (volume["Labels"] or {})
             if _labelled(volume["Labels"] or {}, wanted)
         ]
         gone, freed = [], 0
-        for name in (name for name in unused if not volumes.is_kept(name)):
+        for name in (name for name in unused if not volumes.is_protected(name)):
             # Skip a volume that was removed or used meanwhile.
             with contextlib.suppress(NotFound, Conflict):
                 size = await volumes.size(name)
-                if name in self._daemon.task_needs().volumes:
+                if name in self._daemon.task_references().volumes:
                     continue
                 await volumes.prune(name)
                 gone.append(name)
                 freed += max(size, 0)
-        self._tell("volume", freed)
+        self._publish_event("volume", freed)
         answer: dict[str, object] = {"VolumesDeleted": gone, "SpaceReclaimed": freed}
-        if stay := [name for name in unused if volumes.is_kept(name)]:
+        if stay := [name for name in unused if volumes.is_protected(name)]:
             answer["VolumesKept"] = stay
         return json_response(answer)
 
@@ -179,12 +182,12 @@ class PruneRoutes:
         gone = []
         for network in networks.local.all():
             old = until is None or network.created < until
-            is_needed = network.id in self._daemon.task_needs().networks
+            is_needed = network.id in self._daemon.task_references().networks
             if old and not is_needed and _labelled(network.labels, wanted):
                 with contextlib.suppress(NotFound, Forbidden):  # skip a network in use
                     await networks.remove(network.id)
                     gone.append(network.name)
-        self._tell("network")
+        self._publish_event("network")
         return gone
 
     async def _overlays(self, request: web.Request) -> web.StreamResponse:
@@ -201,14 +204,14 @@ class PruneRoutes:
                 gone.append(network.spec.name)
         return json_response({"NetworksDeleted": gone or None})
 
-    async def builds(self, request: web.Request) -> web.StreamResponse:
+    async def build_cache(self, request: web.Request) -> web.StreamResponse:
         """Remove entries of the build cache that no build or container uses.
 
         Without `all`, cache mounts stay, and so do build results whose layer is in an image. If the
         client sets a size to keep, such as `keep-storage`, the least recently used entries are
         removed first, until the cache has at most this size.
         """
-        params.refuse(request, "min-free-space")
+        params.reject_unsupported(request, "min-free-space")
         names = (
             "until",
             "unused-for",
@@ -228,7 +231,7 @@ class PruneRoutes:
         bounds = ("reserved-space", "keep-storage", "max-used-space")
         keep = max(params.number(request, name) or 0 for name in bounds)
 
-        def chosen(one: Cached) -> bool:
+        def chosen(one: BuildCacheEntry) -> bool:
             so = {"inuse": one.in_use, "shared": one.shared, "private": not one.shared}
             return (
                 _labelled({}, wanted)  # build results have no labels
@@ -239,14 +242,14 @@ class PruneRoutes:
                 and all(_flag(wanted, name, default=value) == value for name, value in so.items())
             )
 
-        gone, freed = await self._daemon.builds.prune(chosen, keep)
-        self._tell("builder", freed)
+        gone, freed = await self._daemon.builds.prune_cache(chosen, keep)
+        self._publish_event("builder", freed)
         return json_response({"CachesDeleted": gone or None, "SpaceReclaimed": freed})
 
 
 def _filters(request: web.Request, *known: str) -> Filters:
     wanted = params.filters(request)
-    check_names(wanted, known)
+    check_filter_names(wanted, known)
     return wanted
 
 
@@ -261,7 +264,7 @@ def _until(wanted: Filters, now: dt.datetime) -> dt.datetime | None:
     values = wanted.get("until", [])
     if len(values) > 1:
         raise Invalid("more than one until filter specified")
-    return params.moment(values[0], now) if values else None
+    return params.parse_filter_time(values[0], now) if values else None
 
 
 def _labelled(labels: dict[str, str], wanted: dict[str, Any]) -> bool:

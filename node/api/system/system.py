@@ -14,20 +14,24 @@ from aiohttp import web
 from common import generic_resources
 from common.asyncio_tasks import read_in_thread
 from common.config import DaemonConfig
-from common.model.caller import restricted_caller
+from common.model.caller_context import restricted_caller
 from common.model.container import LOG_DRIVERS
 from common.releases import engine_version
-from node.api.cluster.events import check, visible_events
-from node.api.cluster.on_leader import READ_WAIT_S, mark_stale, require_manager
+from node.api.cluster.events import check_event_filters, visible_events
+from node.api.cluster.leader_routing import READ_WAIT_S, mark_stale, require_manager
 from node.api.cluster.swarm import cluster_json
-from node.api.images.registries import proxy_config, registry_config
+from node.api.images.registries import http_proxy_info, registry_config
 from node.api.server import api_versions, params
 from node.api.server.api_versions import EVENT, INFO, NEWEST, OLDEST
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import accepted, aclosing_generator, json_objects
+from node.api.server.streaming import (
+    aclosing_generator,
+    json_stream_content_type,
+    stream_json_objects,
+)
 from node.host import damaged_files
-from worker.engine.config import kernel_limits
+from worker.engine.config import unsupported_limits
 
 # Docker's helper programs, which Shoal does not use but clients expect in the response.
 _OTHERS = ("ContainerdCommit", "RuncCommit", "InitCommit")
@@ -94,15 +98,17 @@ class SystemRoutes:
 
     async def info(self, request: web.Request) -> web.StreamResponse:
         daemon = self._daemon
-        damaged = await read_in_thread(damaged_files.warnings, daemon.config.state_dir)
-        limits, missing = kernel_limits.info(await daemon.engine.limits.supported())
+        damaged = await read_in_thread(damaged_files.corruption_warnings, daemon.config.state_dir)
+        limits, missing = unsupported_limits.limit_support_info(
+            await daemon.engine.limits.supported()
+        )
         shown: dict[str, Any] = {
             **_fixed(),
             **_settings(daemon.config),
             **await read_in_thread(_machine),
             **self._container_counts(),
             **limits,
-            **proxy_config(daemon.images.proxies),
+            **http_proxy_info(daemon.images.http_proxies),
             "ID": daemon.swarm.node_id or daemon.config.hostname or socket.gethostname(),
             "Images": len(daemon.images.list()),
             "Plugins": {
@@ -122,7 +128,7 @@ class SystemRoutes:
             "FirewallBackend": {
                 "Driver": "nftables",
                 "Info": [
-                    ["VirtualIPs", "eBPF" if daemon.networks.balances_sockets else "nftables"]
+                    ["VirtualIPs", "eBPF" if daemon.networks.uses_ebpf_balancer else "nftables"]
                 ],
             },
             "SecurityOptions": [
@@ -142,9 +148,9 @@ class SystemRoutes:
         shown["Warnings"] += filter(None, [daemon.access.trouble])
         if restricted_caller():  # warnings name files of this node, and services of any stack
             shown["Warnings"] = []
-        response, manager = json_response(INFO.shown(request, shown)), daemon.manager
+        response, manager = json_response(INFO.adapt_response(request, shown)), daemon.manager
         # An election takes a second or two, so a shorter time without a leader is no problem.
-        if manager is not None and not manager.patience_s(READ_WAIT_S):
+        if manager is not None and not manager.leader_timeout_s(READ_WAIT_S):
             mark_stale(response, manager)
         return response
 
@@ -181,7 +187,7 @@ class SystemRoutes:
             or None,
         }
         if daemon.manager is not None:
-            info |= daemon.manager.api.cluster.counts()
+            info |= daemon.manager.api.cluster.node_counts()
             if (cluster := daemon.manager.api.cluster.find()) is not None:
                 info["Cluster"] = cluster_json(cluster, tokens=False)
         return info
@@ -192,12 +198,14 @@ class SystemRoutes:
             # are sent
             since_ns=params.time_ns(request, "since") or bool(request.query.get("since")),
             until_ns=params.time_ns(request, "until"),
-            filters=check(params.filters(request)),
+            filters=check_event_filters(params.filters(request)),
         )
         if restricted_caller():
             events = visible_events(require_manager(self._daemon), events)
-        return await json_objects(
-            request, _as_of(api_versions.of(request), events), accepted(request)
+        return await stream_json_objects(
+            request,
+            _as_of(api_versions.client_version(request), events),
+            json_stream_content_type(request),
         )
 
 
@@ -210,8 +218,8 @@ async def _as_of(
     """
     async with contextlib.aclosing(aclosing_generator(events)) as source:
         async for event in source:
-            if api_versions.has_event(version, event):
-                yield EVENT.fit(version, dict(event))
+            if api_versions.supports_event(version, event):
+                yield EVENT.adapt_to_version(version, dict(event))
 
 
 def architecture() -> str:

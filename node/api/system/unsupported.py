@@ -12,7 +12,7 @@ _REFUSED = {
 }
 
 
-class RefusedRoutes:
+class UnsupportedRoutes:
     def routes(self) -> list[Route]:
         return [
             *(Route(method, path, _refuse(what)) for (method, path), what in _REFUSED.items()),

@@ -27,12 +27,23 @@ from msgspec.structs import replace
 from common.config import DaemonConfig
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
-from node.host.address import Interface, advertised, join_address, listening, preferring, split_port
-from node.membership.addresses.asked_addresses import check_port, is_here, is_translated
+from node.host.address import (
+    Interface,
+    join_host_port,
+    prefer_address,
+    resolve_advertise_addr,
+    resolve_listen_addr,
+    split_host_port,
+)
+from node.membership.addresses.address_selection import (
+    check_advertised_port,
+    is_behind_nat,
+    is_local_address,
+)
 from node.membership.credentials.identity import NodeIdentity
 
 
-def moved(
+def with_current_addresses(
     state: NodeIdentity,
     config: DaemonConfig,
     interfaces: Sequence[Interface],
@@ -44,32 +55,34 @@ def moved(
     Raises Invalid if there is no suitable address.
     """
     host = host_of(state.address)
-    before = split_port(state.listen, config.listen_port, "listen address")[1]
+    before = split_host_port(state.listen, config.listen_port, "listen address")[1]
     new_host, new_port = _advertised(state, config, interfaces, towards_managers)
     listen = listen_address(state, config, interfaces)
     if config.listen_addr:
-        bound = split_port(listen, config.listen_port, "listen address")[1]
+        bound = split_host_port(listen, config.listen_port, "listen address")[1]
         if new_port == before and ":" not in config.advertise_addr:
             new_port = bound
-        check_port(new_host, new_port, bound, interfaces)
-    address = join_address(new_host, new_port)
+        check_advertised_port(new_host, new_port, bound, interfaces)
+    address = join_host_port(new_host, new_port)
     home = next((one for one in interfaces if new_host in one.addresses), None)
-    first = state.first_address or ("" if is_here(host, interfaces) else state.address)
+    first = state.first_address or ("" if is_local_address(host, interfaces) else state.address)
     overlay = _data_address(state, config, interfaces, new_host, towards_managers)
-    is_own = is_here(new_host, interfaces) or (new_host == host and was_here(state))
+    is_own = is_local_address(new_host, interfaces) or (
+        new_host == host and was_local_address(state)
+    )
     # As for `swarm join`, the public address for both purposes stands for 1:1 NAT.
     asks_nat = config.data_path_addr == new_host and not is_own
-    behind_nat = state.behind_nat or (asks_nat and is_translated(new_host, interfaces))
+    behind_nat = state.behind_nat or (asks_nat and is_behind_nat(new_host, interfaces))
     found = replace(
         state,
         address=address,
         data_address=overlay,
-        behind_nat=behind_nat and not is_here(overlay, interfaces),
+        behind_nat=behind_nat and not is_local_address(overlay, interfaces),
         listen=listen,
         has_own_address=is_own,
         managers=with_own_address(state.managers, state.node_id, address),
         first_address="" if host_of(first) == new_host else first,
-        hardware=state.hardware or hardware_of(interfaces),
+        hardware=state.hardware or mac_addresses(interfaces),
     )
     if home is None:
         return found
@@ -89,31 +102,35 @@ def listen_address(
 
     Raises Invalid if that is an interface, and it has no address now.
     """
-    bound, port = split_port(state.listen, 1, "listen address")
-    choices = preferring(bound, interfaces)
+    bound, port = split_host_port(state.listen, 1, "listen address")
+    choices = prefer_address(bound, interfaces)
     if config.listen_addr:
-        return join_address(*listening(config.listen_addr, config.listen_port, choices))
+        return join_host_port(*resolve_listen_addr(config.listen_addr, config.listen_port, choices))
     given, is_same = state.listen_interface, bound == host_of(state.address)
     setting = host_of(config.advertise_addr)
-    if is_same and (_is_interface(setting) or is_here(setting, interfaces)):
+    if is_same and (_is_interface(setting) or is_local_address(setting, interfaces)):
         given = setting  # the user has moved the node with this setting
     elif is_same and given is None:
         # Earlier releases did not store what was asked for, and let both addresses move together.
         asked = host_of(state.advertise)
-        given = asked if _is_interface(asked) or is_here(asked, interfaces) else ""
-    return join_address(listening(given, port, choices)[0], port) if given else state.listen
+        given = asked if _is_interface(asked) or is_local_address(asked, interfaces) else ""
+    return (
+        join_host_port(resolve_listen_addr(given, port, choices)[0], port)
+        if given
+        else state.listen
+    )
 
 
-def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
+def missing_address_warnings(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     """Return a sentence for each address of the node that its machine does not have now."""
     settings: dict[str, list[str]] = {}
     of_router = (host_of(state.address), state.data_path) if state.behind_nat else ()
     for setting, address in (
-        ("advertise_addr", host_of(state.address) if was_here(state) else ""),
+        ("advertise_addr", host_of(state.address) if was_local_address(state) else ""),
         ("listen_addr", host_of(state.listen)),
         ("data_path_addr", "" if state.data_address in of_router else state.data_address),
     ):
-        if address not in ("", "0.0.0.0") and not is_here(address, interfaces):
+        if address not in ("", "0.0.0.0") and not is_local_address(address, interfaces):
             settings.setdefault(address, []).append(setting)
     return [
         f"this node waits for its address {address}, which the machine does not have; if it is "
@@ -122,7 +139,7 @@ def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     ]
 
 
-def misconfigured(
+def bad_address_warnings(
     state: NodeIdentity, config: DaemonConfig, interfaces: Sequence[Interface]
 ) -> list[str]:
     """Return a sentence for each address that the user has chosen, but that cannot work."""
@@ -135,24 +152,24 @@ def misconfigured(
             "then: systemctl reload shoald"
         )
     if config.data_path_addr:
-        choices = preferring(state.data_address, interfaces)
+        choices = prefer_address(state.data_address, interfaces)
         try:
-            advertised(config.data_path_addr, 1, choices, "data_path_addr")
+            resolve_advertise_addr(config.data_path_addr, 1, choices, "data_path_addr")
         except Invalid as error:
             found.append(f"overlay networks still use {state.data_address}, because {error}")
     return found
 
 
-def hardware_of(interfaces: Sequence[Interface]) -> tuple[str, ...]:
+def mac_addresses(interfaces: Sequence[Interface]) -> tuple[str, ...]:
     """Return the MAC addresses of the interfaces by which the machine reaches others."""
-    return tuple(sorted({i.mac for i in interfaces if i.leads_out and i.addresses and i.mac}))
+    return tuple(sorted({i.mac for i in interfaces if i.is_external and i.addresses and i.mac}))
 
 
 def host_of(address: str) -> str:
     return address.partition(":")[0]
 
 
-def was_here(state: NodeIdentity) -> bool:
+def was_local_address(state: NodeIdentity) -> bool:
     """Whether the node's address belonged to this machine, as `data_address` does without NAT."""
     is_same = state.data_address == host_of(state.address)
     return state.has_own_address or (is_same and not state.behind_nat)
@@ -165,14 +182,14 @@ def _advertised(
     towards_managers: Callable[[], str],
 ) -> tuple[str, int]:
     """Return the address and port that the node advertises now (see the top of this module)."""
-    host, port = split_port(state.address, config.listen_port, "advertise address")
+    host, port = split_host_port(state.address, config.listen_port, "advertise address")
     if config.advertise_addr or _is_interface(state.advertise):
         given = config.advertise_addr or host_of(state.advertise)
-        return advertised(given, port, preferring(host, interfaces))
+        return resolve_advertise_addr(given, port, prefer_address(host, interfaces))
     first = host_of(state.advertise or state.first_address)
-    if is_here(first, interfaces):
+    if is_local_address(first, interfaces):
         return first, port
-    if is_here(host, interfaces) or not was_here(state):
+    if is_local_address(host, interfaces) or not was_local_address(state):
         return host, port
     if host_of(listen_address(state, config, interfaces)) == host:
         return host, port  # nothing would answer at another address
@@ -189,7 +206,7 @@ def _successor(state: NodeIdentity, interfaces: Sequence[Interface]) -> str:
     same = [one for one in interfaces if one.name == state.interface]
     near = [
         address
-        for one in same or [one for one in interfaces if one.leads_out]
+        for one in same or [one for one in interfaces if one.is_external]
         for address, length in zip(one.addresses, one.prefix_lengths, strict=False)
         if lost in ipaddress.IPv4Network((address, length), strict=False)
     ]
@@ -210,16 +227,16 @@ def _data_address(
         return new_host
     if given := config.data_path_addr or state.data_path:
         with contextlib.suppress(Invalid):  # the interface has no address yet
-            found = advertised(given, 1, interfaces, "data path address")[0]
+            found = resolve_advertise_addr(given, 1, interfaces, "data path address")[0]
             # The same address for both purposes moves for both.
             if config.data_path_addr or found != host_of(state.advertise):
                 return found
         if given != host_of(state.advertise):
             return state.data_address
     followed = state.data_address == host_of(state.address)
-    if followed and is_here(new_host, interfaces):
+    if followed and is_local_address(new_host, interfaces):
         return new_host
-    if is_here(state.data_address, interfaces):
+    if is_local_address(state.data_address, interfaces):
         return state.data_address
     if followed and new_host == state.data_address:
         return _successor(state, interfaces) or new_host

@@ -8,7 +8,7 @@ from common import reserved_subnets
 from common.errors import Invalid
 
 
-def check_pools(pools: Sequence[str], subnet_size: int, node_pool: str) -> None:
+def check_address_pools(pools: Sequence[str], subnet_size: int, node_pool: str) -> None:
     """Check the address pools of a new cluster.
 
     Each pool must be an IPv4 range with room for subnets of the prefix length `subnet_size`. It
@@ -24,7 +24,7 @@ def check_pools(pools: Sequence[str], subnet_size: int, node_pool: str) -> None:
                 f"subnet size {subnet_size} does not fit the address pool {network}: "
                 f"it must be between {network.prefixlen} and 29"
             )
-        if conflict := reserved_subnets.conflict(network):
+        if conflict := reserved_subnets.describe_overlap(network):
             raise Invalid(f"the address pool {network} overlaps with {conflict}; choose another")
     nodes = ipaddress.IPv4Network(node_pool)
     if all(network.subnet_of(nodes) for network in networks):

@@ -14,31 +14,31 @@ from common.errors import ShoalError
 from common.model.cluster import Cluster
 from common.waiting import at_most
 from manager.manager import Manager
-from manager.raft.keyring import Keyring, guard_of
+from manager.raft.keyring import Keyring, key_wrapper_for
 from node.membership.credentials.identity import CREDENTIALS
-from worker.lasting_failures import LastingFailures
+from worker.failure_warnings import PersistentFailures
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 5.0  # wait this long after an error
-PATIENCE_S = 5.0  # longest wait of `LockFollower.wait`
+WAIT_TIMEOUT_S = 5.0  # longest wait of `AutolockWatcher.wait_applied`
 
 
-class LockFollower:
+class AutolockWatcher:
     """Applies changes of the autolock setting and the unlock key to this manager's keyring."""
 
     def __init__(self) -> None:
         self._applied = 0  # version of the cluster object that the keyring matches
         self._news = asyncio.Event()  # set and replaced when the keyring matches a new version
-        self.failures = LastingFailures()
+        self.failures = PersistentFailures()
 
-    async def wait(self, version: int) -> None:
+    async def wait_applied(self, version: int) -> None:
         """Wait until the keyring matches this `version` of the cluster object.
 
         Once it matches, a user who has changed the unlock key can safely restart this manager.
-        Waits at most `PATIENCE_S` seconds.
+        Waits at most `WAIT_TIMEOUT_S` seconds.
         """
-        async with at_most(PATIENCE_S):
+        async with at_most(WAIT_TIMEOUT_S):
             while self._applied < version:
                 await self._news.wait()
 
@@ -68,7 +68,7 @@ class LockFollower:
             try:
                 await self._follow(manager, keyring)
                 if len(keyring.key_ids) > 1:
-                    if not keyring.is_current(CREDENTIALS):
+                    if not keyring.uses_current_key(CREDENTIALS):
                         await renew()
                     manager.drop_old_keys()
             except (ShoalError, OSError) as error:
@@ -77,7 +77,7 @@ class LockFollower:
                     "cannot apply the cluster's autolock setting yet", extra={"reason": reason}
                 )
                 text = "this manager cannot apply the autolock setting or unlock key"
-                self.failures.failed(text, error)
+                self.failures.record_failure(text, error)
                 await asyncio.sleep(RETRY_S)
             else:
                 return
@@ -86,9 +86,9 @@ class LockFollower:
         cluster = next(iter(manager.store.view().find(Cluster)), None)
         if cluster is None:
             return
-        guard, version = guard_of(cluster.unlock_key), cluster.version.index
-        if keyring.would_change(guard, version):
-            await run_in_thread_shielded(keyring.set_guard, guard, version)
+        guard, version = key_wrapper_for(cluster.unlock_key), cluster.version.index
+        if keyring.would_change_wrapper(guard, version):
+            await run_in_thread_shielded(keyring.set_wrapper, guard, version)
             log.info("applied the autolock setting", extra={"locked": keyring.is_locked})
         self._applied = version
         news, self._news = self._news, asyncio.Event()

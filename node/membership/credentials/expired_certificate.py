@@ -11,15 +11,15 @@ import logging
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.crypto.csr import new_csr
-from common.crypto.tls import MANAGER, Credentials, Expired, Identity, inspect
+from common.crypto.tls import MANAGER, CertificateExpired, Credentials, Identity, verify_credentials
 from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.node import Node, Role
 from common.to_process import run_in_process
 from manager.ca import certificates
-from manager.force_new_cluster import stored_state
-from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted
-from manager.raft.storage import FileDisk
+from manager.force_new_cluster import load_stored_state
+from manager.raft.errors import EncryptionKeyMissing, IntegrityCheckFailed, LogCorrupted
+from manager.raft.storage import FileStorage
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 
 _NOT_YET_VALID = 9  # OpenSSL's error X509_V_ERR_CERT_NOT_YET_VALID
@@ -32,16 +32,16 @@ async def create_credentials(
 ) -> Credentials:
     """Create new credentials for this manager, save them and return them.
 
-    Raises Expired if this node cannot sign a certificate, and another ShoalError if its Raft log
-    cannot be read.
+    Raises CertificateExpired if this node cannot sign a certificate, and another ShoalError if its
+    Raft log cannot be read.
     """
-    expired = Expired(
+    expired = CertificateExpired(
         "this node's certificate has expired: make the node leave the cluster and join it again"
     )
     if not state.raft_id:
         raise expired
-    view = await stored_state(
-        FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring), clock
+    view = await load_stored_state(
+        FileStorage(files.raft_directory, state.raft_id, keyring=files.keyring), clock
     )
     node, clusters = view.get(Node, state.node_id), view.find(Cluster)
     if node is None or node.role is not Role.MANAGER or not clusters[0].root_ca.key:
@@ -53,14 +53,14 @@ async def create_credentials(
     certificate = await run_in_process(
         certificates.sign, *signer, request, identity, clock.now(), life
     )
-    made = Credentials(root=ca.trusted.encode(), certificate=certificate, key=key)
-    await read_in_thread(inspect, made)  # with a wrong clock, not even the root is valid
+    made = Credentials(root=ca.trust_bundle.encode(), certificate=certificate, key=key)
+    await read_in_thread(verify_credentials, made)  # with a wrong clock, not even the root is valid
     await run_in_thread_shielded(files.save_credentials, made, sealed=True)
     log.warning("created a new certificate for this manager, because the old one was not usable")
     return made
 
 
-def is_early(error: BaseException) -> bool:
+def is_not_yet_valid(error: BaseException) -> bool:
     """Whether `error` says that this node's certificate is not valid yet."""
     return getattr(error.__cause__, "verify_code", 0) == _NOT_YET_VALID
 
@@ -74,11 +74,11 @@ async def replace_credentials(
 
     Raises `trouble` or another ShoalError if this node cannot create new credentials.
     """
-    if is_early(trouble):
+    if is_not_yet_valid(trouble):
         raise trouble  # this machine's clock is wrong, so a new certificate would not help
     try:
         return await create_credentials(files, state, clock)
-    except (Expired, KeyMissing, LogCorrupted, AuthenticationFailed) as error:
-        if isinstance(trouble, Expired):
+    except (CertificateExpired, EncryptionKeyMissing, LogCorrupted, IntegrityCheckFailed) as error:
+        if isinstance(trouble, CertificateExpired):
             raise
         raise trouble from error

@@ -30,13 +30,13 @@ import msgspec
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import SWARM_DIRECTORY
 from common.crypto.tls import Credentials
-from common.disk import files, stored
+from common.disk import files, state_files
 from common.errors import Invalid, Unavailable
-from common.protocol.dispatcher import Manager, Revoked
-from common.protocol.timing import RETRY_MAX_S
+from common.protocol.dispatcher import Manager, RevokedNodes
+from common.protocol.timeouts import RETRY_MAX_S
 from manager.raft import key_files
-from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted
-from manager.raft.keyring import KeyGuard, Keyring
+from manager.raft.errors import EncryptionKeyMissing, IntegrityCheckFailed, LogCorrupted
+from manager.raft.keyring import Keyring, KeyWrapper
 from node.membership.credentials import pem_files
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     # of release 0.1.0, until the daemon has checked it.
     has_own_address: bool = False
     behind_nat: bool = False  # whether `data_address` belongs to a router, too (1:1 NAT)
-    revoked: Revoked = Revoked()  # from the last session with the leader
+    revoked: RevokedNodes = RevokedNodes()  # from the last session with the leader
     # The interface that the user gave to listen on; "": an address. None: from before 0.3.0.
     listen_interface: str | None = None
     first_address: str = ""  # `address` before the machine's addresses changed; "": still the same
@@ -83,11 +83,11 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
         return [manager.address for manager in self.managers]
 
 
-class NoState(Invalid):
+class StateFileUnusable(Invalid):
     """state.json is corrupt or missing, but the Raft log of this node may contain the same data."""
 
 
-class NoCredentials(Invalid):
+class CredentialsUnusable(Invalid):
     """The certificate, its key or the root certificate cannot be used.
 
     The identity in `state` is intact.
@@ -108,15 +108,15 @@ class IdentityFiles:
         self._unfinished = self.directory / "unfinished"
         self.keyring = Keyring(self.directory / "keyring")
 
-    def load(self, guard: KeyGuard | None = None) -> tuple[NodeIdentity, Credentials] | None:
+    def load(self, guard: KeyWrapper | None = None) -> tuple[NodeIdentity, Credentials] | None:
         """Return this node's identity and credentials, or None if it is in no cluster.
 
         `guard` opens the keyring of a locked manager.
 
-        Raises Invalid if files are corrupt or missing; NoState and NoCredentials are special cases
-        of this error. Raises Unavailable if the files cannot be read now, Locked if an unlock key
-        is needed, Unauthorized if the unlock key in `guard` is wrong, and NewerFormat if a later
-        release wrote the keyring.
+        Raises Invalid if files are corrupt or missing; StateFileUnusable and CredentialsUnusable
+        are special cases of this error. Raises Unavailable if the files cannot be read now, Locked
+        if an unlock key is needed, Unauthorized if the unlock key in `guard` is wrong, and
+        NewerFormat if a later release wrote the keyring.
         """
         self.keyring = Keyring(self.keyring.path, guard)
         try:
@@ -126,7 +126,7 @@ class IdentityFiles:
             try:
                 return state, self._credentials()
             except Invalid as error:
-                raise NoCredentials(str(error), state) from error
+                raise CredentialsUnusable(str(error), state) from error
         except OSError as error:
             raise self._unreadable(error) from error
 
@@ -142,7 +142,7 @@ class IdentityFiles:
             names = set(os.listdir(self.directory))
         except FileNotFoundError:
             return False
-        has_state = names & {self._state.name, self._state.name + stored.COPY}
+        has_state = names & {self._state.name, self._state.name + state_files.COPY}
         return bool(has_state or (names and self._unfinished.name not in names))
 
     def _read(self, path: Path, parse: Callable[[bytes], T]) -> T:
@@ -155,13 +155,13 @@ class IdentityFiles:
             return key_files.read(path, parse)
         except FileNotFoundError as error:
             raise Invalid(f"{path} is missing. {self._remedy()}") from error
-        except stored.Damaged as error:
+        except state_files.CorruptFile as error:
             raise Invalid(f"{path} is damaged ({error}). {self._remedy()}") from error
 
     def _remedy(self) -> str:
         text = "Nothing was changed. Restore it from a backup and restart shoald. Without one, "
         again = "run `shoal swarm leave --force` on this node, then join again"
-        if not self.has_log():
+        if not self.has_raft_log():
             return text + again
         return (
             f"{text}check whether a majority of the other managers runs. If so, {again}. If not, "
@@ -170,10 +170,10 @@ class IdentityFiles:
 
     def _load_state(self) -> NodeIdentity:
         try:
-            return self._read(self._state, lambda data: stored.decode(data, NodeIdentity))
+            return self._read(self._state, lambda data: state_files.decode(data, NodeIdentity))
         except Invalid as error:
-            if self.has_log():
-                raise NoState(str(error)) from error.__cause__
+            if self.has_raft_log():
+                raise StateFileUnusable(str(error)) from error.__cause__
             raise
 
     def _credentials(self) -> Credentials:
@@ -187,15 +187,15 @@ class IdentityFiles:
     def _unsealed(self, path: Path, sealed: bytes) -> bytes:
         try:
             self.keyring.load()
-            return self.keyring.open(path, sealed)
-        except (KeyMissing, AuthenticationFailed, LogCorrupted) as error:
+            return self.keyring.unseal(path, sealed)
+        except (EncryptionKeyMissing, IntegrityCheckFailed, LogCorrupted) as error:
             trouble = "damaged" if isinstance(error, LogCorrupted) else "missing, or another's"
             raise Invalid(
                 f"the key in {path} cannot be opened: {self.keyring.path} is {trouble}. "
                 f"{self._remedy()}"
             ) from error
 
-    def begin(self) -> None:
+    def begin_membership(self) -> None:
         """Delete the files of an earlier cluster, and mark this membership as unfinished.
 
         `save_state` completes the membership. If the daemon crashes before that, the node is in no
@@ -217,13 +217,13 @@ class IdentityFiles:
         key = self._sealed(credentials.key) if sealed else credentials.key
         key_files.replace(path, pem_files.encode(credentials.certificate + key))
         if sealed:
-            self.keyring.sealed(CREDENTIALS)
-            key_files.forget_damaged(path)  # a corrupt copy may contain the key as plain text
+            self.keyring.on_file_sealed(CREDENTIALS)
+            key_files.remove_corrupt(path)  # a corrupt copy may contain the key as plain text
         else:
-            self.keyring.forget(CREDENTIALS)
+            self.keyring.on_file_deleted(CREDENTIALS)
 
     @property
-    def are_sealed(self) -> bool:
+    def is_key_encrypted(self) -> bool:
         """Whether the certificate's key on disk is encrypted. Raises Invalid, Unavailable."""
         try:
             return bool(self._read(self.directory / CREDENTIALS, _parse_credentials)[1])
@@ -237,14 +237,16 @@ class IdentityFiles:
 
     def save_state(self, state: NodeIdentity) -> None:
         self._make_directory()
-        key_files.replace(self._state, stored.encode(state))
+        key_files.replace(self._state, state_files.encode(state))
         self._unfinished.unlink(missing_ok=True)
 
-    def put_state_aside(self, trouble: NoState) -> None:
+    def quarantine_state(self, trouble: StateFileUnusable) -> None:
         """Rename a corrupt state.json and its copy, so that a new one can be written."""
-        for path in (self._state, self._state.with_name(self._state.name + stored.COPY)):
+        for path in (self._state, self._state.with_name(self._state.name + state_files.COPY)):
             if path.exists():
-                stored.put_aside(path, trouble.__cause__, "It was made again from the Raft log.")
+                state_files.quarantine(
+                    path, trouble.__cause__, "It was made again from the Raft log."
+                )
 
     def wipe(self) -> None:
         """Delete all files of the membership.
@@ -253,7 +255,7 @@ class IdentityFiles:
         """
         if not self.directory.exists():
             return
-        self._state.with_name(self._state.name + stored.COPY).unlink(missing_ok=True)
+        self._state.with_name(self._state.name + state_files.COPY).unlink(missing_ok=True)
         try:
             self._state.rename(self._unfinished)  # renaming also works on a full disk
         except FileNotFoundError:
@@ -266,7 +268,7 @@ class IdentityFiles:
             _remove(self.directory)
         self.keyring = Keyring(self.keyring.path)
 
-    def has_log(self) -> bool:
+    def has_raft_log(self) -> bool:
         """Whether this node has a manager's Raft log.
 
         Raises Unavailable if the directory cannot be read.
@@ -286,7 +288,7 @@ class IdentityFiles:
         gone = list(self.raft_directory.iterdir()) if self.raft_directory.exists() else []
         shutil.rmtree(self.raft_directory, ignore_errors=True)
         for path in gone:
-            self.keyring.forget(path.name)
+            self.keyring.on_file_deleted(path.name)
 
     def wipe_keyring(self) -> None:
         """Delete the keyring, which workers do not have.
@@ -295,7 +297,7 @@ class IdentityFiles:
         """
         # On a read-only disk, it is an error to remove a file, even if it does not exist.
         exists = any(self.directory.glob(f"{self.keyring.path.name}*"))
-        if exists and not self.are_sealed:
+        if exists and not self.is_key_encrypted:
             key_files.remove(self.keyring.path)
             self.keyring = Keyring(self.keyring.path)
 
@@ -307,17 +309,17 @@ class IdentityFiles:
 def _parse_credentials(data: bytes) -> tuple[bytes, bytes, bytes]:
     """Return the certificate, the encrypted key and the plain key.
 
-    One of the two keys is always b"". Raises Damaged.
+    One of the two keys is always b"". Raises CorruptFile.
     """
     both = pem_files.decode(data)
     try:
         if sealed := _SEALED.search(both):
             return both.replace(sealed[0], b""), base64.b64decode(sealed[1], validate=True), b""
     except binascii.Error as error:
-        raise stored.Damaged(f"its key is not base64: {error}") from error
+        raise state_files.CorruptFile(f"its key is not base64: {error}") from error
     plain = _KEY.search(both)
     if plain is None:
-        raise stored.Damaged("it holds no key")
+        raise state_files.CorruptFile("it holds no key")
     return both.replace(plain[0], b""), b"", plain[0]
 
 

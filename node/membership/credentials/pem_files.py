@@ -5,7 +5,7 @@ Other readers of PEM ignore that line. Files from releases before 0.2.0 have no 
 
 import zlib
 
-from common.disk.stored import Damaged
+from common.disk.state_files import CorruptFile
 
 _WORD = b"crc32: "
 _LINE_BYTES = len(_WORD) + 8 + 1
@@ -19,18 +19,18 @@ def encode(pem: bytes) -> bytes:
 def decode(data: bytes) -> bytes:
     """Return the PEM text of `data` without the checksum.
 
-    Files without a checksum are accepted, too. Raises Damaged if the checksum is wrong, or if the
-    file is visibly incomplete.
+    Files without a checksum are accepted, too. Raises CorruptFile if the checksum is wrong, or if
+    the file is visibly incomplete.
     """
     pem, line = data[:-_LINE_BYTES], data[-_LINE_BYTES:]
     if line.startswith(_WORD):
         if line != _line(pem):
-            raise Damaged("its checksum is wrong: the disk changed it, or somebody did")
+            raise CorruptFile("its checksum is wrong: the disk changed it, or somebody did")
         return pem
     blocks, rest = data.count(b"-----BEGIN "), data.rpartition(b"\n")[2]
     is_cut = rest.startswith(_WORD) or (rest and _WORD.startswith(rest))
     if is_cut or not blocks or blocks != data.count(b"-----END "):
-        raise Damaged("a part of it is missing" if data else "it is empty")
+        raise CorruptFile("a part of it is missing" if data else "it is empty")
     return data
 
 

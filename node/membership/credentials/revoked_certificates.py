@@ -13,10 +13,12 @@ from msgspec.structs import replace
 from common.crypto import tls
 from common.crypto.tls import MANAGER, Identity
 from common.errors import Forbidden
-from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
+from common.protocol.dispatcher import RevokedNodes, SessionUpdate, Welcome
 
 
-def updated(known: Revoked, update: SessionUpdate | Welcome, own_id: str) -> Revoked:
+def apply_revocations(
+    known: RevokedNodes, update: SessionUpdate | Welcome, own_id: str
+) -> RevokedNodes:
     """Return the list that the node `own_id` uses after `update` from the leader.
 
     A leader of an earlier release sends no list. Then `known` stays, without the present managers.
@@ -32,10 +34,12 @@ def updated(known: Revoked, update: SessionUpdate | Welcome, own_id: str) -> Rev
     )
 
 
-def check(revoked: Revoked, identity: Identity, start: float, *, as_manager: bool) -> None:
+def check_not_revoked(
+    revoked: RevokedNodes, identity: Identity, start: float, *, as_manager: bool
+) -> None:
     """Raise Forbidden if the certificate of `identity` is revoked.
 
-    `start` is its `tls.start_of`. `as_manager`: the node wants to do what only managers may.
+    `start` is its `tls.peer_not_before`. `as_manager`: the node wants to do what only managers may.
     """
     if identity.role == MANAGER and start > revoked.newest_start:
         return
@@ -46,7 +50,7 @@ def check(revoked: Revoked, identity: Identity, start: float, *, as_manager: boo
         raise Forbidden(f"node {identity.node_id} is not a manager any more")
 
 
-def refuse_servers(context: ssl.SSLContext, revoked: Callable[[], Revoked]) -> None:
+def reject_revoked_servers(context: ssl.SSLContext, revoked: Callable[[], RevokedNodes]) -> None:
     """Let the handshakes of a client's `context` fail if the server's certificate is revoked."""
 
     class Checked(ssl.SSLObject):
@@ -56,7 +60,9 @@ def refuse_servers(context: ssl.SSLContext, revoked: Callable[[], Revoked]) -> N
                 return  # an external authority
             as_manager = self.server_hostname == MANAGER
             try:
-                check(revoked(), identity, tls.start_of(self), as_manager=as_manager)
+                check_not_revoked(
+                    revoked(), identity, tls.peer_not_before(self), as_manager=as_manager
+                )
             except Forbidden as error:
                 refusal = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error))
                 refusal.verify_code, refusal.verify_message = tls.REVOKED, str(error)

@@ -8,7 +8,7 @@ without one.
 import datetime as dt
 import random
 
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Identity
@@ -20,7 +20,7 @@ from manager.ca import certificates, external, join_tokens
 from node.membership.credentials.identity import NodeIdentity
 
 
-def root_asked(config: CAConfig) -> str:
+def requested_root_ca(config: CAConfig) -> str:
     """Return the root certificate (PEM) that the user gave for a new cluster, or "".
 
     Raises Invalid if the settings contradict each other, or if the key of this root is missing, and
@@ -51,24 +51,28 @@ def root_asked(config: CAConfig) -> str:
 def _signers(config: CAConfig, root: str) -> list[str]:
     """Return the URLs of the external CAs that have the key of `root`."""
     ca = RootCA(certificate=root, key="", join_token_worker="", join_token_manager="")
-    return external.urls(ca, config.external_cas)
+    return external.signing_urls(ca, config.external_cas)
 
 
-async def first_certificate(
-    state: NodeIdentity, config: CAConfig, now: dt.datetime, rng: random.Random, proxies: Proxies
+async def bootstrap_certificates(
+    state: NodeIdentity,
+    config: CAConfig,
+    now: dt.datetime,
+    rng: random.Random,
+    proxies: ProxyConfig,
 ) -> tuple[Credentials, RootCA]:
     """Return the first node's certificate and key, and the cluster's root CA.
 
     Raises Invalid, and Unavailable if an external CA does not sign.
     """
     identity = Identity(state.node_id, MANAGER, state.cluster_id)
-    given, root_key = root_asked(config).encode(), config.signing_ca_key.strip().encode()
+    given, root_key = requested_root_ca(config).encode(), config.signing_ca_key.strip().encode()
     if given and not root_key:
         root, certificate, key = await _signed_elsewhere(given, config, identity, now, proxies)
     else:
         life = dt.timedelta(microseconds=config.node_cert_expiry / 1000)
         root, root_key, certificate, key = await run_in_process(
-            certificates.first, identity, now, life, given, root_key
+            certificates.create_root_and_leaf, identity, now, life, given, root_key
         )
     ca = RootCA(
         certificate=root.decode(),
@@ -80,15 +84,17 @@ async def first_certificate(
 
 
 async def _signed_elsewhere(
-    given: bytes, config: CAConfig, identity: Identity, now: dt.datetime, proxies: Proxies
+    given: bytes, config: CAConfig, identity: Identity, now: dt.datetime, proxies: ProxyConfig
 ) -> tuple[bytes, bytes, bytes]:
     """Let an external CA sign a certificate. Return the root, the certificate and its key."""
-    root, _ = await run_in_process(certificates.root_of, identity.cluster_id, now, given, b"")
+    root, _ = await run_in_process(
+        certificates.load_or_create_root, identity.cluster_id, now, given, b""
+    )
     key, request = await run_in_process(new_csr)
     client = rpc.Client(tls.client_context(root))
     try:
         signers = _signers(config, root.decode())
-        post = external.make_post(client, proxies)
+        post = external.make_post_function(client, proxies)
         signed = await external.sign(signers, request.decode(), identity, post)
     except ShoalError as error:
         raise Unavailable(

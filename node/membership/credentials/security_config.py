@@ -19,16 +19,16 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.crypto import der, tls
 from common.crypto.csr import new_csr
-from common.crypto.tls import Certificate, Credentials, Identity
+from common.crypto.tls import CertificateInfo, Credentials, Identity
 from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailable
-from common.protocol.ca import Issued, RenewRequest
-from common.protocol.dispatcher import Revoked, TrustUpdate
+from common.protocol.ca import IssuedCertificate, RenewCertRequest
+from common.protocol.dispatcher import RevokedNodes, TrustUpdate
 from common.to_process import run_in_process
-from common.waiting import at_most, wait_set
+from common.waiting import at_most, wait_for_event
 from common.wire import rpc
 from node.host.node_description import tls_info
 from node.membership.credentials.identity import IdentityFiles
-from node.membership.credentials.revoked_certificates import refuse_servers
+from node.membership.credentials.revoked_certificates import reject_revoked_servers
 
 log = logging.getLogger(__name__)
 
@@ -44,22 +44,22 @@ CLOCK_LOOK_S = 60.0  # check this often whether to renew: wall clocks jump, and 
 OVERDUE = 0.85  # part of a certificate's lifetime after which its renewal must have failed
 
 
-def renewal_moment(certificate: Certificate, rng: random.Random) -> dt.datetime:
+def renewal_time(certificate: CertificateInfo, rng: random.Random) -> dt.datetime:
     """Return when to renew `certificate`: at a random time between 50 and 80 % of its lifetime."""
     life = certificate.not_after - certificate.not_before
     return certificate.not_before + life * rng.uniform(0.5, 0.8)
 
 
-def _inspect(credentials: Credentials) -> Certificate:
+def _inspect(credentials: Credentials) -> CertificateInfo:
     """Check this node's certificate and return its contents.
 
-    An expired certificate of a worker is accepted, because managers still renew it. Raises Expired
-    if a manager's certificate has expired.
+    An expired certificate of a worker is accepted, because managers still renew it. Raises
+    CertificateExpired if a manager's certificate has expired.
     """
     try:
-        return tls.inspect(credentials)
-    except tls.Expired:
-        found = tls.inspect(credentials, timeless=True)
+        return tls.verify_credentials(credentials)
+    except tls.CertificateExpired:
+        found = tls.verify_credentials(credentials, timeless=True)
         if found.identity.role == tls.MANAGER:
             raise
         log.warning("this node's certificate has expired; requesting a new one")
@@ -77,15 +77,15 @@ class SecurityConfig:
         managers: Callable[[], Sequence[str]],
         clock: Clock,
         rng: random.Random,
-        revoked: Callable[[], Revoked] = Revoked,
+        revoked: Callable[[], RevokedNodes] = RevokedNodes,
     ) -> None:
         """Load the node's certificate and key.
 
         `managers` returns the addresses of managers (HOST:PORT) that can renew the certificate.
         `revoked` returns the nodes to which `client` does not connect.
 
-        Raises Invalid if the credentials cannot be used, and Expired if this node is a manager and
-        its certificate has expired.
+        Raises Invalid if the credentials cannot be used, and CertificateExpired if this node is a
+        manager and its certificate has expired.
         """
         self._files = files
         self._managers = managers
@@ -103,11 +103,13 @@ class SecurityConfig:
         self.renewed = asyncio.Event()  # set and replaced after each renewal
         # Set while this node runs a manager. The manager can renew the node's certificate after it
         # has expired, for example while the machine was suspended.
-        self.own_authority: Callable[[Identity, RenewRequest], Awaitable[Issued]] | None = None
+        self.own_authority: (
+            Callable[[Identity, RenewCertRequest], Awaitable[IssuedCertificate]] | None
+        ) = None
         # Set if a manager refuses a regular renewal, because this node was removed from the cluster
         self.removed: NodeRemoved | None = None
         self._received: TrustUpdate | None = None
-        self._outdated: Certificate | None = None  # see `renew_soon`
+        self._outdated: CertificateInfo | None = None  # see `renew_soon`
         self._news = asyncio.Event()
         self._changing = asyncio.Lock()
         self._clock_set = asyncio.Event()
@@ -115,12 +117,12 @@ class SecurityConfig:
     def _use_current_context(self, connection: ssl.SSLObject, _: object, __: object) -> None:
         connection.context = self._accepting
 
-    def _use(self, credentials: Credentials, certificate: Certificate) -> None:
+    def _use(self, credentials: Credentials, certificate: CertificateInfo) -> None:
         self.certificate, self._credentials = certificate, credentials
-        self._issuer = tls.issuer_of(credentials)
+        self._issuer = tls.find_issuer(credentials)
         self._accepting = tls.server_context(credentials)
         self._client_context = tls.client_context(credentials.root, credentials)
-        refuse_servers(self._client_context, self._revoked)
+        reject_revoked_servers(self._client_context, self._revoked)
         self.tls_info = tls_info(self.root, self._issuer)
 
     @property
@@ -148,7 +150,7 @@ class SecurityConfig:
     @property
     def warnings(self) -> tuple[str, ...]:
         start, end = self.certificate.not_before, self.certificate.not_after
-        now, root_end, found = self._clock.now(), der.lifetime(self._issuer)[1], []
+        now, root_end, found = self._clock.now(), der.validity_period(self._issuer)[1], []
         if now >= start + (end - start) * OVERDUE:
             found.append(
                 "this node's certificate was not renewed, and is valid only until "
@@ -161,7 +163,7 @@ class SecurityConfig:
             )
         return tuple(found)
 
-    async def ask(self, kind: type[T], path: str, body: object) -> T:
+    async def call_any_manager(self, kind: type[T], path: str, body: object) -> T:
         """Send a request to one manager after another, and return the first answer.
 
         After Unavailable and Forbidden, the next manager is asked, because another machine may have
@@ -171,7 +173,7 @@ class SecurityConfig:
         trouble: ShoalError = Unavailable("no manager of the cluster is known")
         for address in self._managers():
             try:
-                return await self.client.ask(kind, address, path, body)
+                return await self.client.post(kind, address, path, body)
             except NodeRemoved:
                 raise
             except (Unavailable, Forbidden) as error:
@@ -179,7 +181,7 @@ class SecurityConfig:
                     trouble = error
         raise trouble
 
-    def keep_certificate(self) -> contextlib.AbstractAsyncContextManager[None]:
+    def lock_certificate(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Prevent changes of the certificate within this context.
 
         A node uses this while it joins the Raft group. Otherwise, a renewal could give the node a
@@ -187,7 +189,7 @@ class SecurityConfig:
         """
         return self._changing
 
-    async def renew(self) -> None:
+    async def renew_certificate(self) -> None:
         """Get a new key and certificate, with the role that the cluster gives this node.
 
         Raises ShoalError.
@@ -198,12 +200,12 @@ class SecurityConfig:
     async def _renew(self) -> None:
         try:
             key, request = await run_in_process(new_csr)
-            issued = await self._ask_for_another(RenewRequest(request=request.decode()))
+            issued = await self._request_renewal(RenewCertRequest(request=request.decode()))
         except OSError as error:  # for example if there is no memory for another process
             raise Unavailable(f"cannot start a process for a new key: {error}") from error
         root = issued.roots.encode() or self.root
         credentials = Credentials(root=root, certificate=issued.certificate.encode(), key=key)
-        certificate = tls.inspect(credentials)
+        certificate = tls.verify_credentials(credentials)
         before = self.certificate.identity
         if certificate.identity.node_id != before.node_id:
             raise Invalid("a manager answered with another node's certificate")
@@ -214,31 +216,31 @@ class SecurityConfig:
         # Until a manager knows that the new certificate is in use, the old one can be renewed even
         # after it has expired. If this request fails, the node's next session has the same effect.
         with contextlib.suppress(ShoalError):
-            await self.ask(object, "/ca/confirm", {})
+            await self.call_any_manager(object, "/ca/confirm", {})
 
-    async def _ask_for_another(self, asked: RenewRequest) -> Issued:
+    async def _request_renewal(self, asked: RenewCertRequest) -> IssuedCertificate:
         try:
-            return await self.ask(Issued, "/ca/renew", asked)
+            return await self.call_any_manager(IssuedCertificate, "/ca/renew", asked)
         except ShoalError:
             if self._is_valid() or self.own_authority is None:
                 raise
             return await self.own_authority(self.certificate.identity, asked)
 
-    async def _adopt(self, credentials: Credentials, certificate: Certificate) -> None:
+    async def _adopt(self, credentials: Credentials, certificate: CertificateInfo) -> None:
         await self._save(credentials, certificate)
         self._use(credentials, certificate)
-        self.client.use(self._client_context)
+        self.client.set_ssl_context(self._client_context)
 
     # --- replacement of the cluster's root certificate
 
-    def receive_roots(self, update: TrustUpdate | None) -> None:
-        """Take the trusted roots that a manager has sent; `apply_roots` applies them."""
+    def on_trust_update(self, update: TrustUpdate | None) -> None:
+        """Take the trusted roots that a manager has sent; `apply_trust_updates` applies them."""
         if update is not None and update != self._received:
             self._received = update
             self._news.set()
 
-    async def apply_roots(self) -> None:
-        """Apply the trusted roots that `receive_roots` receives, until cancelled."""
+    async def apply_trust_updates(self) -> None:
+        """Apply the trusted roots that `on_trust_update` receives, until cancelled."""
         while True:
             await self._news.wait()
             self._news.clear()
@@ -247,7 +249,7 @@ class SecurityConfig:
             try:
                 if update.roots.encode() != self.root:
                     await self._trust(update.roots.encode())
-                if self._issuer != tls.roots_of(update.roots.encode())[0]:
+                if self._issuer != tls.split_ca_bundle(update.roots.encode())[0]:
                     await self._renew_within(update.renew_within_s)
             except ShoalError as error:
                 log.warning("cannot apply the new trusted roots yet", extra={"reason": str(error)})
@@ -258,12 +260,12 @@ class SecurityConfig:
         async with self._changing:
             credentials = msgspec.structs.replace(self._credentials, root=root)
             try:
-                certificate = tls.inspect(credentials)
+                certificate = tls.verify_credentials(credentials)
             except Invalid:  # none of the new roots signed this node's certificate
                 await self._renew()
                 return
             await self._adopt(credentials, certificate)
-        log.info("trusted roots changed", extra={"roots": len(tls.roots_of(root))})
+        log.info("trusted roots changed", extra={"roots": len(tls.split_ca_bundle(root))})
 
     async def _renew_within(self, seconds: float) -> None:
         """Renew the certificate after a random time, so that not all nodes do so at once.
@@ -273,14 +275,16 @@ class SecurityConfig:
         async with at_most(self._rng.uniform(0, seconds)):
             await self._news.wait()
             return
-        await self.renew()
+        await self.renew_certificate()
 
-    async def seal(self) -> None:
+    async def encrypt_key(self) -> None:
         """Encrypt the key of a manager's certificate on disk if it is stored as plain text."""
-        if self.role == tls.MANAGER and not await read_in_thread(lambda: self._files.are_sealed):
+        if self.role == tls.MANAGER and not await read_in_thread(
+            lambda: self._files.is_key_encrypted
+        ):
             await self._save(self._credentials, self.certificate)
 
-    async def _save(self, credentials: Credentials, certificate: Certificate) -> None:
+    async def _save(self, credentials: Credentials, certificate: CertificateInfo) -> None:
         """Save the certificate and key. Raises Unavailable, for example if the disk is full."""
         sealed = certificate.identity.role == tls.MANAGER
         try:
@@ -291,17 +295,17 @@ class SecurityConfig:
             raise Unavailable(f"cannot save the certificate: {error}") from error
 
     def renew_soon(self) -> None:
-        """Let `renew_in_time` replace the present certificate, and try until that has worked.
+        """Let `run_renewal_loop` replace the present certificate, and try until that has worked.
 
         Nodes that have heard of a manager's demotion accept only a newer certificate from it.
         """
         self._outdated = self.certificate
 
-    async def renew_in_time(self) -> None:
+    async def run_renewal_loop(self) -> None:
         """Renew the certificate whenever it is due, until cancelled."""
         while True:
             current = self.certificate
-            moment = renewal_moment(current, self._rng)
+            moment = renewal_time(current, self._rng)
             while self.certificate is current:
                 left_s = (moment - self._clock.now()).total_seconds()
                 if left_s > 0 and self._outdated is not current and self._is_valid():
@@ -313,17 +317,17 @@ class SecurityConfig:
         """False also if the certificate was signed while a manager's clock was ahead."""
         return self.certificate.not_before <= self._clock.now() < self.certificate.not_after
 
-    def clock_was_set(self) -> None:
-        """Let `renew_in_time` check at once whether the certificate is still good."""
+    def on_clock_change(self) -> None:
+        """Let `run_renewal_loop` check at once whether the certificate is still good."""
         self._clock_set.set()
 
     async def _sleep(self, seconds: float) -> None:
-        await wait_set(self._clock_set, seconds)
+        await wait_for_event(self._clock_set, seconds)
         self._clock_set.clear()
 
     async def _renew_or_wait(self) -> None:
         try:
-            await self.renew()
+            await self.renew_certificate()
         except ShoalError as error:
             if isinstance(error, NodeRemoved):
                 self.removed = error
@@ -338,7 +342,7 @@ class SecurityConfig:
             if self._clock.now() - new.not_before > (new.not_after - new.not_before) / 2:
                 await self._sleep(RENEWAL_RETRY_S)
 
-    def new_client(self) -> rpc.Client:
+    def new_rpc_client(self) -> rpc.Client:
         """Return a client that uses this node's certificate. The caller has to close it."""
         return rpc.Client(self._client_context)
 

@@ -12,33 +12,33 @@ from msgspec.structs import replace
 
 from common.clock import SystemClock
 from common.errors import Invalid
-from node.buildkit.frontend_attrs import asked
+from node.buildkit.frontend_attrs import parse_build_request
 from tests.kernel.builder.file_server import address
 from tests.kernel.images.faulty_registry import FaultyRegistry, faulty, images
 from tests.support.registry import TestImage, digest, index, layer
 from worker.agent.task_images import TaskImages
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build import Builder
-from worker.builder.request import Request
-from worker.builder.stage import StageBuilder
-from worker.images.image_service import Images
-from worker.images.store.manifest import platform
+from worker.builder.build_request import BuildRequest
+from worker.builder.stage_builder import StageBuilder
+from worker.images.image_service import ImageService
+from worker.images.store.manifest import parse_platform
 
 __all__ = ["address", "faulty", "images"]
 
 pytestmark = pytest.mark.root
-OWN, OTHER = platform().architecture, "s390x"
+OWN, OTHER = parse_platform().architecture, "s390x"
 BOTH = f"linux/{OWN},linux/{OTHER}"
 BASES = {name: TestImage(layer({"f": name.encode()}), architecture=name) for name in (OWN, OTHER)}
 INDEX = index(*((image, name) for name, image in BASES.items()))
 
 
 class Node:
-    def __init__(self, images: Images, builder: Builder, base: str) -> None:
+    def __init__(self, images: ImageService, builder: Builder, base: str) -> None:
         self.images, self._builder, self.base = images, builder, base
         self.ids: list[str] = []
 
-    async def build(self, request: Request) -> str:
+    async def build(self, request: BuildRequest) -> str:
         async def report(item: dict[str, Any]) -> None:
             self.ids += [item["aux"]["ID"]] if "aux" in item else []
 
@@ -46,7 +46,7 @@ class Node:
 
 
 @pytest.fixture
-async def node(faulty: FaultyRegistry, images: Images, tmp_path: Path) -> AsyncIterator[Node]:
+async def node(faulty: FaultyRegistry, images: ImageService, tmp_path: Path) -> AsyncIterator[Node]:
     served = {"1": INDEX, digest(INDEX): INDEX}
     for image in BASES.values():
         served |= {digest(image.manifest): image.manifest, **image.blobs}
@@ -67,20 +67,22 @@ async def test_a_build_for_another_platform_does_not_change_what_this_node_runs(
 ) -> None:
     text = f"FROM {node.base}\nENV A=1"
     if as_cache:
-        request = Request(text="FROM scratch\nENV A=1", platform=OTHER, cache_from=(node.base,))
+        request = BuildRequest(
+            text="FROM scratch\nENV A=1", platform=OTHER, cache_from=(node.base,)
+        )
     else:
-        request = Request(text=text, platform=BOTH)
+        request = BuildRequest(text=text, platform=BOTH)
     await node.build(request)
     for name in (f"{node.base}@{digest(INDEX)}", node.base):
-        await TaskImages(node.images).ensure(name, None, lambda: asyncio.sleep(0))
+        await TaskImages(node.images).ensure_pulled(name, None, lambda: asyncio.sleep(0))
         assert node.images.get(name).architecture == OWN
-    assert node.images.get(await node.build(Request(text=text))).architecture == OWN
+    assert node.images.get(await node.build(BuildRequest(text=text))).architecture == OWN
 
 
 @pytest.mark.parametrize("platforms", [OTHER, BOTH])
 async def test_the_last_id_that_a_build_reports_is_its_result(node: Node, platforms: str) -> None:
     text = f"FROM --platform=$BUILDPLATFORM {node.base}\nARG TARGETARCH\nENV A=$TARGETARCH"
-    assert await node.build(Request(text=text, platform=platforms)) == node.ids[-1]
+    assert await node.build(BuildRequest(text=text, platform=platforms)) == node.ids[-1]
 
 
 @pytest.mark.parametrize(("given", "used"), [("", ":latest"), (":latest", ""), (":V1", ":V1")])
@@ -88,9 +90,9 @@ async def test_a_named_context_replaces_each_spelling_of_its_name(
     node: Node, faulty: FaultyRegistry, given: str, used: str
 ) -> None:
     name = f"{faulty.host}/replaced"
-    request = asked({f"context:{name}{given}": f"docker-image://{node.base}"})
+    request = parse_build_request({f"context:{name}{given}": f"docker-image://{node.base}"})
     built = await node.build(replace(request, text=f"FROM {name}{used}"))
-    assert node.images.record(built).layers == node.images.record(node.base).layers
+    assert node.images.get_record(built).layers == node.images.get_record(node.base).layers
 
 
 async def test_variables_are_expanded_in_the_checksum_of_add(
@@ -98,7 +100,7 @@ async def test_variables_are_expanded_in_the_checksum_of_add(
 ) -> None:
     (tmp_path / "file").write_bytes(b"1")
     text = f"FROM {node.base}\nARG SUM\nADD --checksum=$SUM {address}/file /file"
-    request = Request(text=text, ask=Mock())
+    request = BuildRequest(text=text, ask=Mock())
     await node.build(replace(request, arguments={"SUM": digest(b"1")}))
     with pytest.raises(Invalid, match="digest mismatch"):
         await node.build(replace(request, arguments={"SUM": digest(b"2")}))
@@ -106,7 +108,7 @@ async def test_variables_are_expanded_in_the_checksum_of_add(
 
 async def test_copy_takes_an_image_for_the_target_platform(node: Node) -> None:
     text = f"FROM --platform=$BUILDPLATFORM {node.base}\nCOPY --from={node.base} /f /copy"
-    built = await node.build(Request(text=text, platform=OTHER))
+    built = await node.build(BuildRequest(text=text, platform=OTHER))
     assert (node.images.lower_dirs(built)[0] / "copy").read_text() == OTHER
 
 
@@ -115,7 +117,7 @@ async def test_commands_that_are_split_differently_share_no_cached_result(
 ) -> None:
     monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=None))
     for words in '"a b"', '"a", "b"', '"a b"':
-        await node.build(Request(text=f'FROM {node.base}\nRUN ["mkdir", {words}]'))
+        await node.build(BuildRequest(text=f'FROM {node.base}\nRUN ["mkdir", {words}]'))
     assert execute.await_count == 2
 
 
@@ -139,7 +141,7 @@ async def test_commands_run_again_after_a_changed_command_that_leaves_no_layer(
             f"FROM {node.base}\nLABEL day={day}\n{first.format(version)}\nWORKDIR /app\n"
             "RUN --mount=type=cache,target=/out cp /out/program ."
         )
-        await node.build(Request(text=text))
+        await node.build(BuildRequest(text=text))
         return execute.await_count
 
     assert await commands(version=1, day=1) == 2

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.errors import Invalid, Unavailable
 from tests.support.ports import free_port
-from worker.builder.copy_sources import chosen
-from worker.builder.git_source import Repository, check_out
-from worker.builder.request import ClientWithLogins, Request
-from worker.builder.stage import StageBuilder
-from worker.builder.workspace import Workspace
+from worker.builder.build_request import BuildRequest, StaticAuthSession
+from worker.builder.copy_sources import select_sources
+from worker.builder.git_source import GitSource, check_out
+from worker.builder.stage_builder import StageBuilder
+from worker.builder.temp_directory import BuildTempDir
 from worker.dockerfile.instructions import Copy
 
 _AUTHOR = {
@@ -74,8 +74,8 @@ class Server:
             os.killpg(program.pid, 9)
             await program.wait()
 
-    def at(self, ref: str = "", directory: str = "") -> Repository:
-        return Repository(f"git://127.0.0.1:{self.port}/{self.directory.name}", ref, directory)
+    def at(self, ref: str = "", directory: str = "") -> GitSource:
+        return GitSource(f"git://127.0.0.1:{self.port}/{self.directory.name}", ref, directory)
 
 
 async def test_the_requested_branch_commit_or_directory_is_checked_out(tmp_path: Path) -> None:
@@ -84,11 +84,11 @@ async def test_the_requested_branch_commit_or_directory_is_checked_out(tmp_path:
     first, second = server.commits
     count = 0
 
-    async def got(wanted: Repository, *, keep_git: bool = False) -> Path:
+    async def got(wanted: GitSource, *, keep_git: bool = False) -> Path:
         nonlocal count
         count += 1
         (into := tmp_path / str(count)).mkdir()
-        return await check_out(wanted.with_flags("", keep_git), into, ClientWithLogins())
+        return await check_out(wanted.with_add_flags("", keep_git), into, StaticAuthSession())
 
     async with server.running():
         for ref, text in (
@@ -114,7 +114,7 @@ async def test_a_checkout_has_its_tag_and_can_be_read_by_all_users(tmp_path: Pat
     server = Server(tmp_path / "repository")
     server._git("tag", "v1")
     async with server.running():
-        await check_out(server.at("v1").with_flags("", True), into, ClientWithLogins())
+        await check_out(server.at("v1").with_add_flags("", True), into, StaticAuthSession())
     assert ((into / ".git/refs/tags/v1").exists(), into.stat().st_mode & 0o777) == (True, 0o755)
 
 
@@ -133,8 +133,8 @@ async def test_the_login_in_a_url_is_used_but_not_stored(tmp_path: Path) -> None
         return web.FileResponse(server.directory / request.path.lstrip("/"))
 
     async with test_utils.RawTestServer(serve) as http:
-        wanted = Repository(f"http://me:s3cret%40@127.0.0.1:{http.port}/.git", keep_git=True)
-        await check_out(wanted, into, ClientWithLogins())
+        wanted = GitSource(f"http://me:s3cret%40@127.0.0.1:{http.port}/.git", keep_git=True)
+        await check_out(wanted, into, StaticAuthSession())
     assert (into / "part/file").read_text() == "2"
     files = [path for path in (into / ".git").rglob("*") if path.is_file()]
     assert [path.name for path in files if b"s3cret" in path.read_bytes()] == []
@@ -146,13 +146,17 @@ async def test_a_checkout_with_its_git_directory_is_cached_until_the_next_commit
     (tmp_path / "repository").mkdir()
     server = Server(tmp_path / "repository")
     do = Copy((server.at().url,), "/code", add=True, keep_git=True)
-    images = SimpleNamespace(proxies=Proxies())
-    shared = SimpleNamespace(images=images, request=Request(), workspace=Workspace(tmp_path))
+    images = SimpleNamespace(http_proxies=ProxyConfig())
+    shared = SimpleNamespace(
+        images=images, request=BuildRequest(), workspace=BuildTempDir(tmp_path)
+    )
     stage: Any = SimpleNamespace(_shared=shared)
 
     async def key() -> str:
         async with contextlib.AsyncExitStack() as stack:
-            return chosen(-1, do, await StageBuilder._downloads(stage, do, do.target, stack))[1]
+            return select_sources(
+                -1, do, await StageBuilder._downloads(stage, do, do.target, stack)
+            )[1]
 
     async with server.running():
         first = await key()

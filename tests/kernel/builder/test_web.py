@@ -14,10 +14,10 @@ from aiohttp.test_utils import RawTestServer
 from common.errors import Invalid, Unavailable
 from tests.kernel.builder.file_server import address
 from worker.builder import http_source
-from worker.builder.context import Context, dockerfile
-from worker.builder.http_source import content
-from worker.builder.request import ClientWithLogins
-from worker.builder.workspace import Workspace
+from worker.builder.build_context import BuildContext, read_dockerfile
+from worker.builder.build_request import StaticAuthSession
+from worker.builder.http_source import stream_url
+from worker.builder.temp_directory import BuildTempDir
 
 __all__ = ["address"]
 
@@ -32,21 +32,25 @@ async def test_a_build_context_can_be_a_downloaded_archive_or_dockerfile(
     (tmp_path / "all.tar.zst").write_bytes(zstandard.compress(plain))
     (tmp_path / "alone").write_text("FROM scratch")
     (parent := tmp_path / "work").mkdir()
-    context = Context(Workspace(parent), None)
-    root = await context.take_remote(f"{address}/all.tgz", ClientWithLogins())
+    context = BuildContext(BuildTempDir(parent), None)
+    root = await context.fetch_remote(f"{address}/all.tgz", StaticAuthSession())
     assert sorted(os.listdir(f"/proc/self/fd/{root}")) == ["Dockerfile", "dir"]
-    assert await context.root(["dir"], print_nothing, list) == root
-    packed = Context(Workspace(parent), None)
-    root = await packed.take_remote(f"{address}/all.tar.zst", ClientWithLogins())
+    assert await context.open_client_files(["dir"], print_nothing, list) == root
+    packed = BuildContext(BuildTempDir(parent), None)
+    root = await packed.fetch_remote(f"{address}/all.tar.zst", StaticAuthSession())
     assert sorted(os.listdir(f"/proc/self/fd/{root}")) == ["Dockerfile", "dir"]
-    alone = Context(Workspace(parent), None)
-    assert dockerfile(await alone.take_remote(f"{address}/alone", ClientWithLogins()), "Dockerfile")
+    alone = BuildContext(BuildTempDir(parent), None)
+    assert read_dockerfile(
+        await alone.fetch_remote(f"{address}/alone", StaticAuthSession()), "Dockerfile"
+    )
     assert (context.is_dockerfile, alone.is_dockerfile) == (False, True)
     with pytest.raises(Invalid, match=r"failed to GET .*/none with status 404"):
-        await Context(Workspace(parent), None).take_remote(f"{address}/none", ClientWithLogins())
+        await BuildContext(BuildTempDir(parent), None).fetch_remote(
+            f"{address}/none", StaticAuthSession()
+        )
     for one in (context, packed, alone):
         one.close()
-    assert b"".join([chunk async for chunk in content(f"{address}/alone")]) == b"FROM scratch"
+    assert b"".join([chunk async for chunk in stream_url(f"{address}/alone")]) == b"FROM scratch"
 
 
 async def print_nothing(_: str) -> None:

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from common.config import DaemonConfig
 from tests.support.registry import TestImage, layer
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.store import manifest as manifests
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse | None]]
@@ -44,7 +44,7 @@ class FaultyRegistry:
 
 @pytest.fixture
 async def faulty() -> AsyncIterator[FaultyRegistry]:
-    architecture = manifests.platform().architecture
+    architecture = manifests.parse_platform().architecture
     made = FaultyRegistry(
         TestImage(layer({"f": bytes(range(256)) * 4000}), architecture=architecture)
     )
@@ -60,8 +60,8 @@ async def faulty() -> AsyncIterator[FaultyRegistry]:
 
 
 @pytest.fixture
-async def images(tmp_path: Path) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path))
+async def images(tmp_path: Path) -> AsyncIterator[ImageService]:
+    made = ImageService(DaemonConfig(state_dir=tmp_path))
     await made.open()
     yield made
     await made.close()

@@ -12,17 +12,17 @@ from common.config import DaemonConfig
 from common.errors import NotFound, Unavailable
 from lab import images as lab_images
 from lab.images import File
-from worker.builder.image_state import of_image
-from worker.images.image_service import Images
-from worker.images.store.build_cache import Step
-from worker.images.store.content_store import DiskFull, Store
+from worker.builder.image_state import load_from_store
+from worker.images.image_service import ImageService
+from worker.images.store.build_cache import CachedStep
+from worker.images.store.content_store import ContentStore, DiskFull
 
 pytestmark = pytest.mark.root
 CUT, FLIPPED, EMPTY = "cut", "flipped", "empty"
 
 
 async def opened(directory):
-    images = Images(DaemonConfig(state_dir=directory))
+    images = ImageService(DaemonConfig(state_dir=directory))
     await images.open()
     return images
 
@@ -112,12 +112,12 @@ async def test_without_an_index_compressed_layers_are_found_by_unpacking(images,
     packed = tmp_path / "packed"
     packed.write_bytes(gzip.compress(plain.read_bytes()))
     plain.unlink()
-    async with images.incoming.keeping_files():
+    async with images.incoming.pause_gc():
         made = await images.incoming.add_layer(packed, layer)
         for name in ("index.json", "index.json.copy"):
             (tmp_path / "images" / name).unlink()
         again = await opened(tmp_path)
-    assert again.record(images.get("a:1").id).layers[1] == made
+    assert again.get_record(images.get("a:1").id).layers[1] == made
 
 
 async def test_unused_files_stay_while_images_may_be_missing(images, tmp_path):
@@ -199,7 +199,7 @@ async def test_a_damaged_configuration_is_not_used(images, tmp_path, how):
     with pytest.raises(NotFound, match="pull or load it again"):
         await again.tag(image.id, "c")
     with pytest.raises(NotFound, match="a:1 is damaged"):  # --cache-from then pulls it again
-        of_image(again, "a:1")
+        load_from_store(again, "a:1")
     # the image's containers still need its layers
     assert again.lower_dirs(image.id) == images.lower_dirs(image.id)
     await load(again, tmp_path, "a:1")
@@ -210,9 +210,9 @@ async def test_a_damaged_configuration_is_restored_from_the_build_cache(
     images, tmp_path, monkeypatch
 ):
     image = images.get("a:1")
-    text, record = image.raw.decode(), images.record("a:1")
-    step = Step(key="a" * 64, record=record, config=text, told="", created=0, used=0)
-    await images.build_cache.keep(step)
+    text, record = image.raw.decode(), images.get_record("a:1")
+    step = CachedStep(key="a" * 64, record=record, config=text, told="", created=0, used=0)
+    await images.build_cache.add(step)
     await images.build_cache.save()
     damage(blob(tmp_path, image.id), FLIPPED)
 
@@ -220,7 +220,7 @@ async def test_a_damaged_configuration_is_restored_from_the_build_cache(
         raise DiskFull("no space left")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Store, "put_blob", fail)
+        patch.setattr(ContentStore, "put_blob", fail)
         assert (await opened(tmp_path)).get("a:1") == image
     assert (await opened(tmp_path)).get("a:1") == image
     assert blob(tmp_path, image.id).read_bytes() == image.raw
@@ -264,10 +264,10 @@ async def test_a_layer_without_its_files_is_unpacked_again(images, tmp_path):
 
 
 async def test_layers_of_a_build_step_that_cannot_be_read_stay(images, tmp_path, monkeypatch):
-    image, record = images.get("a:1"), images.record("a:1")
+    image, record = images.get("a:1"), images.get_record("a:1")
     text = image.raw.decode()
-    step = Step(key="a" * 64, record=record, config=text, told="", created=0, used=0)
-    await images.build_cache.keep(step)
+    step = CachedStep(key="a" * 64, record=record, config=text, told="", created=0, used=0)
+    await images.build_cache.add(step)
     await images.build_cache.save()
     await images.remove("a:1", force=True, in_use=lambda _: [])
     before, read = contents(tmp_path), Path.read_bytes

@@ -16,16 +16,16 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from common.config import DaemonConfig, Proxies
+from common.config import DaemonConfig, ProxyConfig
 from common.errors import Forbidden, Invalid, NotFound, Unavailable
 from common.model.image import RegistryAuth
-from common.wire.proxies import proxy_for
+from common.wire.http_proxies import proxy_for
 from tests.kernel.images.faulty_registry import FaultyRegistry, answer_path, faulty, images
 from tests.support.registry import TestImage, digest, index, layer
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.registry import registry_client, search
-from worker.images.registry.registry_client import Connection, Web
-from worker.images.registry.registry_hosts import Host
+from worker.images.registry.registry_client import HttpSessions, RegistryConnection
+from worker.images.registry.registry_hosts import RegistryHost
 from worker.images.store import manifest as manifests
 
 __all__ = ["faulty", "images"]
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.root
 
 
 async def refused(
-    images: Images, faulty: FaultyRegistry, kind: type[Exception], words: str
+    images: ImageService, faulty: FaultyRegistry, kind: type[Exception], words: str
 ) -> None:
     with pytest.raises(kind, match=words) as caught:
         await images.pull(f"{faulty.host}/web")
@@ -43,7 +43,7 @@ async def refused(
 
 
 async def test_a_layer_with_a_wrong_digest_is_not_stored(
-    images: Images, faulty: FaultyRegistry, tmp_path: Path
+    images: ImageService, faulty: FaultyRegistry, tmp_path: Path
 ) -> None:
     size = len(faulty.image.blobs[faulty.image.layers[0]])
     faulty.before = answer_path(faulty.image.layers[0], lambda _: web.Response(body=bytes(size)))
@@ -54,7 +54,7 @@ async def test_a_layer_with_a_wrong_digest_is_not_stored(
 
 
 async def test_a_layer_that_is_longer_than_announced_is_refused(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     async def endless(request: web.Request) -> web.StreamResponse | None:
         if faulty.image.layers[0] not in request.path:
@@ -69,7 +69,7 @@ async def test_a_layer_that_is_longer_than_announced_is_refused(
 
 
 async def test_a_manifest_above_the_size_limit_is_refused(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     async def endless(request: web.Request) -> web.StreamResponse | None:
         response = web.StreamResponse()
@@ -81,14 +81,16 @@ async def test_a_manifest_above_the_size_limit_is_refused(
     await refused(images, faulty, Invalid, "a manifest is larger than 4194304 bytes")
 
 
-async def test_a_forged_configuration_is_refused(images: Images, faulty: FaultyRegistry) -> None:
+async def test_a_forged_configuration_is_refused(
+    images: ImageService, faulty: FaultyRegistry
+) -> None:
     forged = faulty.image.config.replace(b"linux", b"minix")
     faulty.before = answer_path(faulty.image.id, lambda _: web.Response(body=forged))
     await refused(images, faulty, Invalid, "damaged or forged")
 
 
 async def test_a_layer_that_the_configuration_does_not_name_is_refused(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     other = TestImage(layer({"f": b"1"}))
     mixed = TestImage(layer({"f": b"2"}))
@@ -103,14 +105,14 @@ async def test_a_layer_that_the_configuration_does_not_name_is_refused(
 
 
 async def test_a_manifest_with_a_wrong_digest_is_refused(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     with pytest.raises(Invalid, match="when asked for"):
         await images.pull(f"{faulty.host}/web@sha256:{'0' * 64}")
 
 
 async def test_a_broken_download_continues_where_it_ended(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     async def break_off(request: web.Request) -> web.StreamResponse | None:
         if len(faulty.blob_requests()) != 1 or faulty.image.layers[0] not in request.path:
@@ -133,7 +135,7 @@ async def test_a_broken_download_continues_where_it_ended(
 
 
 async def test_a_layer_that_the_disk_cannot_read_is_downloaded_again(
-    images: Images, faulty: FaultyRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    images: ImageService, faulty: FaultyRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image = await images.pull(f"{faulty.host}/web")
     (layer_directory,) = (path.parent for path in images.lower_dirs(image.id))
@@ -153,7 +155,7 @@ async def test_a_layer_that_the_disk_cannot_read_is_downloaded_again(
 
 
 async def test_simultaneous_pulls_of_an_image_share_one_download(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     names = [f"{faulty.host}/web:{number}" for number in range(6)]
     async with asyncio.TaskGroup() as group:
@@ -163,7 +165,7 @@ async def test_simultaneous_pulls_of_an_image_share_one_download(
     assert images.get(names[0]).repo_tags == tuple(names)
 
 
-async def test_a_busy_registry_is_asked_again(images: Images, faulty: FaultyRegistry) -> None:
+async def test_a_busy_registry_is_asked_again(images: ImageService, faulty: FaultyRegistry) -> None:
     def busy(request: web.Request) -> web.Response | None:
         return (
             web.Response(status=429, headers={"Retry-After": "0"}) if len(faulty.seen) < 3 else None
@@ -175,7 +177,7 @@ async def test_a_busy_registry_is_asked_again(images: Images, faulty: FaultyRegi
 
 
 async def test_a_registry_that_is_busy_for_long_is_not_asked_again(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     faulty.before = answer_path(
         "/", lambda _: web.Response(status=429, headers={"Retry-After": "3600"})
@@ -187,7 +189,7 @@ async def test_a_registry_that_is_busy_for_long_is_not_asked_again(
 
 @pytest.mark.parametrize("given", ["right", "wrong", "old"])
 async def test_a_token_is_fetched_with_the_users_password(
-    images: Images, faulty: FaultyRegistry, given: str
+    images: ImageService, faulty: FaultyRegistry, given: str
 ) -> None:
     told = '{"errors": [{"code": "DENIED", "message": "your password has expired"}]}'
 
@@ -215,13 +217,13 @@ async def test_a_token_is_fetched_with_the_users_password(
         assert sum("Authorization" in request.headers for request in asked) == 1
     else:
         why = "your password has expired" if given == "old" else "incorrect username"
-        for pull in (images.pull, images.resolve, images.pull_all):
+        for pull in (images.pull, images.resolve, images.pull_all_tags):
             with pytest.raises(NotFound, match=rf"^pull access denied for .*/web, .*{why}"):
                 await pull(f"{faulty.host}/web", auth)
 
 
 async def test_credentials_are_not_sent_to_the_target_of_a_redirect(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     other = f"http://localhost:{faulty.host.rpartition(':')[2]}"
 
@@ -237,7 +239,7 @@ async def test_credentials_are_not_sent_to_the_target_of_a_redirect(
     assert asked == {(faulty.host, "Bearer T"), (other.removeprefix("http://"), None)}
 
 
-async def test_endless_redirects_are_refused(images: Images, faulty: FaultyRegistry) -> None:
+async def test_endless_redirects_are_refused(images: ImageService, faulty: FaultyRegistry) -> None:
     faulty.before = answer_path("/", lambda request: web.Response(
         status=302, headers={"Location": request.path}
     ))  # fmt: skip
@@ -264,10 +266,10 @@ async def test_a_registry_cannot_redirect_to_local_or_metadata_addresses(
     faulty: FaultyRegistry, scheme: str, url: str
 ) -> None:
     """A host name with such an address is refused, too."""
-    web_ = Web(Proxies())
+    web_ = HttpSessions(ProxyConfig())
     try:
-        host = Host(name="registry.test", bases=(f"{scheme}://registry.test",))
-        connection = Connection(web_, host, (), None)
+        host = RegistryHost(name="registry.test", bases=(f"{scheme}://registry.test",))
+        connection = RegistryConnection(web_, host, (), None)
         with pytest.raises(Forbidden, match="redirects"):
             connection._checked(f"{scheme}://registry.test/v2/", url)
         connection._checked("https://registry.test/v2/", "https://store.test/x")
@@ -279,10 +281,10 @@ async def test_a_registry_cannot_redirect_to_local_or_metadata_addresses(
 
 
 async def test_a_redirect_to_http_on_the_same_registry_stays_on_https() -> None:
-    web_ = Web(Proxies())
+    web_ = HttpSessions(ProxyConfig())
     try:
-        host = Host(name="registry.test", bases=("https://registry.test",))
-        found = Connection(web_, host, (), None)._checked(
+        host = RegistryHost(name="registry.test", bases=("https://registry.test",))
+        found = RegistryConnection(web_, host, (), None)._checked(
             "https://registry.test/v2/web/blobs/uploads/", "http://registry.test/v2/x?_state=a%2Bb"
         )
         assert found == "https://registry.test/v2/x?_state=a%2Bb"
@@ -303,9 +305,11 @@ async def test_an_address_with_the_default_port_belongs_to_the_registry(
     base: str, location: str
 ) -> None:
     """Requests to this address have the registry's credentials."""
-    web_ = Web(Proxies())
+    web_ = HttpSessions(ProxyConfig())
     try:
-        connection = Connection(web_, Host(name="registry.test:443", bases=(base,)), (), None)
+        connection = RegistryConnection(
+            web_, RegistryHost(name="registry.test:443", bases=(base,)), (), None
+        )
         assert connection._is_home(urlsplit(connection._checked(f"{base}/v2/", location)))
     finally:
         await web_.close()
@@ -318,13 +322,13 @@ def counted(faulty: FaultyRegistry) -> list[str]:
 
 @pytest.mark.parametrize("is_index", [False, True])
 async def test_pulling_an_unchanged_image_does_not_count_as_a_pull(
-    images: Images, faulty: FaultyRegistry, is_index: bool
+    images: ImageService, faulty: FaultyRegistry, is_index: bool
 ) -> None:
     """Docker Hub counts GET requests for manifests.
 
     HEAD requests return the digest, and do not count.
     """
-    architecture = manifests.platform().architecture
+    architecture = manifests.parse_platform().architecture
     whole = index((faulty.image, architecture)) if is_index else faulty.image.manifest
 
     async def answer(request: web.Request) -> web.StreamResponse | None:
@@ -348,10 +352,10 @@ async def test_pulling_an_unchanged_image_does_not_count_as_a_pull(
 
 
 async def test_an_image_keeps_its_digest_after_save_and_load(
-    images: Images, faulty: FaultyRegistry, tmp_path: Path
+    images: ImageService, faulty: FaultyRegistry, tmp_path: Path
 ) -> None:
     """Services refer to images by digest, even if no registry can be reached."""
-    whole = index((faulty.image, manifests.platform().architecture))
+    whole = index((faulty.image, manifests.parse_platform().architecture))
     faulty.before = answer_path("/manifests/latest", lambda _: web.Response(body=whole))
     image = await images.pull(f"{faulty.host}/web")
     name = f"{faulty.host}/web@{digest(whole)}"
@@ -363,7 +367,7 @@ async def test_an_image_keeps_its_digest_after_save_and_load(
         yield archive
 
     for archive, known in ((data, (name,)), (forged, ())):
-        other = Images(DaemonConfig(state_dir=tmp_path / f"other-{len(known)}"))
+        other = ImageService(DaemonConfig(state_dir=tmp_path / f"other-{len(known)}"))
         await other.open()
         await other.archives.load(pieces(archive))
         assert other.get(f"{faulty.host}/web").repo_digests == known
@@ -378,7 +382,7 @@ async def test_tokens_can_be_requested_through_a_proxy_on_this_machine(
     settings = DaemonConfig(
         state_dir=tmp_path,
         insecure_registries=("registry.test",),
-        proxies=Proxies(http=f"http://localhost:{port}"),
+        proxies=ProxyConfig(http=f"http://localhost:{port}"),
     )
 
     async def ask(request: web.Request) -> web.StreamResponse | None:
@@ -390,7 +394,7 @@ async def test_tokens_can_be_requested_through_a_proxy_on_this_machine(
         return web.Response(status=401, headers={"WWW-Authenticate": asked})
 
     faulty.before = ask
-    images = Images(settings)
+    images = ImageService(settings)
     await images.open()
     try:
         await images.pull("registry.test/web")
@@ -404,7 +408,7 @@ async def test_images_come_from_a_mirror_or_else_from_the_registry(
 ) -> None:
     """The mirror gets no credentials, and its data is checked like that of any registry."""
     mirrors = {faulty.host: (f"http://localhost:{faulty.host.rpartition(':')[2]}",)}
-    images = Images(DaemonConfig(state_dir=tmp_path, registry_mirrors=mirrors))
+    images = ImageService(DaemonConfig(state_dir=tmp_path, registry_mirrors=mirrors))
     await images.open()
     try:
         size = len(faulty.image.blobs[faulty.image.layers[0]])
@@ -431,9 +435,9 @@ async def test_the_proxy_resolves_the_name_of_the_registry(
     settings = DaemonConfig(
         state_dir=tmp_path,
         insecure_registries=("registry.test",),
-        proxies=Proxies(http=f"http://{faulty.host}", none_for=("lan", "10.0.0.0/8")),
+        proxies=ProxyConfig(http=f"http://{faulty.host}", none_for=("lan", "10.0.0.0/8")),
     )
-    images = Images(settings)
+    images = ImageService(settings)
     await images.open()
     try:
         await images.pull("registry.test/web")
@@ -446,7 +450,7 @@ async def test_the_proxy_resolves_the_name_of_the_registry(
 
 
 async def test_a_search_asks_the_registry_that_the_term_names(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     found = {"name": "team/web", "star_count": 3, "is_official": False, "description": None}
     faulty.before = answer_path("/v1/search", lambda _: web.json_response({"results": [found] * 3}))
@@ -456,8 +460,12 @@ async def test_a_search_asks_the_registry_that_the_term_names(
     faulty.before = answer_path("/v1/search", lambda _: web.Response(body=b"<html>"))
     with pytest.raises(Unavailable, match="sent an invalid answer"):
         await images.search(f"{faulty.host}/web", 2)
-    assert search.split("web") == search.split("docker.io/web") == ("index.docker.io", "web")
-    assert search.split("team/web") == ("index.docker.io", "team/web")
+    assert (
+        search.split_search_term("web")
+        == search.split_search_term("docker.io/web")
+        == ("index.docker.io", "web")
+    )
+    assert search.split_search_term("team/web") == ("index.docker.io", "team/web")
 
 
 @pytest.fixture
@@ -473,10 +481,10 @@ async def test_a_pull_on_a_full_disk_fails_and_leaves_no_files(
 ) -> None:
     """The pull fails before the download, or during it if other programs fill the disk."""
     big = TestImage(
-        layer({"f": os.urandom(1_500_000)}), architecture=manifests.platform().architecture
+        layer({"f": os.urandom(1_500_000)}), architecture=manifests.parse_platform().architecture
     )
     faulty.image = big
-    images = Images(DaemonConfig(state_dir=small_disk))
+    images = ImageService(DaemonConfig(state_dir=small_disk))
     await images.open()
     try:
         await refused(images, faulty, Unavailable, "no space left on the disk of .*: remove images")
@@ -498,7 +506,7 @@ async def test_a_pull_on_a_full_disk_fails_and_leaves_no_files(
 
 
 async def test_invalid_answers_of_a_registry_are_errors(
-    images: Images, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
+    images: ImageService, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(registry_client, "_FIRST_PAUSE_S", 0.001)
     for body in (b"", b"<html>", b"{}", b"[]", b'{"schemaVersion": 1}'):
@@ -509,7 +517,7 @@ async def test_invalid_answers_of_a_registry_are_errors(
 
 
 async def test_a_cancelled_pull_leaves_no_asyncio_task(
-    images: Images, faulty: FaultyRegistry
+    images: ImageService, faulty: FaultyRegistry
 ) -> None:
     begun = asyncio.Event()
 

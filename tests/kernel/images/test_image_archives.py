@@ -24,10 +24,10 @@ from common.errors import Invalid, NotFound, Unavailable
 from lab import images as lab_images
 from lab.images import File
 from node.api.images.images import ImageRoutes
-from node.api.system.disk_usage import UsageRoutes
+from node.api.system.disk_usage import DiskUsageRoutes
 from tests.kernel.images.archives import packed, pieces
-from worker.images.image_service import Images
-from worker.images.store.content_store import full_disk
+from worker.images.image_service import ImageService
+from worker.images.store.content_store import translate_disk_full
 
 pytestmark = pytest.mark.root
 Event = tuple[str, str, str, dict[str, str]]
@@ -39,14 +39,16 @@ def events() -> list[Event]:
 
 
 @pytest.fixture
-async def images(tmp_path: Path, events: list[Event]) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path / "state"), lambda *event: events.append(event))
+async def images(tmp_path: Path, events: list[Event]) -> AsyncIterator[ImageService]:
+    made = ImageService(
+        DaemonConfig(state_dir=tmp_path / "state"), lambda *event: events.append(event)
+    )
     await made.open()
     yield made
     await made.close()
 
 
-async def saved(images: Images, *refs: str) -> bytes:
+async def saved(images: ImageService, *refs: str) -> bytes:
     return b"".join([chunk async for chunk in images.archives.save(refs)])
 
 
@@ -62,7 +64,7 @@ def members(data: bytes) -> dict[str, bytes]:
 
 
 async def test_a_saved_image_can_be_removed_and_loaded_again(
-    images: Images, tmp_path: Path, events: list[Event]
+    images: ImageService, tmp_path: Path, events: list[Event]
 ) -> None:
     data = archive(tmp_path)
     assert await images.archives.load(pieces(data)) == ["a:1"]
@@ -81,7 +83,7 @@ async def test_a_saved_image_can_be_removed_and_loaded_again(
 
 
 async def test_an_oci_layout_without_dockers_manifest_can_be_loaded(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     await images.archives.load(pieces(archive(tmp_path, "team/a:2")))
     files = members(await saved(images, "team/a:2"))
@@ -93,7 +95,7 @@ async def test_an_oci_layout_without_dockers_manifest_can_be_loaded(
 
 
 async def test_a_layer_of_two_images_is_only_once_in_their_archive(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     base = lab_images.layer({"base": File(os.urandom(100_000))})
     for number in (1, 2):
@@ -105,7 +107,7 @@ async def test_a_layer_of_two_images_is_only_once_in_their_archive(
 
 
 async def test_images_with_the_same_layers_share_their_whole_size(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     layer = lab_images.layer({"base": File(os.urandom(100_000))})
     for number in (1, 2):
@@ -114,8 +116,8 @@ async def test_images_with_the_same_layers_share_their_whole_size(
     engine = SimpleNamespace(list=lambda all: [])
     daemon: Any = SimpleNamespace(images=images, engine=engine, clock=SystemClock())
     answers = (
-        await ImageRoutes(daemon).index(make_mocked_request("GET", "/?shared-size=1")),
-        await UsageRoutes(daemon).usage(make_mocked_request("GET", "/?type=image&verbose=1")),
+        await ImageRoutes(daemon).list_images(make_mocked_request("GET", "/?shared-size=1")),
+        await DiskUsageRoutes(daemon).usage(make_mocked_request("GET", "/?type=image&verbose=1")),
     )
     listed, usage = (json.loads(cast(web.Response, answer).text or "") for answer in answers)
     for row in (*listed, *usage["ImageUsage"]["Items"]):
@@ -123,7 +125,7 @@ async def test_images_with_the_same_layers_share_their_whole_size(
 
 
 async def test_a_layer_that_an_image_has_twice_is_mounted_once(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     """overlayfs accepts each lower directory only once."""
     one, two = (lab_images.layer({name: File(b"x")}) for name in "ab")
@@ -137,7 +139,7 @@ async def test_a_layer_that_an_image_has_twice_is_mounted_once(
 
 
 async def test_import_makes_an_image_of_a_root_file_system(
-    images: Images, events: list[Event]
+    images: ImageService, events: list[Event]
 ) -> None:
     root = lab_images.layer({"etc/hello": File(b"hi")})
     image_id = await images.archives.import_image(
@@ -172,7 +174,7 @@ async def test_import_makes_an_image_of_a_root_file_system(
     ],
 )  # fmt: skip
 async def test_an_invalid_archive_is_refused_and_leaves_no_files(
-    images: Images, tmp_path: Path, change: Any, words: str
+    images: ImageService, tmp_path: Path, change: Any, words: str
 ) -> None:
     with pytest.raises(Invalid, match=words):
         await images.archives.load(pieces(packed(change(members(archive(tmp_path))))))
@@ -182,7 +184,7 @@ async def test_an_invalid_archive_is_refused_and_leaves_no_files(
 
 
 async def test_unfinished_files_of_a_crash_are_removed_at_the_start(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     await images.archives.load(pieces(archive(tmp_path)))
     directory = tmp_path / "state" / "images"
@@ -191,7 +193,7 @@ async def test_unfinished_files_of_a_crash_are_removed_at_the_start(
     (directory / "blobs" / "sha256" / ("e" * 64)).write_bytes(b"orphan")
     (directory / "ingest" / ".1-2").write_bytes(b"half an upload")
     (directory / "ingest" / ("d" * 64)).write_bytes(b"half a download")
-    again = Images(DaemonConfig(state_dir=tmp_path / "state"))
+    again = ImageService(DaemonConfig(state_dir=tmp_path / "state"))
     await again.open()
     assert again.list() == images.list()
     assert again.lower_dirs("a:1")[0].is_dir()
@@ -202,7 +204,7 @@ async def test_unfinished_files_of_a_crash_are_removed_at_the_start(
 
 
 async def test_an_unfinished_download_is_removed_after_a_day(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     directory, now = tmp_path / "state/images/ingest", time.time()
     for name, hours in (("d" * 64, 25), ("e" * 64, 23)):
@@ -213,7 +215,7 @@ async def test_an_unfinished_download_is_removed_after_a_day(
 
 
 async def test_a_damaged_configuration_affects_only_its_own_image(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     """The image's layers stay, because containers may use them."""
     for name in ("a:1", "b:1"):
@@ -221,7 +223,7 @@ async def test_a_damaged_configuration_affects_only_its_own_image(
     lost = images.get("a:1")
     blob = lost.id.replace(":", "/")
     (tmp_path / "state/images/blobs" / blob).write_bytes(b"")
-    again = Images(DaemonConfig(state_dir=tmp_path / "state"))
+    again = ImageService(DaemonConfig(state_dir=tmp_path / "state"))
     await again.open()
     assert again.get("b:1") == images.get("b:1")
     with pytest.raises(NotFound, match="a:1 is damaged; pull or load it again"):
@@ -232,7 +234,7 @@ async def test_a_damaged_configuration_affects_only_its_own_image(
 
 
 async def test_images_that_are_loaded_at_the_same_time_keep_their_names(
-    images: Images, tmp_path: Path
+    images: ImageService, tmp_path: Path
 ) -> None:
     names = [f"n:{number}" for number in range(8)]
     data = [archive(tmp_path, name, name.encode()) for name in names]
@@ -248,7 +250,7 @@ async def test_images_that_are_loaded_at_the_same_time_keep_their_names(
 def test_a_full_disk_is_reported(tmp_path: Path) -> None:
     with (
         pytest.raises(Unavailable, match="no space left on the disk"),
-        full_disk(tmp_path),
+        translate_disk_full(tmp_path),
         Path("/dev/full").open("wb", buffering=0) as full,
     ):
         full.write(b"x")

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from common.config import DaemonConfig, ImageCleanup
+from common.config import DaemonConfig, ImageCleanupConfig
 from lab import images as lab_images
 from lab.images import File
 from tests.support import registry
 from tests.support.registry import Registry, TestImage, layer
 from tests.unit.worker.images.sample_images import imported
-from worker.images.cleaner import ImageCleaner
-from worker.images.image_service import Images
+from worker.images.image_gc import ImageCleaner
+from worker.images.image_service import ImageService
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import DiskFull
 
@@ -25,14 +25,14 @@ pytestmark = [
     pytest.mark.skipif(registry.BINARY is None, reason="needs docker-registry"),
 ]
 # with these rules, the disk always counts as full: every disk has more than 1 % in use
-ALWAYS = ImageCleanup(disk_percent=1, until_percent=1)
+ALWAYS = ImageCleanupConfig(disk_percent=1, until_percent=1)
 
 
 class Node:
     """A node's images, the images in use by its containers, and a clock that the test sets."""
 
-    def __init__(self, directory: Path, rules: ImageCleanup = ALWAYS) -> None:
-        self.images = Images(DaemonConfig(state_dir=directory))
+    def __init__(self, directory: Path, rules: ImageCleanupConfig = ALWAYS) -> None:
+        self.images = ImageService(DaemonConfig(state_dir=directory))
         self.users: dict[str, list[str]] = {}
         self.building = False
         self.time = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
@@ -49,7 +49,7 @@ class Node:
 
     async def clean_after(self, hours: float) -> list[str]:
         self.time += dt.timedelta(hours=hours)
-        return await self.cleaner.clean()
+        return await self.cleaner.remove_unused()
 
     @property
     def names(self) -> set[str]:
@@ -86,10 +86,10 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def made(data: bytes) -> TestImage:
-    return TestImage(layer({"f": data}), architecture=manifests.platform().architecture)
+    return TestImage(layer({"f": data}), architecture=manifests.parse_platform().architecture)
 
 
-async def load(images: Images, directory: Path, name: str) -> None:
+async def load(images: ImageService, directory: Path, name: str) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         layers = [lab_images.layer({"name": File(name.encode())})]
         yield lab_images.archive(directory / "a.tar", name, layers, {}).read_bytes()
@@ -120,10 +120,10 @@ async def test_only_images_that_can_be_pulled_again_are_removed(
 async def test_loaded_images_are_removed_if_the_settings_ask_for_it(
     server: Registry, tmp_path: Path
 ) -> None:
-    node = Node(tmp_path / "state", ImageCleanup(max_unused_h=24, pulled_only=False))
+    node = Node(tmp_path / "state", ImageCleanupConfig(max_unused_h=24, pulled_only=False))
     await node.images.open()
     await load(node.images, tmp_path, "loaded:1")
-    await node.cleaner.clean()
+    await node.cleaner.remove_unused()
     assert await node.clean_after(23) == []
     assert len(await node.clean_after(1)) == 1
     await node.images.close()
@@ -146,7 +146,7 @@ async def test_recently_used_images_stay_after_a_restart(
 ) -> None:
     """The file with the times of use may be lost."""
     await node.images.pull(f"{server.host}/one:1")
-    await node.cleaner.clean()
+    await node.cleaner.remove_unused()
     for lost in (False, True):
         if lost:
             (tmp_path / "state/images/last-use.json").write_bytes(b"")
@@ -159,12 +159,12 @@ async def test_recently_used_images_stay_after_a_restart(
         await again.images.close()
         if not lost:
             await node.images.pull(f"{server.host}/one:1")
-            await node.cleaner.clean()
+            await node.cleaner.remove_unused()
 
 
 async def test_an_image_can_be_removed_from_a_full_disk(disk: Path, tmp_path: Path) -> None:
     """Otherwise, users could not follow the advice to remove images."""
-    images = Images(DaemonConfig(state_dir=disk))
+    images = ImageService(DaemonConfig(state_dir=disk))
     await images.open()
     await load(images, tmp_path, "old:1")
     with contextlib.suppress(OSError), (disk / "log").open("wb", 0) as log:
@@ -173,7 +173,7 @@ async def test_an_image_can_be_removed_from_a_full_disk(disk: Path, tmp_path: Pa
     gone = await images.remove("old:1", force=False, in_use=lambda _: [])
     assert gone[0] == {"Untagged": "old:1"}
     await images.close()
-    again = Images(DaemonConfig(state_dir=disk))
+    again = ImageService(DaemonConfig(state_dir=disk))
     await again.open()
     assert again.list() == []
     await again.close()
@@ -184,7 +184,7 @@ async def test_a_pull_that_does_not_fit_makes_the_node_remove_old_images(
 ) -> None:
     for name in ("big", "bigger"):
         server.push(made(os.urandom(2_500_000)), name, "1")
-    node = Node(disk, ImageCleanup(disk_percent=99, min_unused_h=0))
+    node = Node(disk, ImageCleanupConfig(disk_percent=99, min_unused_h=0))
     await node.images.open()
     await node.images.pull(f"{server.host}/big:1")
     assert await node.clean_after(1) == []
@@ -202,13 +202,13 @@ async def test_a_pull_that_does_not_fit_makes_the_node_remove_old_images(
 async def test_an_image_stays_if_a_task_wants_it_during_the_cleanup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = Node(tmp_path, ImageCleanup(max_unused_h=1, pulled_only=False))
+    node = Node(tmp_path, ImageCleanupConfig(max_unused_h=1, pulled_only=False))
     await node.images.open()
     first, second = sorted([await imported(node.images, name) for name in ("amd64", "arm64")])
 
     async def tidy() -> None:
         node.images.on_use(second)
 
-    monkeypatch.setattr(node.images.incoming, "tidy", tidy)
+    monkeypatch.setattr(node.images.incoming, "collect_garbage", tidy)
     assert await node.clean_after(2) == [first]
     await node.images.close()

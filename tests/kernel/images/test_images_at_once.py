@@ -13,7 +13,7 @@ from common.disk import files
 from common.errors import NotFound
 from lab import images as lab_images
 from lab.images import File
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 
 pytestmark = pytest.mark.root
 
@@ -30,20 +30,20 @@ class SlowDisk:
 
 
 @pytest.fixture
-async def images(tmp_path: Path) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path / "state"))
+async def images(tmp_path: Path) -> AsyncIterator[ImageService]:
+    made = ImageService(DaemonConfig(state_dir=tmp_path / "state"))
     await made.open()
     yield made
     await made.close()
 
 
-async def waited_for(images: Images) -> None:
+async def waited_for(images: ImageService) -> None:
     """Wait until another task waits for its turn to write the image index."""
     while not images._catalog._writing._waiters:  # noqa: ASYNC110  a lock tells nobody
         await asyncio.sleep(0.01)
 
 
-async def load(images: Images, directory: Path, name: str) -> None:
+async def load(images: ImageService, directory: Path, name: str) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         layers = [lab_images.layer({"name": File(name.encode())})]
         yield lab_images.archive(directory / f"{name[0]}.tar", name, layers, {}).read_bytes()
@@ -52,7 +52,7 @@ async def load(images: Images, directory: Path, name: str) -> None:
 
 
 async def test_an_image_can_be_loaded_while_it_is_being_removed(
-    images: Images, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    images: ImageService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await load(images, tmp_path, "a:1")
     image, disk = images.get("a:1"), SlowDisk()
@@ -72,7 +72,7 @@ async def test_an_image_can_be_loaded_while_it_is_being_removed(
 
 
 async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
-    images: Images, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    images: ImageService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next load waits until the image is stored.
 
@@ -91,7 +91,9 @@ async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
     assert sorted(one.repo_tags for one in images.list()) == [("a:1",), ("b:1",)]
 
 
-async def test_an_image_can_be_removed_while_it_is_saved(images: Images, tmp_path: Path) -> None:
+async def test_an_image_can_be_removed_while_it_is_saved(
+    images: ImageService, tmp_path: Path
+) -> None:
     """The archive is still complete."""
     await load(images, tmp_path, "a:1")
     chunks = images.archives.save(["a:1"])

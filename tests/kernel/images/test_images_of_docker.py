@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.migrate.images import copy_images
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError
 from tests.kernel.images.archives import packed, pieces
 from tests.support.registry import MANIFEST, TestImage, digest, index, layer
 from worker.agent.task_images import registry_tag
-from worker.images.image_service import Images
-from worker.images.store.manifest import platform
+from worker.images.image_service import ImageService
+from worker.images.store.manifest import parse_platform
 
 pytestmark = pytest.mark.root
 
@@ -43,7 +43,7 @@ class Docker(Client):
 
     def add(self, *tags: str, is_pulled: bool = False, created: int = CREATED) -> tuple[str, str]:
         """Add an image. Return its id, and its name with a digest in the repository PULLED."""
-        arch = platform().architecture
+        arch = parse_platform().architecture
         image = TestImage(layer({"f": bytes(len(self.archives))}), architecture=arch)
         whole = index((image, arch), (TestImage(), "other"))  # the other platform is not saved
         id = digest(whole) if self.is_containerd else image.id
@@ -80,7 +80,7 @@ class Docker(Client):
 
 
 class Shoal(Client):
-    def __init__(self, runner: asyncio.Runner, images: Images) -> None:
+    def __init__(self, runner: asyncio.Runner, images: ImageService) -> None:
         super().__init__("unix:///shoal")
         self.runner, self.images = runner, images
 
@@ -110,7 +110,7 @@ def docker(request: pytest.FixtureRequest) -> Docker:
 @pytest.fixture
 def shoal(tmp_path: Path) -> Iterator[Shoal]:
     with asyncio.Runner() as runner:
-        images = Images(DaemonConfig(state_dir=tmp_path))
+        images = ImageService(DaemonConfig(state_dir=tmp_path))
         runner.run(images.open())
         yield Shoal(runner, images)
         runner.run(images.close())

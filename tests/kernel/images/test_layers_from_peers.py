@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 
 from common.config import DaemonConfig
-from common.protocol.layer_peers import ImagePeer, source
-from node.membership.serving.layer_route import PATH, LayerRoute
+from common.protocol.layer_peers import ImagePeer, choose_layer_source
+from node.membership.peer_api.layer_transfer import PATH, LayerDownloadHandler
 from tests.kernel.images.faulty_registry import (
     FaultyRegistry,
     Handler,
@@ -19,8 +19,8 @@ from tests.kernel.images.faulty_registry import (
     faulty,
 )
 from tests.support.registry import TestImage, layer
-from worker.images.image_service import Images
-from worker.images.registry.layer_fetcher import Peers
+from worker.images.image_service import ImageService
+from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.store import manifest as manifests
 
 pytestmark = pytest.mark.root
@@ -33,10 +33,10 @@ class Node:
     With `before`, a test can answer requests itself.
     """
 
-    def __init__(self, name: str, images: Images) -> None:
+    def __init__(self, name: str, images: ImageService) -> None:
         self.name = name
         self.images = images
-        self.route = LayerRoute(images.offer)
+        self.route = LayerDownloadHandler(images.serve_layer)
         self.address = ""
         self.before: Handler | None = None
         self.asked = 0
@@ -59,7 +59,7 @@ class World:
         ]
         async with asyncio.TaskGroup() as group:
             for node in nodes or self.nodes:
-                peers = Peers(node.name, holders, self._ask)
+                peers = LayerPeers(node.name, holders, self._ask)
                 group.create_task(node.images.pull(name, peers=peers))
 
     @contextlib.asynccontextmanager
@@ -72,7 +72,7 @@ class World:
 
     def in_charge(self, digest: str) -> Node:
         holders = [ImagePeer(node_id=one.name, address="", has=False) for one in self.nodes]
-        chosen = source(digest, holders, "")
+        chosen = choose_layer_source(digest, holders, "")
         return next(node for node in self.nodes if chosen and node.name == chosen.node_id)
 
 
@@ -81,7 +81,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     async with contextlib.AsyncExitStack() as stack:
         nodes = []
         for name in ("a", "b", "c"):
-            images = Images(DaemonConfig(state_dir=tmp_path / name))
+            images = ImageService(DaemonConfig(state_dir=tmp_path / name))
             await images.open()
             stack.push_async_callback(images.close)
             node = Node(name, images)
@@ -101,7 +101,7 @@ async def test_nodes_load_each_layer_only_once_from_the_registry(
     world: World, faulty: FaultyRegistry
 ) -> None:
     layers = [layer({f"f{number}": bytes(range(256)) * 9000}) for number in range(6)]
-    faulty.image = TestImage(*layers, architecture=manifests.platform().architecture)
+    faulty.image = TestImage(*layers, architecture=manifests.parse_platform().architecture)
     await world.pull(f"{faulty.host}/web")
     asked = [
         request.path.rpartition("/")[2] for request in faulty.seen if "/blobs/" in request.path

@@ -13,25 +13,25 @@ from common.model.image import RegistryAuth
 from tests.kernel.images.faulty_registry import FaultyRegistry, faulty
 from tests.support.registry import TestImage, digest, layer
 from worker.agent import task_images
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.store import manifest as manifests
 
 __all__ = ["faulty"]
 
 pytestmark = pytest.mark.root
-NEWER = TestImage(layer({"f": b"newer"}), architecture=manifests.platform().architecture)
+NEWER = TestImage(layer({"f": b"newer"}), architecture=manifests.parse_platform().architecture)
 
 
 class Node:
     """A node that has pulled the image `name`."""
 
-    def __init__(self, images: Images, name: str) -> None:
+    def __init__(self, images: ImageService, name: str) -> None:
         self.images, self.name = images, name
         self._tasks = task_images.TaskImages(images)
 
     async def task(self, name: str = "", auth: RegistryAuth | None = None) -> str:
         """Return the id of the image that a new task gets."""
-        await self._tasks.ensure(name or self.name, auth, lambda: asyncio.sleep(0))
+        await self._tasks.ensure_pulled(name or self.name, auth, lambda: asyncio.sleep(0))
         return self.images.get(name or self.name).id
 
 
@@ -42,7 +42,7 @@ async def node(faulty: FaultyRegistry, tmp_path: Path) -> AsyncIterator[Node]:
         return web.Response(headers=headers) if request.method == "HEAD" else None
 
     faulty.before = with_digests
-    images = Images(DaemonConfig(state_dir=tmp_path))
+    images = ImageService(DaemonConfig(state_dir=tmp_path))
     await images.open()
     made = Node(images, f"{faulty.host}/app:latest")
     await made.task()

@@ -18,7 +18,7 @@ from tests.kernel.images.faulty_registry import FaultyRegistry, answer_path
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
 from tests.support.registry import TestImage, layer
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.registry import registry_client
 from worker.images.store import manifest as manifests
 
@@ -31,7 +31,9 @@ class Servers:
 
     def __init__(self, stack: contextlib.AsyncExitStack, directory: Path) -> None:
         self.stack, self.directory = stack, directory
-        self.image = TestImage(layer({"f": b"1"}), architecture=manifests.platform().architecture)
+        self.image = TestImage(
+            layer({"f": b"1"}), architecture=manifests.parse_platform().architecture
+        )
         self.runners: dict[str, web.AppRunner] = {}
 
     async def add(self, authority: Authority | None = None, port: int = 0) -> FaultyRegistry:
@@ -56,7 +58,9 @@ class Servers:
 
     async def pull(self, host: str, auth: RegistryAuth | None = None, **settings) -> None:
         certs = self.directory / "certs"
-        images = Images(DaemonConfig(state_dir=self.directory, registry_certs=certs, **settings))
+        images = ImageService(
+            DaemonConfig(state_dir=self.directory, registry_certs=certs, **settings)
+        )
         await images.open()
         try:
             assert (await images.pull(f"{host}/web", auth)).id == self.image.id

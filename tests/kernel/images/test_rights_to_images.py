@@ -14,7 +14,7 @@ from common.model.image import RegistryAuth
 from tests.kernel.images.faulty_registry import FaultyRegistry, faulty
 from tests.support.registry import digest, layer
 from worker.agent.task_images import TaskImages
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 
 __all__ = ["faulty"]
 
@@ -28,7 +28,7 @@ class Node:
 
     def __init__(self, directory: Path, registry: FaultyRegistry) -> None:
         self._config, self.registry = DaemonConfig(state_dir=directory), registry
-        self.images, self.name = Images(self._config), f"{registry.host}/app:1"
+        self.images, self.name = ImageService(self._config), f"{registry.host}/app:1"
         self.password: str | None = LOGIN.password
         self.is_down = False
         registry.before = self._answer
@@ -43,13 +43,13 @@ class Node:
 
     async def restart(self) -> None:
         await self.images.close()
-        self.images = Images(self._config)
+        self.images = ImageService(self._config)
         await self.images.open()
 
     async def task(self, stack: str, auth: RegistryAuth | None = None, name: str = "") -> None:
         tasks = TaskImages(self.images)
-        await tasks.ensure(name or self.name, auth, lambda: asyncio.sleep(0), stack)
-        await tasks.check_right(name or self.name, auth, stack)
+        await tasks.ensure_pulled(name or self.name, auth, lambda: asyncio.sleep(0), stack)
+        await tasks.check_access(name or self.name, auth, stack)
 
 
 @pytest.fixture

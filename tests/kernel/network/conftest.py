@@ -10,7 +10,7 @@ import pytest
 from common.clock import SystemClock
 from lab.leaks import TEST_NAMESPACES
 from tests.kernel.network.rig import Lab
-from worker.network.controller import auditor
+from worker.network.controller import drift_auditor
 
 MakeLab = Callable[[int], Awaitable[Lab]]
 
@@ -22,7 +22,7 @@ async def make_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     The machines ignore the kernel's notifications of changes. So they do not repair damage before a
     test has checked it.
     """
-    monkeypatch.setattr(auditor, "_SETTLE_S", 3600.0)
+    monkeypatch.setattr(drift_auditor, "_SETTLE_S", 3600.0)
     labs: list[Lab] = []
 
     async def make(count: int) -> Lab:

@@ -26,7 +26,7 @@ from common.protocol.endpoint_table import (
     PublishedPort,
     ServiceEntry,
     Subnet,
-    key,
+    entry_key,
 )
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, Sandbox, SandboxSpec
@@ -152,18 +152,18 @@ class Lab:
 
     async def put(self, *items: NetworkItem) -> None:
         """Apply new items of the endpoint table on all nodes."""
-        self.table |= {key(item): item for item in items}
+        self.table |= {entry_key(item): item for item in items}
         await self._apply(NetworkChange(puts=items))
 
     async def remove(self, *items: NetworkItem) -> None:
         for item in items:
-            self.table.pop(key(item))
-        removes = tuple(key(item) for item in items)
+            self.table.pop(entry_key(item))
+        removes = tuple(entry_key(item) for item in items)
         await self._apply(NetworkChange(removes=removes))
 
     async def _apply(self, change: NetworkChange) -> None:
         await asyncio.gather(*(node.networks.apply(change) for node in self.nodes))
-        await asyncio.gather(*(node.networks.forget_stale_flows() for node in self.nodes))
+        await asyncio.gather(*(node.networks.flush_stale_flows() for node in self.nodes))
 
     async def serve(self, sandbox: Sandbox, name: str, port: int = 80) -> Server:
         """Run the test server in a sandbox until the lab ends."""
@@ -201,7 +201,7 @@ class Lab:
         found = []
         for node in self.nodes:
             if node.networks._operations.opened:
-                found += [f"n{node.number}: {item}" for item in await node.networks.audit()]
+                found += [f"n{node.number}: {item}" for item in await node.networks.repair_drift()]
                 counts = node.networks.counts
                 if not found and counts.differences and not self.broken:
                     found.append(f"n{node.number} had {counts.differences}")

@@ -7,7 +7,7 @@ import pytest
 from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import DEADLINE_S, NETWORK, Service, ask, mac_of, sh
-from worker.network.controller import auditor
+from worker.network.controller import drift_auditor
 
 pytestmark = pytest.mark.root
 
@@ -86,13 +86,13 @@ async def test_the_audit_finds_counts_and_repairs_each_difference(make_lab: Make
     overlay = f"{node.config.run_dir}/netns/overlay-{NETWORK.id}"
     places = {"overlay": overlay, "sandbox": box.netns, "machine": f"/run/netns/{node.netns}"}
     bridge = node.networks.inspect("bridge")["Options"]["com.docker.network.bridge.name"]
-    assert await node.networks.audit() == []
+    assert await node.networks.repair_drift() == []
     for count, (place, command, kinds) in enumerate(breakages(bridge), 1):
         words = command.replace("NEAR", _near(overlay)).split(" ")
         sh("nsenter", f"--net={places[place]}", *words)
-        found = await node.networks.audit()
+        found = await node.networks.repair_drift()
         assert {item.part for item in found} == set(kinds.split()), (command, found)
-        assert await node.networks.audit() == [], command
+        assert await node.networks.repair_drift() == [], command
         assert node.networks.counts.repairs == count
     parts = {"overlay", "sandbox", "ports", "mesh", "links", "settings"}
     assert node.networks.counts.differences.keys() == parts
@@ -127,9 +127,9 @@ async def test_network_state_that_others_remove_is_repaired_at_once(
     Otherwise, the next regular comparison would find the difference much later.
     """
     lab = await make_lab(2)
-    monkeypatch.setattr(auditor, "_SETTLE_S", 0.0)
-    monkeypatch.setattr(auditor, "_WATCH_S", 3600.0)
-    monkeypatch.setattr(auditor, "_NOTIFIED_SHARE", 0.0)
+    monkeypatch.setattr(drift_auditor, "_SETTLE_S", 0.0)
+    monkeypatch.setattr(drift_auditor, "_WATCH_S", 3600.0)
+    monkeypatch.setattr(drift_auditor, "_NOTIFIED_SHARE", 0.0)
     lab.broken = True
     await lab.join()
     web = Service(lab, "web", "10.0.1.2", PORTS)
@@ -157,16 +157,16 @@ async def test_the_audit_also_repairs_wrong_data_in_memory(make_lab: MakeLab) ->
     await web.add(lab.nodes[0], "10.0.1.10")
     networks = lab.nodes[0].networks
     machine = networks._machine
-    machine._nat.publish((), {("tcp", 9999): {("10.192.4.9", 80)}})
-    assert {item.part for item in await networks.audit()} == {"ports"}
+    machine._nat.publish_ports((), {("tcp", 9999): {("10.192.4.9", 80)}})
+    assert {item.part for item in await networks.repair_drift()} == {"ports"}
     machine.vips._groups[NETWORK.id].members.clear()
     endpoints = machine.records["box-web.10"].legs
-    machine._namespaces["box-web.10"].load(machine.vips._groups[NETWORK.id], endpoints)
-    assert {item.part for item in await networks.audit()} == {"sandbox"}
+    machine._namespaces["box-web.10"].load_rules(machine.vips._groups[NETWORK.id], endpoints)
+    assert {item.part for item in await networks.repair_drift()} == {"sandbox"}
     for name in ("vips", "reach"):
         part = getattr(machine.vips.sockets._maps, name)
         part.delete(part.items())
-        assert {item.part for item in await networks.audit()} == {"sockets"}
+        assert {item.part for item in await networks.repair_drift()} == {"sockets"}
     networks._table._names.clear()
-    assert {item.part for item in await networks.audit()} == {"names"}
-    assert await networks.audit() == []
+    assert {item.part for item in await networks.repair_drift()} == {"names"}
+    assert await networks.repair_drift() == []

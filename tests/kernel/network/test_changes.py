@@ -14,7 +14,7 @@ from common.protocol.endpoint_table import (
     Peer,
     ServiceEntry,
     Subnet,
-    digest,
+    table_digest,
 )
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import PORT, FakeUpstream, endpoint, flow_to, heard, say, service
@@ -211,7 +211,7 @@ async def test_a_restarted_daemon_adopts_its_sandboxes(make_lab: MakeLab) -> Non
     node.networks = lab.make_networks(node)
     await node.networks.open()
     assert node.networks.sandboxes() == before
-    assert node.networks.digest() == digested == digest(lab.table.values())
+    assert node.networks.digest() == digested == table_digest(lab.table.values())
     assert await resolve(netns, "web") == (0, ["10.0.1.2"])
     assert await say(flow) == "web.11"
     flow.kill()
@@ -240,7 +240,7 @@ async def test_a_restarted_daemon_applies_missed_changes(make_lab: MakeLab) -> N
     node.networks = lab.make_networks(node)
     await node.networks.open()
     await node.networks.apply(NetworkChange(complete=True, puts=tuple(kept)))
-    assert node.networks.digest() == digest(kept)
+    assert node.networks.digest() == table_digest(kept)
     answers = await ask(netns, "10.0.1.2", 80, 60)
     assert answers.keys() == {"web.10", "web.11"}
     overlay = f"{node.config.run_dir}/netns/overlay-{NETWORK.id}"
@@ -263,7 +263,7 @@ async def test_leaving_and_closing_remove_all_network_state(make_lab: MakeLab) -
         where = f"--net=/run/netns/{node.netns}"
         assert "ing" not in sh("nsenter", where, "ip", "-br", "link")
         assert "lookup 2000" not in sh("nsenter", where, "ip", "rule")
-        assert node.networks.digest() == digest([])
+        assert node.networks.digest() == table_digest([])
         await node.networks.close()
         assert "shoal" not in sh("nsenter", where, "nft", "list", "ruleset")
         names = [line.split()[0] for line in sh("nsenter", where, "ip", "-br", "l").splitlines()]

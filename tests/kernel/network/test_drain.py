@@ -12,9 +12,9 @@ import pytest
 from common.model.task import NetworkAttachment, TaskState
 from common.protocol.endpoint_table import IngressBackend, NetworkChange
 from tests.support import build
-from worker.agent import drain
+from worker.agent import connection_draining
 from worker.agent.executor import EngineExecutor
-from worker.network.endpoint_table import Table
+from worker.network.endpoint_table import EndpointTable
 
 pytestmark = pytest.mark.root
 
@@ -77,20 +77,20 @@ def container() -> Iterator[Container]:
 )
 def test_a_task_is_idle_if_its_servers_have_no_clients(container, lines, is_idle) -> None:
     container.run(RESOLVER, *lines)
-    assert drain._looks_idle(Path(f"/proc/{container.pid}/net")) is is_idle
+    assert connection_draining._looks_idle(Path(f"/proc/{container.pid}/net")) is is_idle
 
 
 @pytest.mark.parametrize("lines", [[SERVER, CLIENT], [DUAL, CLIENT], [SERVER, CLIENT, OTHER6]])
 def test_a_task_without_resolver_is_not_idle_with_a_client(container, lines) -> None:
     container.run(*lines)
-    assert not drain._looks_idle(Path(f"/proc/{container.pid}/net"))
+    assert not connection_draining._looks_idle(Path(f"/proc/{container.pid}/net"))
 
 
 async def test_the_drain_ends_with_the_last_request(container, monkeypatch) -> None:
-    monkeypatch.setattr(drain, "DRAIN_S", 3600)
+    monkeypatch.setattr(connection_draining, "DRAIN_S", 3600)
     container.run(SERVER, CLIENT)
     async with asyncio.TaskGroup() as group:
-        draining = group.create_task(drain.drain(container.pid))
+        draining = group.create_task(connection_draining.drain_connections(container.pid))
         await asyncio.wait([draining], timeout=0.1)
         assert not draining.done()
         container.run("server.accept()[0].close()")
@@ -98,22 +98,22 @@ async def test_the_drain_ends_with_the_last_request(container, monkeypatch) -> N
 
 async def test_an_open_connection_does_not_keep_a_task_for_ever(container) -> None:
     container.run(SERVER, CLIENT)
-    await drain.drain(container.pid)
-    assert not drain._looks_idle(Path(f"/proc/{container.pid}/net"))
+    await connection_draining.drain_connections(container.pid)
+    assert not connection_draining._looks_idle(Path(f"/proc/{container.pid}/net"))
 
 
 @pytest.mark.parametrize("reached_by", ["virtual IP", "published port", "nothing"])
 async def test_a_balanced_task_gets_its_stop_signal_after_its_last_request(
     container, monkeypatch, reached_by
 ) -> None:
-    monkeypatch.setattr(drain, "DRAIN_S", 3600)
+    monkeypatch.setattr(connection_draining, "DRAIN_S", 3600)
     overlay = NetworkAttachment(network_id="a", network_name="a", addresses=("10.0.1.3/24",))
     overlays = (overlay,) * (reached_by == "virtual IP")
     task = build.task(desired=TaskState.SHUTDOWN, networks_attachments=overlays)
-    table, stopped = Table(), asyncio.Event()
+    table, stopped = EndpointTable(), asyncio.Event()
     backend = IngressBackend(task_id=task.id, service_id="s", node_id="n", address="10.192.0.2")
     table.apply(NetworkChange(puts=(backend,) * (reached_by == "published port")))
-    found = SimpleNamespace(id="c", task=task.id, pid=container.pid)
+    found = SimpleNamespace(id="c", task_id=task.id, pid=container.pid)
 
     async def stop(container_id, timeout_s):
         stopped.set()

@@ -15,7 +15,7 @@ from common.protocol.endpoint_table import Peer
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, POOL, Lab, Service, ask, spec
 from tests.kernel.network.sandboxes import DUAL
-from worker.network.netns import NamespaceHelper
+from worker.network.netns import NetnsThread
 
 pytestmark = pytest.mark.root
 ALL_FRAMES = 0x0003
@@ -27,7 +27,7 @@ class Listener:
 
     def __init__(self, lab: Lab) -> None:
         self._switch = os.open(f"/run/netns/{lab.prefix}-sw", os.O_RDONLY)
-        self._helper = NamespaceHelper(self._switch)
+        self._helper = NetnsThread(self._switch)
 
     async def __aenter__(self) -> "Listener":
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from common.protocol.endpoint_table import PublishedPort, Subnet
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, Service, enter, sh, six
-from worker.network.loadbalancer import socket_lb
+from worker.network.loadbalancer import ebpf_balancer
 
 pytestmark = pytest.mark.root
 
@@ -24,7 +24,7 @@ async def test_idle_connections_to_a_removed_task_are_reset(
 ) -> None:
     if not has_ebpf:
         (tmp_path / "mounts").touch()
-        monkeypatch.setattr(socket_lb, "_MOUNTS", tmp_path / "mounts")
+        monkeypatch.setattr(ebpf_balancer, "_MOUNTS", tmp_path / "mounts")
     lab = await make_lab(2)
     await lab.join()
     port = PublishedPort(protocol="tcp", published=8080, target=80)

@@ -88,8 +88,8 @@ async def test_containers_on_an_ipv6_bridge_reach_out_and_publish_ports(make_lab
             lab.broken = True  # the test causes a difference on purpose
             for change in (("--policy", "FORWARD", "DROP"), ("--flush", "FORWARD")):
                 sh("ip", "netns", "exec", node.netns, "ip6tables-nft", *change)
-            assert {found.part for found in await node.networks.audit()} == {"firewall"}
-            assert await node.networks.audit() == []
+            assert {found.part for found in await node.networks.repair_drift()} == {"firewall"}
+            assert await node.networks.repair_drift() == []
         assert await seen_from(client, "fd77::1", 8080) == {"fd77::100"}
         assert await seen_from(peer.netns, "fd77::100", 80) == {"fd77::1"}
         assert await ask(peer.netns, "fd00:9::2", 80) == {"web": 1}
@@ -209,8 +209,8 @@ async def test_published_ports_answer_at_the_nodes_ipv6_addresses(make_lab: Make
         assert (await ask(node.netns, "::1", 8080, 20)).keys() == {"web.10", "web.11"}
     lab.broken = True  # the test causes a difference on purpose
     sh("ip", "-n", first.netns, "-6", "route", "del", "default", "table", "20000")
-    assert [found.part for found in await first.networks.audit()] == ["mesh"]
-    assert await first.networks.audit() == []
+    assert [found.part for found in await first.networks.repair_drift()] == ["mesh"]
+    assert await first.networks.repair_drift() == []
     await lab.restart(first)
     await web.drop(web.replicas[1])
     assert await ask(client, "fd77::1", 8080, 10) == {"web.10": 10}
@@ -250,13 +250,13 @@ async def test_ipv6_routes_of_published_ports_stay_during_a_restart_and_a_repair
         lines = sh("ip", "-n", node.netns, "-6", "route").splitlines()
         return {line.split()[0] for line in lines if line.startswith("fd53:")}
 
-    before, meanwhile, follow = routes(), [], IngressIPv6.follow
+    before, meanwhile, follow = routes(), [], IngressIPv6.reconcile
     monkeypatch.setattr(
-        IngressIPv6, "follow", lambda *args: meanwhile.append(routes()) or follow(*args)
+        IngressIPv6, "reconcile", lambda *args: meanwhile.append(routes()) or follow(*args)
     )
     await lab.restart(node)
     lab.broken = node.networks._machine.damaged = True
-    assert await node.networks.audit() == []
+    assert await node.networks.repair_drift() == []
     assert before
     assert meanwhile == [before, before]
     await lab.put(peer)

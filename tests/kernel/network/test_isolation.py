@@ -1,6 +1,6 @@
 """Tests who reaches whom after changes.
 
-tests/integration/test_reachability.py has the table.
+tests/integration/network/test_reachability.py has the table.
 """
 
 import errno
@@ -11,7 +11,7 @@ import pytest
 from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, OTHER, Service, ask, sh, spec
-from tests.support.packets import PORT, Place, Probes, frame, vxlan
+from tests.support.lab.packets import PORT, Place, Probes, frame, vxlan
 from worker.network.model import Attachment, SandboxSpec
 from worker.network.netlink import nft
 from worker.network.netlink.connection import NetlinkError
@@ -34,18 +34,18 @@ def heard(sender: Place, target: Place, ip: str, witness: Place) -> bool:
 async def test_a_container_is_open_on_the_bridge_only_while_it_is_connected_to_it(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch, egress: bool
 ) -> None:
-    transaction = nft.transaction
+    transaction = nft.send_transaction
 
     def without_egress(channel, messages):
         if any(
-            nft.is_rule(one) and b"shoal-link" in one.body and b"out\0" in one.body
+            nft.is_add_rule(one) and b"shoal-link" in one.body and b"out\0" in one.body
             for one in messages
         ):
             raise NetlinkError(errno.EOPNOTSUPP)
         transaction(channel, messages)
 
     if not egress:
-        monkeypatch.setattr(nft, "transaction", without_egress)
+        monkeypatch.setattr(nft, "send_transaction", without_egress)
     lab = await make_lab(1)
     await lab.join()
     await lab.put(NETWORK)
@@ -59,9 +59,9 @@ async def test_a_container_is_open_on_the_bridge_only_while_it_is_connected_to_i
     known = f"ip neigh replace {box.node_address} lladdr {mac} dev eth0"
     sh("nsenter", f"--net={plain.netns}", *known.split())
     assert not heard(plain, task, box.node_address, machine)
-    await node.networks.reconnect("task", (*wanted.attachments, BRIDGE))
+    await node.networks.set_attachments("task", (*wanted.attachments, BRIDGE))
     assert heard(plain, task, box.node_address, machine)
-    await node.networks.reconnect("task", wanted.attachments)
+    await node.networks.set_attachments("task", wanted.attachments)
     assert not heard(plain, task, box.node_address, machine)
 
 

@@ -50,13 +50,13 @@ async def test_bridges_are_isolated_except_for_published_ports(make_lab: MakeLab
             lab.broken = True  # the test causes a difference on purpose
             for change in (("--policy", "FORWARD", "DROP"), ("--flush", "FORWARD")):
                 sh("ip", "netns", "exec", node.netns, "iptables-nft", *change)
-            assert {found.part for found in await node.networks.audit()} == {"firewall"}
-            assert await node.networks.audit() == []
+            assert {found.part for found in await node.networks.repair_drift()} == {"firewall"}
+            assert await node.networks.repair_drift() == []
         if firewall == "nft":
             chain = "passing { type filter hook forward priority 0; policy drop; }"
             mine = f"add table ip mine; add chain ip mine {chain}"
             sh("ip", "netns", "exec", node.netns, "nft", mine)
-            await node.networks.audit()
+            await node.networks.repair_drift()
             (warning,) = node.networks.warnings
             commands = warning.partition("packets: ")[2]
             sh("ip", "netns", "exec", node.netns, "sh", "-ec", commands)
@@ -103,13 +103,13 @@ async def test_changes_of_a_containers_networks_survive_a_killed_daemon(make_lab
     here = node.networks
     options = {ENDPOINT_SYSCTLS: "net.ipv4.conf.IFNAME.log_martians=1"}
     two = attachment_to(here, "two", priority=5, options=options)
-    web = await here.reconnect(web.id, (attachment_to(here, "one"), two))
+    web = await here.set_attachments(web.id, (attachment_to(here, "one"), two))
     read = ("cat", "/proc/sys/net/ipv4/conf/eth1/log_martians")
     assert sh("nsenter", f"--net={web.netns}", *read) == "1\n"
     wrong = replace(two, network_id="", network_name="bridge",
                     options={ENDPOINT_SYSCTLS: "net.ipv4.conf.IFNAME.nosuch=1"})  # fmt: skip
     with pytest.raises(Invalid, match="nosuch=1 is refused"):
-        await here.reconnect(web.id, (attachment_to(here, "one"), two, wrong))
+        await here.set_attachments(web.id, (attachment_to(here, "one"), two, wrong))
     await reaches(web.netns, [f"{address_on(peer, 'two')}:80"])
     assert await resolve(web.netns, "friend") == (0, [address_on(peer, "two")])
     assert await resolve(peer.netns, "web") == (0, [address_on(web, "two")])
@@ -120,7 +120,7 @@ async def test_changes_of_a_containers_networks_survive_a_killed_daemon(make_lab
     # as if the daemon was killed after it stored the new networks, and before it changed the kernel
     sandboxes = here._machine.sandboxes
     old = sandboxes.records[web.id]
-    left = here._planner.connected(
+    left = here._planner.plan_attachments(
         old, replace(old.spec, attachments=(attachment_to(here, "two"),))
     )
     sandboxes._journal.put("sandboxes", web.id, replace(left, changing=True))
@@ -144,8 +144,8 @@ async def test_changes_of_a_containers_networks_survive_a_killed_daemon(make_lab
     assert "br-gone" not in sh("ip", "-n", node.netns, "link")
     await reaches(node.netns, [f"{node.address}:8080"])
     assert await resolve(peer.netns, "web") == (0, [address_on(web, "two")])
-    assert (await here.reconnect(web.id, ())).interfaces == ()
-    assert await here.audit() == []
+    assert (await here.set_attachments(web.id, ())).interfaces == ()
+    assert await here.repair_drift() == []
 
 
 def has(driver: str) -> bool:
@@ -254,5 +254,5 @@ async def test_another_network_leaves_the_containers_own_default_route(make_lab:
     made = await box(lab, "web", "front")
     route = "nsenter", f"--net={made.netns}", "ip", "route"
     sh(*route, "replace", "default", "via", "172.20.0.99")
-    await networks.reconnect(made.id, (*made.attachments, attachment_to(networks, "back")))
+    await networks.set_attachments(made.id, (*made.attachments, attachment_to(networks, "back")))
     assert "default via 172.20.0.99" in sh(*route)

@@ -5,21 +5,21 @@ import os
 import pytest
 
 from worker.network.netlink import connection, rtnl
-from worker.network.netlink.connection import ROUTE, Channel
-from worker.network.netns import NamespaceHelper
+from worker.network.netlink.connection import ROUTE, NetlinkSocket
+from worker.network.netns import NetnsThread
 
 pytestmark = pytest.mark.root
 
 
 def test_netlink_message_numbers_start_again_at_their_limit() -> None:
-    helper = NamespaceHelper()
-    namespace, channel = helper.create(lambda: Channel.open(ROUTE))
+    helper = NetnsThread()
+    namespace, channel = helper.create(lambda: NetlinkSocket.open(ROUTE))
     try:
         channel._sequence = connection._SEQUENCE_MAX - 1
         # three messages in one batch, which may go beyond the limit
-        channel.send([rtnl.set_up(1)] * 3)
+        channel.send([rtnl.set_link_up(1)] * 3)
         assert channel._sequence == connection._SEQUENCE_MAX + 2
-        channel.send([rtnl.set_up(1)] * 2)
+        channel.send([rtnl.set_link_up(1)] * 2)
         assert channel._sequence == 2
     finally:
         channel.close()

@@ -9,7 +9,7 @@ from common.protocol.endpoint_table import OverlayEndpoint, ServiceEntry
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, mac_of, spec
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import Channel
+from worker.network.netlink.connection import NetlinkSocket
 
 pytestmark = pytest.mark.root
 
@@ -17,14 +17,16 @@ pytestmark = pytest.mark.root
 @pytest.fixture
 def requests(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the number of messages of each request."""
-    found, send = list[int](), Channel._exchange
+    found, send = list[int](), NetlinkSocket._exchange
 
-    def counted(channel: Channel, messages: Iterable[Message], transaction: bool = False) -> object:
+    def counted(
+        channel: NetlinkSocket, messages: Iterable[Message], transaction: bool = False
+    ) -> object:
         messages = list(messages)
         found.append(len(messages))
         return send(channel, messages, transaction)
 
-    monkeypatch.setattr(Channel, "_exchange", counted)
+    monkeypatch.setattr(NetlinkSocket, "_exchange", counted)
     return found
 
 

@@ -61,4 +61,4 @@ async def test_published_ports_answer_after_systemd_networkd_has_started(make_la
             if line.startswith(b"Forgetting foreign routing policy rule") and b" 77," in line:
                 break
         assert await ask(f"{lab.prefix}-client", entry.address, 8080) == {"web.10": 1}
-    assert await task.networks.audit() == []
+    assert await task.networks.repair_drift() == []

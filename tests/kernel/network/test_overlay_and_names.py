@@ -41,8 +41,8 @@ async def test_a_node_knows_whose_tasks_its_dns_has_listed(make_lab: MakeLab) ->
     await lab.put(NETWORK, web.entry)
     netns = (await web.add(node, "10.0.1.10")).sandbox.netns
     await resolve(netns, "web")
-    assert node.networks.listed() == ()
+    assert node.networks.dns_listed_services() == ()
     await resolve(netns, "tasks.web.blue")
-    assert node.networks.listed() == (web.entry.service_id,)
+    assert node.networks.dns_listed_services() == (web.entry.service_id,)
     await lab.restart(node)
-    assert node.networks.listed() is None
+    assert node.networks.dns_listed_services() is None

@@ -19,12 +19,12 @@ from common.protocol.endpoint_table import (
     Peer,
     PublishedPort,
     ServiceEntry,
-    key,
+    entry_key,
 )
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, POOL, Lab, Node, mac_of, sh, six, spec
 from tests.kernel.network.sandboxes import DUAL
-from worker.network.dns.names import Scope, lookup
+from worker.network.dns.name_resolution import NetworkScope, lookup
 from worker.network.model import HostPort
 
 pytestmark = pytest.mark.root
@@ -46,7 +46,7 @@ class Series:
     async def change(self, *puts: NetworkItem, removes: tuple[tuple[str, ...], ...] = ()) -> None:
         for at in removes:
             self.table.pop(at)
-        self.table |= {key(item): item for item in puts}
+        self.table |= {entry_key(item): item for item in puts}
         for node in self.lab.nodes:
             if node.number not in self.away:
                 await node.networks.apply(NetworkChange(puts=puts, removes=removes))
@@ -175,7 +175,7 @@ class Series:
             assert vips(netns) == self.vips()
         table = node.networks._table
         for service in SERVICES:
-            answer = lookup(table, [Scope(NETWORK.id, "")], f"tasks.{service}")
+            answer = lookup(table, [NetworkScope(NETWORK.id, "")], f"tasks.{service}")
             known = ("service", f"svc-{service}") in self.table
             active = self.active(f"svc-{service}")
             both = active | set(map(six, active))
@@ -228,10 +228,10 @@ async def test_the_kernels_match_the_endpoint_table_after_random_changes(
     for _ in range(STEPS):
         await series.step()
         for node in lab.nodes:
-            assert await node.networks.audit() == []
+            assert await node.networks.repair_drift() == []
     await series.come_back()
     for node in lab.nodes:
-        assert await node.networks.audit() == []
+        assert await node.networks.repair_drift() == []
         series.check(node)
         assert not node.networks.counts.differences
         assert not node.networks.counts.repairs

@@ -30,7 +30,7 @@ from tests.kernel.network.rig import (
 from tests.kernel.network.sandboxes import create_network
 from worker.network.loadbalancer import nft_maps
 from worker.network.netlink.codec import Message
-from worker.network.sandbox import rules, sandbox
+from worker.network.sandbox import nft_rules, sandbox
 
 pytestmark = pytest.mark.root
 
@@ -81,7 +81,7 @@ async def test_a_published_port_answers_while_its_table_is_loaded(make_lab: Make
     await one_task(lab)
     [node] = lab.nodes
     async with none_fails(f"{lab.prefix}-client", node.address, PORT):
-        await repeat(node, 600, node.networks._machine._nat.load)
+        await repeat(node, 600, node.networks._machine._nat.load_ruleset)
 
 
 async def test_a_published_port_answers_while_it_gains_and_loses_tasks(make_lab: MakeLab) -> None:
@@ -92,7 +92,7 @@ async def test_a_published_port_answers_while_it_gains_and_loses_tasks(make_lab:
 
     def change() -> None:
         for targets in (TARGETS, TARGETS[:1]):
-            table.publish((), {("tcp", PORT): {(address, target) for target in targets}})
+            table.publish_ports((), {("tcp", PORT): {(address, target) for target in targets}})
 
     async with none_fails(f"{lab.prefix}-client", node.address, PORT):
         await repeat(node, 5000, change)
@@ -108,8 +108,8 @@ async def test_a_virtual_ip_answers_while_the_tables_of_its_client_are_loaded(
     vips, table = node.networks._machine.vips, node.networks._table
     await repeat(node, 1, vips.sockets.close)  # as at the start of a daemon
     async with none_fails(client.netns, "10.0.1.2", TARGETS[0]):
-        await repeat(node, 1000, lambda: vips.reload("client", table))
-    await repeat(node, 1, vips.sockets.load)
+        await repeat(node, 1000, lambda: vips.reload_sandbox("client", table))
+    await repeat(node, 1, vips.sockets.load_programs)
 
 
 def nft(netns: str, command: str) -> str:
@@ -130,13 +130,15 @@ async def test_a_new_daemon_keeps_all_tables_chains_and_sets(
     lab = await make_lab(1)
     [node] = lab.nodes
     with monkeypatch.context() as old:
-        twice = nft_maps.redirecting_chains
+        twice = nft_maps.nat_chains
 
         def once(*arguments: Any) -> list[Message]:
             return twice(*arguments)[: 1 + len(arguments[-1])]
 
-        old.setattr(nft_maps, "redirecting_chains", once)
-        old.setattr(sandbox, "balancing", rules.balancing.__wrapped__)  # without its cache
+        old.setattr(nft_maps, "nat_chains", once)
+        old.setattr(
+            sandbox, "load_balancing_rules", nft_rules.load_balancing_rules.__wrapped__
+        )  # without its cache
         task = await one_task(lab)
         await create_network(lab, "own", "172.20.0.0/24")
     before = {netns: handles(netns) for netns in (node.netns, task.sandbox.netns)}
@@ -178,6 +180,6 @@ async def test_a_load_undoes_what_another_program_did_to_the_table(
 
     before = content()
     nft(node.netns, damage.replace(" T", f" {machine._names.table}"))
-    await repeat(node, 1, machine._nat.load)
+    await repeat(node, 1, machine._nat.load_ruleset)
     assert content() == before
     assert await ask(f"{lab.prefix}-client", node.address, PORT) == {"web.10": 1}

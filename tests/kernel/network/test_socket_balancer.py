@@ -12,7 +12,7 @@ from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import endpoint, flow_to, say
 from tests.kernel.network.rig import OTHER, Lab, Service, ask, run, sh, spec
 from tests.kernel.network.sandboxes import DUAL
-from worker.network.loadbalancer import socket_lb
+from worker.network.loadbalancer import ebpf_balancer
 from worker.network.netlink import conntrack
 
 pytestmark = pytest.mark.root
@@ -42,7 +42,7 @@ async def test_the_ebpf_program_connects_clients_directly_to_a_task(make_lab: Ma
     """
     lab = await make_lab(2)
     netns = (await two_backends(lab)).replicas[0].sandbox.netns
-    assert lab.nodes[0].networks.balances_sockets
+    assert lab.nodes[0].networks.uses_ebpf_balancer
     answers = await ask(netns, VIP, 80, 400)
     assert answers.keys() == {"web.10", "web.11"}
     # the limits are six standard deviations away from the mean
@@ -95,7 +95,7 @@ async def test_a_connection_to_a_lost_task_ends_while_others_begin(
     web = await two_backends(lab)
     flow = await flow_to(web.replicas[0].sandbox.netns, VIP, "tcp", "web.11")
     tracked = itertools.count(10)
-    monkeypatch.setattr(conntrack, "count", lambda _: next(tracked))
+    monkeypatch.setattr(conntrack, "count_flows", lambda _: next(tracked))
     sh("ip", "-n", f"{lab.prefix}-sw", "link", "set", "pm2", "down")
     await lab.remove(web.replicas[1].endpoint)
     assert await say(flow) == "!ConnectionResetError"
@@ -106,11 +106,11 @@ async def test_a_connection_to_a_lost_task_ends_while_others_begin(
 async def test_without_cgroup_v2_nftables_balances_alone(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(socket_lb, "_MOUNTS", Path("/dev/null"))
+    monkeypatch.setattr(ebpf_balancer, "_MOUNTS", Path("/dev/null"))
     lab = await make_lab(1)
     web = await two_backends(lab)
     netns = web.replicas[0].sandbox.netns
-    assert not lab.nodes[0].networks.balances_sockets
+    assert not lab.nodes[0].networks.uses_ebpf_balancer
     assert (await ask(netns, VIP, 80, 40)).keys() == {"web.10", "web.11"}
     assert translated(netns) == 40
     await web.activate(web.replicas[1], False)

@@ -6,13 +6,13 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from common.protocol.endpoint_table import NetworkChange, key
+from common.protocol.endpoint_table import NetworkChange, entry_key
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import endpoint, flow_to, say, service
 from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
-from worker.network.controller import flow_sweeper
+from worker.network.conntrack_cleanup import ConntrackSweep
+from worker.network.controller import conntrack_sweeper
 from worker.network.netlink import conntrack, nft
-from worker.network.stale_flows import Search
 
 pytestmark = pytest.mark.root
 
@@ -21,13 +21,13 @@ pytestmark = pytest.mark.root
 def searched(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Return a list that gets the sandbox of each search, or None for the machine."""
     found = []
-    forget = Search._forget
+    forget = ConntrackSweep._forget
 
     def noted(search):
         found.append(search.sandbox)
         forget(search)
 
-    monkeypatch.setattr(Search, "_forget", noted)
+    monkeypatch.setattr(ConntrackSweep, "_forget", noted)
     return found
 
 
@@ -68,10 +68,10 @@ async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
         go_on.wait(DEADLINE_S)
         return []
 
-    monkeypatch.setattr(conntrack, "forget_many", slow_search)
+    monkeypatch.setattr(conntrack, "delete_backend_flows", slow_search)
     searched.clear()
     for number, replica in enumerate(web.replicas, 20):
-        removes = (key(replica.endpoint), key(replica.backend))
+        removes = (entry_key(replica.endpoint), entry_key(replica.backend))
         puts = (endpoint(f"new{number}", f"10.0.1.{number}", "n1"),)
         await networks.apply(NetworkChange(puts=puts, removes=removes))
         assert await asyncio.to_thread(began.wait, DEADLINE_S)  # noqa: TID251
@@ -79,18 +79,18 @@ async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
         await networks.open_sandbox(spec(f"new{number}", f"10.0.1.{number}"))
     assert searched == [None]
     go_on.set()
-    await networks.forget_stale_flows()
+    await networks.flush_stale_flows()
     assert searched == [None, None]
 
 
 async def test_a_late_search_spares_the_next_owner_of_an_address(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flow_sweeper.FlowSweeper, "wake", lambda self: None)
+    monkeypatch.setattr(conntrack_sweeper.ConntrackSweeper, "wake", lambda self: None)
     lab = await make_lab(1)
     web = await service(lab)
     (node,), (task,) = lab.nodes, web.replicas
-    await node.networks.apply(NetworkChange(removes=(key(task.backend),)))
+    await node.networks.apply(NetworkChange(removes=(entry_key(task.backend),)))
     await node.networks.apply(NetworkChange(puts=(task.backend,)))
     flow = await asyncio.create_subprocess_exec(
         *enter(f"{lab.prefix}-client", "keep", node.address, "8080", "tcp"),
@@ -128,15 +128,15 @@ async def test_one_batch_removes_many_tasks_and_only_their_client_is_searched(
 async def test_an_address_that_changes_its_owner_in_one_batch_leaves_no_late_search(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flow_sweeper.FlowSweeper, "wake", lambda self: None)
+    monkeypatch.setattr(conntrack_sweeper.ConntrackSweeper, "wake", lambda self: None)
     lab = await make_lab(1)
     web = await service(lab, per_node=2)
     (node,), (client, task) = lab.nodes, web.replicas
     flow = await flow_to(client.sandbox.netns, task.endpoint.address, "tcp", "web.11")
     old = task.endpoint, task.backend
     heirs = tuple(replace(item, task_id="heir") for item in old)
-    await node.networks.apply(NetworkChange(puts=heirs, removes=tuple(map(key, old))))
-    assert not node.networks._machine.flows.is_due
+    await node.networks.apply(NetworkChange(puts=heirs, removes=tuple(map(entry_key, old))))
+    assert not node.networks._machine.flows.has_pending
     flow.kill()
     await flow.communicate()
 
@@ -149,7 +149,7 @@ async def test_a_removed_task_stays_refused_after_a_repair(make_lab: MakeLab) ->
     assert await ask(*where) == {"web.11": 1}
     await web.drop(task)
     node.networks._machine.damaged = True
-    await node.networks.audit()
+    await node.networks.repair_drift()
     assert await ask(*where) == {"!ConnectionRefusedError": 1}
     await web.add(node, task.endpoint.address)
     assert await ask(*where) == {"web.11": 1}

@@ -110,7 +110,7 @@ async def test_the_address_of_a_removed_sandbox_can_be_used_again(make_lab: Make
     (node,) = lab.nodes
     await node.networks.open_sandbox(SandboxSpec(id="other"))
     old = await node.networks.open_sandbox(SandboxSpec(id="old"))
-    await node.networks.share("old")
+    await node.networks.mark_sandbox_shared("old")
     await lab.serve(old, "guest")
     await node.networks.close_sandbox("old")
     await lab.restart(node)
@@ -245,14 +245,14 @@ async def test_a_removed_bridge_is_created_again(
     for box in boxes:
         await lab.serve(box, box.id)
     sh("ip", "-n", node.netns, "link", "del", "shoal0-lan")
-    assert {item.part for item in await node.networks.audit()} == {"links"}
+    assert {item.part for item in await node.networks.repair_drift()} == {"links"}
     for stopped in (False, True):
         if stopped:
             await node.networks.close()
             sh("ip", "-n", node.netns, "link", "del", "shoal0-lan")
             node.networks = lab.make_networks(node)
             await node.networks.open()
-        assert await node.networks.audit() == []
+        assert await node.networks.repair_drift() == []
         assert "shoal1" not in sh("ip", "-n", node.netns, "link")
         for box in boxes:
             assert await ask(node.netns, box.node_address, 80) == {box.id: 1}
@@ -292,7 +292,7 @@ async def test_the_other_end_of_the_parent_link_is_switched_on_again(make_lab: M
     await lab.serve(box, "box")
     lab.broken = True  # the test causes a difference on purpose
     sh("ip", "-n", node.netns, "link", "set", "shoal0-port", "down")
-    await node.networks.audit()
+    await node.networks.repair_drift()
     assert "LOWER_UP" in sh("ip", "-n", node.netns, "link", "show", "shoal0-trunk")
     assert await ask(node.netns, box.node_address, 80) == {"box": 1}
 
@@ -310,5 +310,5 @@ async def test_a_repair_keeps_filtering_on_for_a_newer_bridge_of_another_program
     sh(*sysctl, "-w", f"{name}=1")
     lab.broken = True  # the test causes a difference on purpose
     sh("ip", "-n", node.netns, "link", "set", "shoal0", "down")
-    await node.networks.audit()
+    await node.networks.repair_drift()
     assert sh(*sysctl, "-n", name).strip() == "1"

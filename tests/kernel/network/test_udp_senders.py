@@ -94,7 +94,7 @@ async def test_connections_to_the_same_port_of_another_machine_are_not_forgotten
     try:
         assert await say(process) == "far"
         await lab.put(web.entry)
-        assert socket.inet_aton(address) in await run(conntrack.backends, channel)
+        assert socket.inet_aton(address) in await run(conntrack.connected_backends, channel)
     finally:
         process.kill()
         await process.communicate()
@@ -112,7 +112,7 @@ async def test_udp_senders_reach_the_host_port_of_a_new_container(make_lab: Make
                 spec(name, "10.0.1.10", host_ports=(port,))
             )
             await lab.serve(box, name)
-            await lab.nodes[0].networks.forget_stale_flows()
+            await lab.nodes[0].networks.flush_stale_flows()
             assert await heard(flows) == {name}
             await lab.nodes[0].networks.close_sandbox(name)
-            await lab.nodes[0].networks.forget_stale_flows()
+            await lab.nodes[0].networks.flush_stale_flows()

@@ -13,8 +13,8 @@ import pytest
 
 from manager.raft.errors import StorageFailed
 from manager.raft.message import Entry, HardState
-from manager.raft.storage import FileDisk
-from tests.support.raft_files import entries, save, snapshot
+from manager.raft.storage import FileStorage
+from tests.support.raft.files import entries, save, snapshot
 
 pytestmark = pytest.mark.root
 SEGMENT = 64 << 10
@@ -45,7 +45,7 @@ def small_disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]
         subprocess.run(["umount", str(at)], check=True)
 
 
-async def fill(disk: FileDisk, written: list[Entry]) -> None:
+async def fill(disk: FileStorage, written: list[Entry]) -> None:
     """Write log entries until the disk is full. `written` gets all entries that were confirmed."""
     while True:
         first = len(written) + 1
@@ -57,7 +57,7 @@ async def fill(disk: FileDisk, written: list[Entry]) -> None:
 async def test_a_full_disk_loses_no_confirmed_raft_entry(small_disk: Path) -> None:
     directory = small_disk / "raft"
     written: list[Entry] = []
-    disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+    disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
     await disk.load()
     with pytest.raises(StorageFailed, match="No space left on device"):
         await fill(disk, written)
@@ -65,26 +65,26 @@ async def test_a_full_disk_loses_no_confirmed_raft_entry(small_disk: Path) -> No
     assert len(written) > 100
     # while the disk is full, each start reads the log, and then fails to write
     for _ in range(3):
-        disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+        disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
         stored = await disk.load()
         assert stored.entries == tuple(written)
         with pytest.raises(StorageFailed, match="No space left on device"):
             await fill(disk, written)
         await disk.close()
     (small_disk / "filler").unlink()
-    disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+    disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
     assert (await disk.load()).entries == tuple(written)
     more = entries(len(written) + 1, len(written) + 60, size=900)
     await disk.write(None, more)
     await disk.close()
-    disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+    disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
     assert (await disk.load()).entries == (*written, *more)
     await disk.close()
 
 
 async def test_a_snapshot_that_does_not_fit_leaves_the_raft_log_complete(small_disk: Path) -> None:
     directory = small_disk / "raft"
-    disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+    disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
     await disk.load()
     await disk.write(HardState(1, "m1", 0), entries(1, 9))
     before = sorted(path.name for path in directory.iterdir())
@@ -92,6 +92,6 @@ async def test_a_snapshot_that_does_not_fit_leaves_the_raft_log_complete(small_d
         await save(disk, snapshot(9, data=os.urandom(3 << 20)))
     await disk.close()
     assert sorted(path.name for path in directory.iterdir()) == before
-    disk = FileDisk(directory, "m1", segment_bytes=SEGMENT)
+    disk = FileStorage(directory, "m1", segment_bytes=SEGMENT)
     assert (await disk.load()).entries == tuple(entries(1, 9))
     await disk.close()

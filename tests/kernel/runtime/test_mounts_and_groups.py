@@ -15,7 +15,7 @@ from worker.runtime.cgroups import base, v1
 from worker.runtime.cgroups.devices import DENY_ALL, USUAL
 from worker.runtime.init import container_init, mounts
 from worker.runtime.init.launcher import Launcher
-from worker.volumes.populate import copy_up
+from worker.volumes.populate_from_image import copy_up
 
 pytestmark = pytest.mark.root
 GROUP = f"shoal-kernel-{os.getpid()}"
@@ -145,14 +145,14 @@ def test_a_link_as_volume_path_stays_in_the_image(tmp_path: Path) -> None:
 )
 def test_mount_options_of_all_file_systems_are_set(options: str, flag: int) -> None:
     attributes, rest = mount_options.split(options.split(","))
-    mount = mounts.filesystem("tmpfs", tuple((name, None) for name in rest), attributes)
+    mount = mounts.create_filesystem("tmpfs", tuple((name, None) for name in rest), attributes)
     assert os.fstatvfs(mount).f_flag & flag == flag
     os.close(mount)
 
 
 def spawn(hierarchy: cgroups.Hierarchy, path: str) -> tuple[int, int]:
     """Start a process that waits in the cgroup."""
-    into = hierarchy.clone_fd(path)
+    into = hierarchy.clone_into_cgroup_fd(path)
     pid = os.fork() if into < 0 else sc.clone3(0, into)[0]
     if pid == 0:
         try:
@@ -168,7 +168,7 @@ def spawn(hierarchy: cgroups.Hierarchy, path: str) -> tuple[int, int]:
 def hierarchies() -> list[cgroups.Hierarchy]:
     found: list[cgroups.Hierarchy] = [cgroups.detect()]
     if os.path.exists(f"{cgroups.ROOT}/unified/cgroup.controllers"):
-        found.append(cgroups.V2(f"{cgroups.ROOT}/unified"))
+        found.append(cgroups.CgroupV2(f"{cgroups.ROOT}/unified"))
     return found
 
 
@@ -192,24 +192,24 @@ def test_a_cgroup_can_be_joined_frozen_and_removed(hierarchy: cgroups.Hierarchy)
             os.waitpid(pid, 0)
         while not hierarchy.remove(path):
             os.sched_yield()
-        hierarchy.discard_empty(GROUP)
+        hierarchy.remove_unused_parent(GROUP)
     assert hierarchy.remove(path)
 
 
 @pytest.fixture
-def nested() -> Iterator[tuple[cgroups.V2, str, int]]:
+def nested() -> Iterator[tuple[cgroups.CgroupV2, str, int]]:
     """Create a cgroup like systemd does in a container, and return (hierarchy, path, pid).
 
     The container's first process is in a child cgroup, which can use a controller.
     """
-    hierarchy = next((h for h in hierarchies() if isinstance(h, cgroups.V2)), None)
+    hierarchy = next((h for h in hierarchies() if isinstance(h, cgroups.CgroupV2)), None)
     if hierarchy is None:
         pytest.skip("no cgroup version 2 is mounted")
     path = f"{GROUP}/nested"
     hierarchy.create(path, {})
     pid, into = spawn(hierarchy, path)
     os.close(into)
-    top, own = Path(hierarchy.bind_sources("", whole=True)[0][0]), Path()
+    top, own = Path(hierarchy.bind_mount_sources("", whole=True)[0][0]), Path()
     name = (top / "cgroup.controllers").read_text().split()[0]
     lent = name not in (top / "cgroup.subtree_control").read_text().split()
     try:
@@ -224,7 +224,7 @@ def nested() -> Iterator[tuple[cgroups.V2, str, int]]:
         os.waitpid(pid, 0)
         while not hierarchy.remove(path):
             os.sched_yield()
-        hierarchy.discard_empty(GROUP)
+        hierarchy.remove_unused_parent(GROUP)
         if lent:
             # another program may use the controller in the meantime
             with contextlib.suppress(OSError):
@@ -232,18 +232,18 @@ def nested() -> Iterator[tuple[cgroups.V2, str, int]]:
 
 
 def test_exec_works_in_a_container_that_manages_its_own_cgroups(
-    nested: tuple[cgroups.V2, str, int],
+    nested: tuple[cgroups.CgroupV2, str, int],
 ) -> None:
     hierarchy, path, container = nested
     assert hierarchy.pids(path) == [container]
     with pytest.raises(OSError, match="busy"):
         spawn(hierarchy, path)
-    process = oci_plan.process({"args": ["/bin/cat", "/proc/self/cgroup"]}, {})
+    process = oci_plan.plan_process({"args": ["/bin/cat", "/proc/self/cgroup"]}, {})
     null, pidfd = os.open("/dev/null", os.O_RDWR), os.pidfd_open(container)
     output, written = os.pipe2(os.O_CLOEXEC)
     report, reported = os.pipe2(os.O_CLOEXEC)
     stdio = container_init.Stdio(null, written, null)
-    pid, _ = Launcher(hierarchy).execute(process, pidfd, path, stdio, reported)
+    pid, _ = Launcher(hierarchy).exec_in_container(process, pidfd, path, stdio, reported)
     for fd in (written, reported):
         os.close(fd)
     assert os.read(report, 4096) == b""
@@ -254,7 +254,7 @@ def test_exec_works_in_a_container_that_manages_its_own_cgroups(
 
 
 def test_a_container_that_managed_its_own_cgroups_can_restart(
-    nested: tuple[cgroups.V2, str, int],
+    nested: tuple[cgroups.CgroupV2, str, int],
 ) -> None:
     """The kernel may not have removed the old cgroup yet."""
     hierarchy, path, _ = nested
@@ -268,16 +268,16 @@ def test_a_container_that_managed_its_own_cgroups_can_restart(
 
 def test_device_rules_can_be_set_in_a_cgroup_that_still_exists() -> None:
     """A container can restart although a process of its last run has not ended yet."""
-    mount = mounts.filesystem("cgroup2", (), 0)
-    hierarchy, path = cgroups.V2(f"/proc/self/fd/{mount}"), f"{GROUP}/again"
-    if not hierarchy.filters_devices:
+    mount = mounts.create_filesystem("cgroup2", (), 0)
+    hierarchy, path = cgroups.CgroupV2(f"/proc/self/fd/{mount}"), f"{GROUP}/again"
+    if not hierarchy.can_filter_devices:
         pytest.skip("this kernel takes no eBPF programs for devices")
     try:
         for _ in range(2):
             hierarchy.create(path, {"devices": [DENY_ALL, *USUAL]})
     finally:
         assert hierarchy.remove(path)
-        hierarchy.discard_empty(GROUP)
+        hierarchy.remove_unused_parent(GROUP)
         os.close(mount)
 
 
@@ -291,7 +291,7 @@ def test_memory_of_the_preparation_does_not_count_for_the_container() -> None:
     pid = os.fork()
     if pid == 0:
         try:
-            finish = hierarchy.begin_join(path)
+            finish = hierarchy.join_deferring_memory(path)
             os.write(ready[1], b"1")
             os.read(go[0], 1)
             finish()
@@ -314,7 +314,7 @@ def test_memory_of_the_preparation_does_not_count_for_the_container() -> None:
             os.close(fd)
         while not hierarchy.remove(path):
             os.sched_yield()
-        hierarchy.discard_empty(GROUP)
+        hierarchy.remove_unused_parent(GROUP)
 
 
 def create_as_released(hierarchy: cgroups.Hierarchy, path: str) -> None:
@@ -341,7 +341,7 @@ def test_containers_that_share_a_cgroup_are_limited_separately() -> None:
         (one, first), (_, second) = pids.items()
         for controller in ("freezer", "devices"):
             members = f"{cgroups.ROOT}/{controller}/{GROUP}/usual"
-            while set(base.processes(members)) != {first, second}:
+            while set(base.list_pids(members)) != {first, second}:
                 os.sched_yield()
         assert hierarchy.usage(one).pids == 1
         hierarchy.update(one, {"cpu": {"cpus": "0"}})
@@ -361,7 +361,7 @@ def test_containers_that_share_a_cgroup_are_limited_separately() -> None:
         for path in pids:
             while not hierarchy.remove(path):
                 os.sched_yield()
-        hierarchy.discard_empty(GROUP)
+        hierarchy.remove_unused_parent(GROUP)
     with pytest.raises(FileNotFoundError):
         hierarchy.freeze(one, True)
     assert not os.path.exists(freezer)
@@ -383,10 +383,10 @@ def test_the_cgroup_of_a_container_that_ends_frozen_is_removed(
     with monkeypatch.context() as patch:
         patch.setattr(v1, "rmdir", rmdir)
         # The order of the controllers differs between machines, so sort them.
-        patch.setattr(v1.V1, "_hierarchies", lambda _: sorted(os.listdir(cgroups.ROOT)))
+        patch.setattr(v1.CgroupV1, "_hierarchies", lambda _: sorted(os.listdir(cgroups.ROOT)))
         assert hierarchy.remove(path)
     assert not os.path.exists(f"{cgroups.ROOT}/freezer/{path}")
-    hierarchy.discard_empty(GROUP)
+    hierarchy.remove_unused_parent(GROUP)
 
 
 def test_a_new_volume_gets_the_images_hard_links_and_pipes(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from worker.engine.filesystem.changes import open_image
-from worker.engine.filesystem.rootfs import open_inside, true_path
+from worker.engine.filesystem.changes import open_image_root
+from worker.engine.filesystem.rootfs import open_in_root, path_in_container
 from worker.runtime import overlayfs
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
@@ -16,12 +16,12 @@ from worker.runtime.init import mounts
 pytestmark = pytest.mark.root
 HAS_LAYER_OPTIONS = overlayfs._is_since((6, 7), os.uname().release)
 WAYS = [
-    overlayfs.overlay,
+    overlayfs.create_overlay,
     pytest.param(
-        overlayfs.single_overlay,
+        overlayfs.create_overlay_by_layer,
         marks=pytest.mark.skipif(not HAS_LAYER_OPTIONS, reason="Linux before 6.7 cannot do this"),
     ),
-    overlayfs.joined_overlay,
+    overlayfs.create_legacy_overlay,
 ]
 
 
@@ -63,7 +63,7 @@ def test_many_layers_can_be_mounted_if_one_low_descriptor_is_free(tmp_path: Path
     held = [os.open("/", os.O_PATH) for _ in range(100)]
     os.close(held.pop(0))
     try:
-        held.append(overlayfs.joined_overlay(tuple(map(str, layers))))
+        held.append(overlayfs.create_legacy_overlay(tuple(map(str, layers))))
         assert len(os.listdir(f"/proc/self/fd/{held[-1]}")) == len(layers)
     finally:
         for fd in held:
@@ -74,9 +74,9 @@ def test_links_in_an_image_may_lead_up_from_its_root(tmp_path: Path) -> None:
     for name in ("upper", "lower/folder"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "upper/link").symlink_to("/../folder")
-    root = open_image((tmp_path / "upper", tmp_path / "lower"))
-    found = open_inside(root, "link", os.O_PATH)
-    assert true_path(found) == "/folder"
+    root = open_image_root((tmp_path / "upper", tmp_path / "lower"))
+    found = open_in_root(root, "link", os.O_PATH)
+    assert path_in_container(found) == "/folder"
     os.close(found)
     os.close(root)
 
@@ -120,7 +120,7 @@ def test_an_overlay_can_use_layers_that_are_not_mounted_in_a_directory(
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "lower/file").touch()
     where = os.readlink("/proc/thread-self/ns/mnt")
-    held = [mounts.clone(str(tmp_path / name)) for name in ("lower", "top")]
+    held = [mounts.clone_mount(str(tmp_path / name)) for name in ("lower", "top")]
     lower, top = (f"/proc/self/fd/{fd}" for fd in held)
     held.append(mount((lower,), f"{top}/upper", f"{top}/work"))
     found = Path(f"/proc/self/fd/{held[-1]}")
@@ -147,4 +147,4 @@ def test_changes_can_be_mounted_over_a_copy_of_their_layer(
     for path in (*layers, upper, work):
         os.mkdir(path)
     for layer in layers:
-        os.close(overlayfs.overlay((layer,), upper, work))
+        os.close(overlayfs.create_overlay((layer,), upper, work))

@@ -13,21 +13,21 @@ from common import to_process
 from common.asyncio_tasks import run_in_own_thread
 from common.clock import SystemClock
 from common.errors import Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.task import VolumeAttachment
 from common.model.volume import AccessMode, MountVolume
-from common.protocol.volumes import NodeVolume, NodeVolumes
+from common.protocol.cluster_volumes import NodeVolume, NodeVolumes
 from tests.support import build
-from tests.support.fake_plugin import FakePlugin, running
-from tests.support.fake_storage import FakeStorage
+from tests.support.fakes.fake_plugin import FakePlugin, running
+from tests.support.fakes.fake_storage import FakeStorage
 from worker.background_tasks import BackgroundTasks
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts as mount
 from worker.volumes import mount as mounting
-from worker.volumes import mount_refs, unmount_lost
+from worker.volumes import mount_refcounts, stale_mounts
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.volume_service import Volumes
+from worker.volumes.volume_service import VolumeService
 
 pytestmark = [
     pytest.mark.root,
@@ -74,9 +74,11 @@ async def plugin(tmp_path: Path) -> AsyncIterator[FakePlugin]:
 async def test_a_plugin_volume_that_does_not_answer_is_an_error(
     tmp_path: Path, silent: Path, plugin: FakePlugin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids, state, background = Ids(random.Random(1)), tmp_path / "state", BackgroundTasks()
+    ids, state, background = IdGenerator(random.Random(1)), tmp_path / "state", BackgroundTasks()
     plugged = DriverRegistry((tmp_path / "run",), ids, (state,), background)
-    volumes = Volumes(state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged)
+    volumes = VolumeService(
+        state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged
+    )
     await volumes.open()
     await volumes.create("db", driver="disks")
     plugin.mountpoint = str(silent)
@@ -84,12 +86,12 @@ async def test_a_plugin_volume_that_does_not_answer_is_an_error(
         patch.setattr(to_process, "DEADLINE_S", 1.0)
         async with asyncio.timeout(30):
             with pytest.raises(Unavailable, match="cannot be used: attach_directory took longer"):
-                await volumes.hold(["db"], "one")
+                await volumes.acquire(["db"], "one")
     assert plugin.ids("db") == []
     plugin.mountpoint = ""
-    await volumes.hold(["db"], "one")
+    await volumes.acquire(["db"], "one")
     assert mounting.is_mounted(volumes.path("db"))
-    await volumes.adopt({})
+    await volumes.restore_holders({})
     await volumes.release(["db"], "one")
     assert not mounting.is_mounted(volumes.path("db"))
     await background.close()
@@ -98,14 +100,14 @@ async def test_a_plugin_volume_that_does_not_answer_is_an_error(
 async def test_a_bind_volume_that_does_not_answer_is_an_error(
     tmp_path: Path, silent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mount_refs, "ANSWER_S", 0.5)
-    ids = Ids(random.Random(1))
-    volumes = Volumes(tmp_path / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [])
+    monkeypatch.setattr(mount_refcounts, "ANSWER_S", 0.5)
+    ids = IdGenerator(random.Random(1))
+    volumes = VolumeService(tmp_path / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [])
     await volumes.open()
     await volumes.create("far", opts={"type": "none", "o": "bind", "device": str(silent)})
     async with asyncio.timeout(30):
         with pytest.raises(Unavailable, match=f"{silent} has not answered for 0.5 s"):
-            await volumes.hold(["far"], "one")
+            await volumes.acquire(["far"], "one")
         await volumes.release(["far"], "one")
 
 
@@ -115,7 +117,7 @@ async def test_a_mount_that_does_not_answer_can_be_found_and_detached(
 ) -> None:
     async with asyncio.timeout(30):
         await run_in_own_thread(partial(look, silent))
-    assert mounting.holds_mounts(silent.parent) is (look is mounting.is_mounted)
+    assert mounting.contains_mounts(silent.parent) is (look is mounting.is_mounted)
 
 
 class Served(FakeStorage):
@@ -141,16 +143,16 @@ async def test_a_cluster_volume_is_mounted_again_after_its_plugin_has_ended(tmp_
     task = build.task(volumes=(VolumeAttachment(id="v1", source="data", target="/data"),))
     try:
         async with asyncio.timeout(60):
-            volumes.take(NodeVolumes(mounted=(volume,)))
-            await volumes.ready(task)
+            volumes.apply_assignments(NodeVolumes(mounted=(volume,)))
+            await volumes.wait_until_mounted(task)
             os.close(storage.servers.pop())
             with pytest.raises(OSError, match="not connected"):
                 published.stat()
-            await volumes.ready(task)
+            await volumes.wait_until_mounted(task)
         assert storage.calls.count("NodePublishVolume") == 2
-        assert unmount_lost.fuse_mounts(directory) == [str(published)]
+        assert stale_mounts.fuse_mounts(directory) == [str(published)]
         os.close(storage.servers.pop())
-        assert unmount_lost.detach_lost([str(published)]) == [str(published)]
+        assert stale_mounts.detach_stale_mounts([str(published)]) == [str(published)]
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
@@ -160,17 +162,19 @@ async def test_a_plugin_volume_is_mounted_again_after_its_server_has_ended(
     tmp_path: Path, plugin: FakePlugin
 ) -> None:
     """Another container may still use the old mount."""
-    ids, state, background = Ids(random.Random(1)), tmp_path / "state", BackgroundTasks()
+    ids, state, background = IdGenerator(random.Random(1)), tmp_path / "state", BackgroundTasks()
     plugged = DriverRegistry((tmp_path / "run",), ids, (state,), background)
-    volumes = Volumes(state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged)
+    volumes = VolumeService(
+        state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged
+    )
     await volumes.open()
     await volumes.create("db", driver="disks")
     served = tmp_path / "served"
     served.mkdir()
     server = mount_silent(served)
     plugin.mountpoint = str(plugin.data / "db")
-    await volumes.hold(["db"], "one")
-    tree = mount.clone(str(served))
+    await volumes.acquire(["db"], "one")
+    tree = mount.clone_mount(str(served))
     point = str(mounting.mount_point(volumes.path("db")))
     sc.unmount(point, sc.MNT_DETACH)
     sc.move_mount(tree, sc.AT_FDCWD, point)
@@ -179,11 +183,11 @@ async def test_a_plugin_volume_is_mounted_again_after_its_server_has_ended(
     with pytest.raises(OSError, match="not connected"):
         os.listdir(volumes.path("db"))
     (plugin.data / "db" / "file").touch()
-    await volumes.hold(["db"], "two")
+    await volumes.acquire(["db"], "two")
     assert os.listdir(volumes.path("db")) == ["file"]
     assert len(plugin.named("Mount")) == 2
     for holder in ("one", "two"):
-        await volumes.adopt({})
+        await volumes.restore_holders({})
         await volumes.release(["db"], holder)
     assert not mounting.is_mounted(volumes.path("db"))
     sc.unmount(str(served), sc.MNT_DETACH)
@@ -194,16 +198,18 @@ async def test_a_plugin_volume_is_mounted_outside_the_state_directory(
     tmp_path: Path, plugin: FakePlugin
 ) -> None:
     """Otherwise, deleting the state directory would delete the volume's files."""
-    ids, state, background = Ids(random.Random(1)), tmp_path / "state", BackgroundTasks()
+    ids, state, background = IdGenerator(random.Random(1)), tmp_path / "state", BackgroundTasks()
     plugged = DriverRegistry((tmp_path / "run",), ids, (state, tmp_path / "shoal"), background)
-    volumes = Volumes(state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged)
+    volumes = VolumeService(
+        state / "volumes", SystemClock(), ids, lambda *_: None, lambda _: [], plugged
+    )
     await volumes.open()
-    await volumes.adopt({})
+    await volumes.restore_holders({})
     await volumes.create("db", driver="disks")
     plugin.mountpoint = str(plugin.data / "db")
     (plugin.data / "db" / "file").touch()
-    async with volumes.held(["db"], "one"):
+    async with volumes.keep_mounted(["db"], "one"):
         assert os.listdir(volumes.path("db")) == ["file"]
-        assert not mounting.holds_mounts(state)
+        assert not mounting.contains_mounts(state)
     await background.close()
     assert os.listdir(tmp_path / "shoal-volume-mounts") == plugin.ids("db") == []

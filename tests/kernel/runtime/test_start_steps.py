@@ -14,7 +14,7 @@ from worker.runtime.init import container_init, mounts, process_setup
 from worker.runtime.oci import bundle
 
 pytestmark = pytest.mark.root
-PLAN = oci_plan.plan(bundle.convert(bundle.template(), "/bundle", "one", ""))
+PLAN = oci_plan.plan_container(bundle.convert_config(bundle.example_config(), "/bundle", "one", ""))
 
 
 def in_child(steps: Callable[[], object]) -> str:
@@ -27,7 +27,7 @@ def in_child(steps: Callable[[], object]) -> str:
         os.write(theirs, str(steps()).encode())
 
     if not (pid := os.fork()):
-        container_init.run(theirs, body)
+        container_init.run_child(theirs, body)
     os.close(theirs)
     os.waitpid(pid, 0)
     with open(ours) as file:
@@ -40,16 +40,18 @@ def test_a_mount_over_the_containers_cgroup_stays_in_the_container(
 ) -> None:
     def steps() -> list[str]:
         top = os.open(tmp_path, secure_join.DIRECTORY)
-        tree = mounts.filesystem("tmpfs", (), 0)
-        mounts.place(tree, top, "/cgroups")
-        sc.mount_propagation(tree, sc.MS_SHARED)  # as systemd does
+        tree = mounts.create_filesystem("tmpfs", (), 0)
+        mounts.attach_mount(tree, top, "/cgroups")
+        sc.set_propagation(tree, sc.MS_SHARED)  # as systemd does
         own = tmp_path / "cgroups/own"
         (own / "content").mkdir(parents=True)
         bind = {"source": str(own.parent), "options": ["rbind"]}
-        over = oci_plan.mount(bind | {"destination": f"/sys/fs/cgroup/{name}"})
+        over = oci_plan.plan_mount(bind | {"destination": f"/sys/fs/cgroup/{name}"})
         plan = PLAN._replace(mounts=(PLAN.mounts[-1], over))
-        opened = mounts.open_cgroups(plan, [(str(own), name)])
-        mounts.mount_all(plan, top, mounts.Sources(mounts.open_binds(plan), opened, {}), 0, -1)
+        opened = mounts.clone_cgroup_mounts(plan, [(str(own), name)])
+        mounts.mount_all(
+            plan, top, mounts.MountSources(mounts.clone_bind_mounts(plan), opened, {}), 0, -1
+        )
         return os.listdir(own)
 
     assert in_child(steps) == "['content']"
@@ -61,7 +63,7 @@ def test_the_null_device_keeps_its_owner_if_the_container_has_none(tmp_path: Pat
         for fd in range(3):
             os.dup2(os.open(tmp_path / "null", os.O_RDWR), fd)
         os.chroot(tmp_path)
-        process_setup.own_stdio(1000)
+        process_setup.chown_stdio(1000)
         return os.fstat(0).st_uid
 
     assert in_child(steps) == "0"
@@ -75,12 +77,14 @@ def test_a_working_directory_can_be_closed_to_root(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
 
     def steps() -> str:
-        left = capabilities.own() & ~capabilities.mask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
+        left = capabilities.permitted_mask() & ~capabilities.to_bitmask(
+            ["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"]
+        )
         sc.set_capabilities(left, left, 0)
-        child = container_init.Child(cgroups.detect())
+        child = container_init.ForkedChild(cgroups.detect())
         os.chroot(tmp_path)
         process = PLAN.process._replace(args=("/program",), tty=True)
-        child._prepare(process, user_lookup.Account(1000, 1000, (), "/"), "/own", b"", -1)
+        child._prepare(process, user_lookup.ResolvedUser(1000, 1000, (), "/"), "/own", b"", -1)
         return os.getcwd()
 
     assert in_child(steps) == "/own"
@@ -89,8 +93,8 @@ def test_a_working_directory_can_be_closed_to_root(tmp_path: Path) -> None:
 def test_a_process_that_has_dropped_its_capabilities_is_not_dumpable() -> None:
     def steps() -> int:
         process = PLAN.process._replace(tty=True)
-        child = container_init.Child(cgroups.detect())
-        child._prepare(process, user_lookup.Account(0, 0, (), "/"), "/", b"", -1)
+        child = container_init.ForkedChild(cgroups.detect())
+        child._prepare(process, user_lookup.ResolvedUser(0, 0, (), "/"), "/", b"", -1)
         return ctypes.CDLL(None).prctl(3, 0, 0, 0, 0)  # PR_GET_DUMPABLE
 
     assert in_child(steps) == "0"

@@ -41,7 +41,7 @@ def test_every_advised_command_exists_and_parses():
         '"run: shoal node update --availability asleep NODE"',
         '"run: shoal node ls all"',
         'command("volume", "sethome", name)',
-        'update_command(service, "--limit-memory", "much")',
+        'service_update_command(service, "--limit-memory", "much")',
     ],
 )
 def test_wrong_advice_is_found(code):

@@ -8,24 +8,24 @@ import pytest
 from click.testing import CliRunner
 
 from cli import main as entry
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError
 from cli.flags import types
 from cli.main import shoal
-from cli.output.command import for_each
+from cli.output.command_helpers import for_each_ref
 
 
 def test_env_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "env"
     file.write_bytes(b"\xff\xfe\xb0")
     with pytest.raises(click.BadParameter, match="is not text; write NAME=VALUE"):
-        types.environment((), (str(file),), {})
+        types.parse_environment((), (str(file),), {})
 
 
 def test_an_option_with_an_unclosed_quote_is_refused() -> None:
-    assert types.words("--args", "a 'b c'") == ["a", "b c"]
+    assert types.split_command("--args", "a 'b c'") == ["a", "b c"]
     with pytest.raises(click.BadParameter, match="no closing quotation"):
-        types.words("--args", "'a b")
+        types.split_command("--args", "'a b")
 
 
 @pytest.mark.parametrize("port", ["", "x", "0", "65536", "99999"])
@@ -60,7 +60,7 @@ def test_after_an_error_the_other_objects_are_still_processed(
         done.append(ref)
 
     with pytest.raises(CliError, match=r"^bad1 not found\nError: bad2 not found$"):
-        for_each(("a", "bad1", "b", "bad2", "a"), act)
+        for_each_ref(("a", "bad1", "b", "bad2", "a"), act)
     assert done == ["a", "b"]
     assert capsys.readouterr().out == "a\nb\n"
 
@@ -100,7 +100,7 @@ def test_permission_error_of_the_socket_says_what_to_do(monkeypatch: pytest.Monk
     def refuse(_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("cli.daemon.connection.UnixConnection.connect", refuse)
+    monkeypatch.setattr("cli.client.connection.UnixConnection.connect", refuse)
     client = Client("unix:///none/shoal.sock")
     for send in (lambda: client.get("/info"), client.dial):
         with pytest.raises(

@@ -14,10 +14,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from cli.client.client import Client
+from cli.client.connection import Connection, read_response
+from cli.client.errors import CliError, HttpError
 from cli.command_table import COMMANDS
-from cli.daemon.client import Client
-from cli.daemon.connection import Connection, receive
-from cli.daemon.errors import CliError, HttpError
 from cli.main import shoal
 from tests.unit.cli.fake_daemon import CHANGES, DIRECTORY, OBJECT
 
@@ -103,7 +103,7 @@ def check(tmp_path, monkeypatch):
                 return pair[0]
 
             def request(self, method, url, headers, body=None):
-                opened.append(response := receive(self.connect(method, url), method))
+                opened.append(response := read_response(self.connect(method, url), method))
                 return response
 
         monkeypatch.setattr(Client, "connection", lambda *_: Scripted(None))
@@ -115,8 +115,8 @@ def check(tmp_path, monkeypatch):
         assert result.exit_code or result.return_value, f"exit code 0 after {failed}"
         assert isinstance(result.exception, CliError | HttpError | SystemExit | None)
 
-    monkeypatch.setattr(Client, "check_shoal", lambda _: None)
-    monkeypatch.setattr("cli.commands.containers.container_run.pass_signals", lambda _: None)
+    monkeypatch.setattr(Client, "require_shoal_daemon", lambda _: None)
+    monkeypatch.setattr("cli.commands.containers.container_run.forward_signals", lambda _: None)
     return run
 
 

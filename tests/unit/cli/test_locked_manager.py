@@ -6,7 +6,7 @@ import socket
 import pytest
 from click.testing import CliRunner
 
-from cli.daemon.connection import UnixConnection
+from cli.client.connection import UnixConnection
 from cli.main import shoal
 from common.errors import Locked
 

@@ -69,7 +69,7 @@ def test_the_help_imports_neither_click_nor_a_command() -> None:
 def test_the_help_is_the_same_without_click(columns, monkeypatch, capfd) -> None:
     monkeypatch.setenv("COLUMNS", columns)
     monkeypatch.setattr(sys, "argv", ["shoal", "-h"])
-    is_printed = main_help.print_if_asked()
+    is_printed = main_help.print_if_requested()
     printed = capfd.readouterr().out
     shoal.main(["-h"], "shoal", standalone_mode=False)
     expected = (False, "") if columns == "79" else (True, capfd.readouterr().out)
@@ -85,7 +85,7 @@ SLOW = {
 @pytest.mark.parametrize(
     ("words", "others"),
     [
-        ("service ls", {"shutil", "cli.output.views.tasks", "cli.daemon.terminal"}),
+        ("service ls", {"shutil", "cli.output.views.tasks", "cli.client.terminal"}),
         ("ps", {"cli.flags.container_options"}),
         ("images", set()),
         ("network ls", set()),
@@ -100,7 +100,7 @@ def test_lists_import_no_slow_modules(words, others, tmp_path) -> None:
             loaded = modules_of("-H", f"unix://{tmp_path}/s", *words.split())
         finally:
             server.shutdown()
-    assert "cli.daemon.connection" in loaded
+    assert "cli.client.connection" in loaded
     assert not loaded & (SLOW | others)
 
 

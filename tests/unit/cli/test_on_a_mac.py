@@ -1,6 +1,6 @@
 """Runs the command as on a Mac.
 
-The tests with `Laptop` of tests/support/ssh_lab.py do so, too.
+The tests with `Laptop` of tests/support/lab/ssh_lab.py do so, too.
 """
 
 import os
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mac import as_mac, libraries
+from tests.support.fakes.mac import as_mac, libraries
 from tests.support.paths import ROOT
 from tests.unit.cli.sample_backup import FILE, KEY
 
@@ -59,7 +59,7 @@ def test_all_that_the_command_may_import_is_there(tmp_path: Path) -> None:
     sources = list(ROOT.glob("cli/**/*.py"))
     late = re.compile(r"^ +(?:import|from) ([\w.]+)(?:$| import | as )", re.MULTILINE)
     names = {name for path in sources for name in late.findall(path.read_text())}
-    assert "common.backup.backup_file" in names
+    assert "common.state_backups.backup_file" in names
     code = """
 import importlib, pkgutil, cli
 for name in [*sys.argv[1:], *(one.name for one in pkgutil.walk_packages(cli.__path__, "cli."))]:

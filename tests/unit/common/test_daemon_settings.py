@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from common.config import DaemonConfig, load
+from common.config import DaemonConfig, load_config
 from common.errors import Invalid
 from tests.support.paths import ROOT
 
@@ -13,9 +13,9 @@ from tests.support.paths import ROOT
 def test_the_command_line_has_priority_over_the_settings_file(tmp_path: Path) -> None:
     file = tmp_path / "shoald.toml"
     file.write_text('log_level = "debug"\nlisten_port = 2400\n')
-    settings = load(file, {"log_level": "error"})
+    settings = load_config(file, {"log_level": "error"})
     assert (settings.log_level, settings.listen_port) == ("error", 2400)
-    assert load(None) == DaemonConfig()
+    assert load_config(None) == DaemonConfig()
 
 
 def test_the_settings_page_lists_all_settings_and_defaults(tmp_path: Path) -> None:
@@ -24,7 +24,7 @@ def test_the_settings_page_lists_all_settings_and_defaults(tmp_path: Path) -> No
     assert {name for name, _ in rows} == set(DaemonConfig.__struct_fields__)
     file = tmp_path / "shoald.toml"
     file.write_text("".join(f"{name} = {value}\n" for name, value in rows))
-    assert load(file) == DaemonConfig()
+    assert load_config(file) == DaemonConfig()
 
 
 def test_relative_directories_are_made_absolute(
@@ -32,7 +32,7 @@ def test_relative_directories_are_made_absolute(
 ) -> None:
     """The daemon's child processes run in other directories."""
     monkeypatch.chdir(tmp_path)
-    settings = load(None, {"state_dir": Path("state"), "run_dir": Path("run")})
+    settings = load_config(None, {"state_dir": Path("state"), "run_dir": Path("run")})
     assert settings.state_dir == tmp_path / "state"
     assert settings.api_hosts == (f"unix://{tmp_path}/run/shoal.sock",)
 
@@ -49,7 +49,7 @@ def test_relative_directories_are_made_absolute(
 def test_a_settings_file_can_have_any_line_ends_and_tabs(tmp_path: Path, text: bytes) -> None:
     file = tmp_path / "shoald.toml"
     file.write_bytes(text)
-    assert load(file) == DaemonConfig(log_level="debug", listen_port=2400)
+    assert load_config(file) == DaemonConfig(log_level="debug", listen_port=2400)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_an_invalid_settings_file_is_refused(tmp_path: Path, text: bytes, says: 
     file = tmp_path / "shoald.toml"
     file.write_bytes(text)
     with pytest.raises(Invalid) as caught:
-        load(file)
+        load_config(file)
     assert str(file) in str(caught.value)
     assert says in str(caught.value)
     assert "\n" not in str(caught.value)

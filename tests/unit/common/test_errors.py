@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from aiohttp import ClientConnectorError
 
-from common.errors import Unavailable, describe
-from common.wire.rpc import unreachable
+from common.errors import Unavailable, describe_error
+from common.wire.rpc import unreachable_error
 
 KEY: Any = None  # the connection's key, which does not matter here
 
@@ -21,9 +21,9 @@ KEY: Any = None  # the connection's key, which does not matter here
     ],
 )
 def test_errors_without_a_text_are_described(error: Exception, expect: str) -> None:
-    assert describe(error) == expect
+    assert describe_error(error) == expect
 
 
 def test_a_broken_connection_is_reported_with_its_address() -> None:
-    error = unreachable("m1:2377", ConnectionResetError())
+    error = unreachable_error("m1:2377", ConnectionResetError())
     assert str(error) == "the connection to m1:2377 broke: ConnectionResetError"

@@ -3,16 +3,16 @@
 import pytest
 
 from common import generic_resources
-from common.config import DaemonConfig, ResourceAccess
+from common.config import DaemonConfig, GenericResourceConfig
 from common.errors import Invalid
 
 
 def test_counted_and_named_resources_are_parsed() -> None:
     found = generic_resources.parse(["ssd=3", "gpu=GPU-1", "gpu=GPU-2"])
-    assert generic_resources.counts(found) == {"ssd": 3, "gpu": 2}
-    assert generic_resources.names(found) == {"gpu": ("GPU-1", "GPU-2")}
+    assert generic_resources.counts_by_kind(found) == {"ssd": 3, "gpu": 2}
+    assert generic_resources.names_by_kind(found) == {"gpu": ("GPU-1", "GPU-2")}
     assert found[0] == {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}}
-    assert generic_resources.environment(found) == (
+    assert generic_resources.to_env_vars(found) == (
         "DOCKER_RESOURCE_SSD=3",
         "DOCKER_RESOURCE_GPU=GPU-1,GPU-2",
     )
@@ -38,10 +38,13 @@ def test_invalid_resources_of_a_node_are_refused(lines: list[str]) -> None:
 @pytest.mark.parametrize(
     "wanted",
     [
-        [generic_resources.named("gpu", "a")],
-        [generic_resources.counted("gpu", 0)],
-        [generic_resources.counted("", 1)],
-        [generic_resources.counted("gpu", 1), generic_resources.counted("gpu", 2)],
+        [generic_resources.named_resource("gpu", "a")],
+        [generic_resources.discrete_resource("gpu", 0)],
+        [generic_resources.discrete_resource("", 1)],
+        [
+            generic_resources.discrete_resource("gpu", 1),
+            generic_resources.discrete_resource("gpu", 2),
+        ],
         [{}],
         [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": "1"}}],
     ],
@@ -50,18 +53,18 @@ def test_invalid_reservations_of_a_service_are_refused(
     wanted: list[generic_resources.GenericResource],
 ) -> None:
     with pytest.raises(Invalid, match="generic resource"):
-        generic_resources.check(wanted)
+        generic_resources.check_reservations(wanted)
 
 
 @pytest.mark.parametrize(
     ("settings", "says"),
     [
         ({"node_generic_resources": ("gpu",)}, "is not like ssd=3"),
-        ({"resource_access": {"gpu": ResourceAccess()}}, "has no such kind"),
+        ({"resource_access": {"gpu": GenericResourceConfig()}}, "has no such kind"),
         (
             {
                 "node_generic_resources": ("gpu=a",),
-                "resource_access": {"gpu": ResourceAccess(devices=("x",))},
+                "resource_access": {"gpu": GenericResourceConfig(devices=("x",))},
             },
             "'x' is not an absolute path",
         ),

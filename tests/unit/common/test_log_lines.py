@@ -29,7 +29,7 @@ def lines() -> Iterator[io.StringIO]:
 
 
 def test_a_log_line_has_the_given_fields(lines: io.StringIO) -> None:
-    with log.fields(node="n1"):
+    with log.log_context(node="n1"):
         logging.getLogger("part").info("task failed", extra={"task": "t 1", "code": 3})
     logging.getLogger("part").debug("not asked for")
     _, _, rest = lines.getvalue().partition(" ")
@@ -47,7 +47,7 @@ def test_a_log_line_has_the_given_fields(lines: io.StringIO) -> None:
     ],
 )
 def test_values_cannot_forge_log_lines(value: str, written: str) -> None:
-    assert log.quoted(value) == written
+    assert log.quote_log_value(value) == written
 
 
 def test_data_that_is_not_http_is_logged_without_a_traceback(lines: io.StringIO) -> None:

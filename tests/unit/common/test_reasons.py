@@ -5,17 +5,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.daemon.errors import ApiError
-from cli.daemon.status_reasons import task_reason, update_reason
+from cli.client.errors import ApiError
+from cli.client.status_reasons import task_reason, update_reason
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
-from common.errors import Invalid, NoLeader, PortTaken, reason_of
+from common.errors import Invalid, NoLeader, PortTaken, error_reason_code
 from common.model.node import HAS_COPY, NodeDescription
 from common.model.service import UpdateStatus
 from common.model.task import TaskState, TaskStatus
 from common.reasons import Reason
-from manager.specs.lookup import outdated
+from manager.queries.lookup import version_conflict
 from tests.support import text_matches
-from worker.images.registry.repository import denied
+from worker.images.registry.repository import pull_denied_error
 
 
 def read(err: str, code: str = "") -> Reason:
@@ -41,7 +41,7 @@ def test_a_code_counts_whatever_the_text_says(reason, text):
         ("task: non-zero exit (1): address already in use", Reason.CRASHED),
         ('failed to start container a: exec: "b": permission denied', Reason.BAD_COMMAND),
         ("Bind for 0.0.0.0:80 failed: port is already allocated", Reason.PORT_TAKEN),
-        (str(denied("shop", "no")), Reason.REGISTRY_DENIED),
+        (str(pull_denied_error("shop", "no")), Reason.REGISTRY_DENIED),
         ("manifest for authentication:1 not found: manifest unknown", Reason.IMAGE_MISSING),
         ("bind /srv: Permission denied", Reason.OTHER),
     ],
@@ -66,7 +66,7 @@ def test_an_update_without_a_code_is_decoded(message, reason):
     assert update_reason({"UpdateStatus": {"Message": message}}) == reason
 
 
-@pytest.mark.parametrize("error", [NoLeader(), outdated("node m1", 7)])
+@pytest.mark.parametrize("error", [NoLeader(), version_conflict("node m1", 7)])
 def test_an_api_error_without_a_code_is_decoded(error):
     assert ApiError(error.http_status, str(error)).reason is error.reason
 
@@ -74,14 +74,14 @@ def test_an_api_error_without_a_code_is_decoded(error):
 def test_the_warnings_of_nodes_are_recognized():
     node = NodeDescription(warnings=(DISK_FULL, MANAGER_PAUSED, HAS_COPY))
     reasons = Reason.DISK_FULL, Reason.MANAGER_PAUSED, Reason.NODE_CLONED
-    assert [node.warnings_of(one) for one in reasons] == [[text] for text in node.warnings]
+    assert [node.warnings_with_reason(one) for one in reasons] == [[text] for text in node.warnings]
 
 
 def test_a_wrapped_error_keeps_its_code():
     error = Invalid("cannot start")
-    assert reason_of(error) is Reason.OTHER
+    assert error_reason_code(error) is Reason.OTHER
     error.__cause__ = PortTaken("80")
-    assert reason_of(error) is Reason.PORT_TAKEN
+    assert error_reason_code(error) is Reason.PORT_TAKEN
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ import re
 
 import pytest
 
-from common.releases import engine_version, is_older, numbers, release_of
+from common.releases import engine_version, is_older, parse_release, release_from_engine
 from common.version import VERSION
 
 
@@ -23,7 +23,7 @@ def test_releases_are_compared_by_their_numbers(release: str, than: str, older: 
 
 
 def test_a_text_without_numbers_is_the_oldest_release() -> None:
-    assert numbers("unknown") == (0, 0, 0)
+    assert parse_release("unknown") == (0, 0, 0)
 
 
 def test_the_engine_version_passes_the_checks_of_docker_clients() -> None:
@@ -40,5 +40,5 @@ def test_the_engine_version_passes_the_checks_of_docker_clients() -> None:
 
 @pytest.mark.parametrize("release", ["0.2.0", "1.10.3", VERSION])
 def test_the_release_can_be_read_from_the_engine_version(release: str) -> None:
-    assert release_of(engine_version(release)) == release
-    assert release_of(release) == release  # release 0.1.0 reports itself like this
+    assert release_from_engine(engine_version(release)) == release
+    assert release_from_engine(release) == release  # release 0.1.0 reports itself like this

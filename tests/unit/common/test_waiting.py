@@ -2,15 +2,15 @@ import asyncio
 
 import pytest
 
-from common.waiting import at_most, wait_set
+from common.waiting import at_most, wait_for_event
 
 
 async def test_a_wait_tells_whether_the_event_came_in_time():
     event = asyncio.Event()
-    assert not await wait_set(event, 0)
+    assert not await wait_for_event(event, 0)
     asyncio.get_running_loop().call_soon(event.set)
-    assert await wait_set(event, None)
-    assert await wait_set(event, 0)
+    assert await wait_for_event(event, None)
+    assert await wait_for_event(event, 0)
 
 
 async def test_a_timeout_ends_only_its_own_block():

@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 import pytest
 
-from tests.support.format_shapes import Example, Keywords, Settings, describe, differences
+from tests.support.formats.format_shapes import Example, Keywords, Settings, describe, differences
 
 
 class Color(enum.Enum):

@@ -1,6 +1,6 @@
 """Checks that this code can read everything that each release has stored.
 
-`tests/support/release_data.py` created the data.
+`tests/support/formats/release_data.py` created the data.
 """
 
 import shutil
@@ -15,13 +15,13 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from cli.backups.kit_file import read_kit
+from cli.backups.recovery_kit import read_kit
 from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity
-from common.disk import stored
+from common.disk import state_files
 from common.errors import Locked
 from common.model.access import Access, AccessRole, AccessRoot
 from common.model.alert import Alert
@@ -40,41 +40,41 @@ from common.model.volume import ClusterVolume, CopyState, VolumeHome, VolumeReco
 from common.protocol.dispatcher import WarningsChanged
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork, Peer
 from common.protocol.local_volumes import LocalVolume
-from manager.audit.pages import records_of
-from manager.backup.restore import make_log, read_backup
+from manager.audit.storage import read_records
 from manager.ca import certificates, join_tokens
 from manager.deployments import contents
-from manager.force_new_cluster import stored_state
-from manager.raft.keyring import KeyGuard, Keyring, guard_of
+from manager.force_new_cluster import load_stored_state
+from manager.raft.keyring import Keyring, KeyWrapper, key_wrapper_for
 from manager.raft.message import Member
-from manager.raft.storage import FileDisk
+from manager.raft.storage import FileStorage
 from manager.specs import extensions, revisions
+from manager.state_backups.restore import create_log_from_backup, read_backup
 from manager.store.store import View
 from manager.store.tables import KINDS
 from manager.volume_rules.records import get as volume_record
 from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
-from tests.support.fake_shim import Kept, fake_engine
-from tests.support.fake_storage import FakeStorage
-from tests.support.memory_proposer import START
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from tests.support.fakes.fake_storage import FakeStorage
+from tests.support.fakes.memory_proposer import START
 from tests.support.paths import DATA
 from worker.agent.task_db import TaskDatabase
 from worker.engine.engine import Engine
+from worker.engine.logs.container_logs import ContainerLogs
 from worker.engine.logs.forwarder import NAME as MARK
-from worker.engine.logs.forwarder import Forwarder
-from worker.engine.logs.logs import Logs
-from worker.engine.model.container import Container, State
-from worker.images.image_service import Images
+from worker.engine.logs.forwarder import LogForwarder
+from worker.engine.model.container import Container, ContainerState
+from worker.images.image_service import ImageService
 from worker.logdrivers.driver import Driver, Endpoint
 from worker.logdrivers.message import Message
-from worker.network.controller.dataplane import Membership
-from worker.network.local.config_only import Configs
-from worker.network.local.networks import LocalNetworks
+from worker.network.controller.dataplane import ClusterMembership
+from worker.network.local.config_only import ConfigOnlyNetworks
+from worker.network.local.network_store import LocalNetworkStore
 from worker.network.overlay.overlay import OverlayRecord
 from worker.network.sandbox.sandbox import SandboxRecord
-from worker.network.state_files import Journal
+from worker.network.state_files import RecordStore
 from worker.runtime import state_file
-from worker.volumes.cluster_volumes import forget
+from worker.volumes.cluster_volumes import unmount_all
 
 pytestmark = pytest.mark.real_time  # files are read in threads
 
@@ -113,15 +113,15 @@ def state(release: Path, tmp_path: Path) -> Iterator[Path]:
     yield directory
     after = files(directory)
     assert before - after == set()
-    assert [path for path in after if stored.DAMAGED in path] == []
+    assert [path for path in after if state_files.DAMAGED in path] == []
 
 
-async def stored_objects(state: Path, guard: KeyGuard | None = None) -> View:
+async def stored_objects(state: Path, guard: KeyWrapper | None = None) -> View:
     files = IdentityFiles(state)
     found = files.load(guard)
     assert found is not None
-    disk = FileDisk(files.raft_directory, found[0].raft_id, keyring=files.keyring)
-    return await stored_state(disk, SystemClock())
+    disk = FileStorage(files.raft_directory, found[0].raft_id, keyring=files.keyring)
+    return await load_stored_state(disk, SystemClock())
 
 
 async def test_the_store_of_a_manager_can_be_read(state: Path, has_route: bool) -> None:
@@ -148,8 +148,8 @@ async def test_services_and_their_earlier_specs_can_be_read(state: Path, has_rou
     proxy = {"shoal-proxy"} if has_route else set()
     assert services.keys() == {"web", "disk", "night", "shop_api", *proxy}
     web = services["web"]
-    assert extensions.read(web.spec).publish_at == ("192.168.0.0/16",)
-    assert extensions.read(services["night"].spec).schedule is not None
+    assert extensions.parse_labels(web.spec).publish_at == ("192.168.0.0/16",)
+    assert extensions.parse_labels(services["night"].spec).schedule is not None
     assert [
         (revision.number, spec.task_template.container_spec.env)
         for revision, spec in revisions.history(web)
@@ -166,7 +166,7 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
     homes = [(home.volume, home.service, home.node_id) for home in view.find(VolumeHome)]
     assert homes == ([] if view.find(VolumeRecord) else [("shop_rows", "shop_api", node.id)])
     record = volume_record(view, "shop_rows")
-    [copy] = record.having(CopyState.USED)
+    [copy] = record.copies_in_state(CopyState.USED)
     assert (record.home, copy.users, copy.is_missing) == (node.id, ("shop_api",), False)
 
     [account], [certificate] = view.find(AcmeAccount), view.find(Certificate)
@@ -179,7 +179,7 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
     [access], [root] = view.find(Access), view.find(AccessRoot)
     assert (access.name, access.role, access.stacks) == ("ci", AccessRole.DEPLOY, ("shop",))
     assert x509.load_pem_x509_certificate(root.certificate).subject
-    records = [one for page in view.find(AuditPage) for one in records_of(page)]
+    records = [one for page in view.find(AuditPage) for one in read_records(page)]
     assert ("create", "service", "shop_api") in {(it.action, it.kind, it.name) for it in records}
 
 
@@ -187,7 +187,7 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
 async def test_deployments_alerts_and_backup_settings_can_be_read(release, state):
     view = await stored_objects(state)
     [deployment], [alert], [plan] = (view.find(kind) for kind in (Deployment, Alert, BackupPlan))
-    assert [spec.name for spec in contents.for_rollback(view, deployment).services] == ["shop_api"]
+    assert [spec.name for spec in contents.rollback_spec(view, deployment).services] == ["shop_api"]
     assert (alert.name, alert.url) == ("chat", "http://127.0.0.1:9/hook")
     assert plan.kit == read_kit(release / "recovery.kit")
     assert view.get(BackupStatus, "shop_rows").size == len("an order")
@@ -211,7 +211,7 @@ async def test_certificates_and_join_tokens_can_be_read(state: Path) -> None:
     found = IdentityFiles(state).load()
     assert found is not None
     node, credentials = found
-    own = tls.inspect(credentials, timeless=True).identity
+    own = tls.verify_credentials(credentials, timeless=True).identity
     assert own == Identity(node.node_id, tls.MANAGER, node.cluster_id)
     [cluster] = (await stored_objects(state)).find(Cluster)
     authority = cluster.root_ca
@@ -224,14 +224,14 @@ async def test_certificates_and_join_tokens_can_be_read(state: Path) -> None:
     root = authority.certificate.encode()
     certificate = certificates.sign(root, authority.key.encode(), request, new, START)
     signed = Credentials(root=credentials.root, certificate=certificate, key=key)
-    assert tls.inspect(signed, timeless=True).identity == new
+    assert tls.verify_credentials(signed, timeless=True).identity == new
 
 
 async def test_a_locked_manager_can_be_unlocked(release: Path, tmp_path: Path) -> None:
     unpack(release / "locked.tar.xz", tmp_path)
     with pytest.raises(Locked):
         IdentityFiles(tmp_path).load()
-    guard = guard_of((release / "unlock-key").read_text().strip())
+    guard = key_wrapper_for((release / "unlock-key").read_text().strip())
     view = await stored_objects(tmp_path, guard)
     assert len(view.find(Node)) == 2
 
@@ -244,9 +244,11 @@ async def test_a_backup_can_be_restored(release: Path, state: Path, tmp_path: Pa
         backup = read_backup(file, "cluster.backup", key)
     assert f"release-{backup.summary.release}" == release.name
     member, keyring = Member("new", "m9", "192.0.2.9:2377"), Keyring(tmp_path / "keyring")
-    await make_log(backup, build.node("m9"), member, 1 << 20, tmp_path / "raft", keyring)
-    disk = FileDisk(tmp_path / "raft", member.id, keyring=keyring)
-    after, before = await stored_state(disk, SystemClock()), await stored_objects(state)
+    await create_log_from_backup(
+        backup, build.node("m9"), member, 1 << 20, tmp_path / "raft", keyring
+    )
+    disk = FileStorage(tmp_path / "raft", member.id, keyring=keyring)
+    after, before = await load_stored_state(disk, SystemClock()), await stored_objects(state)
     for kind in (Service, Secret, Config, Network, ClusterVolume):
         specs = [{one.id: one.spec for one in view.find(kind)} for view in (before, after)]
         assert specs[0] == specs[1] != {}
@@ -266,7 +268,7 @@ def test_the_identity_of_a_worker_can_be_read(release: Path, tmp_path: Path) -> 
 
 
 async def test_images_and_the_build_cache_can_be_read(state: Path, has_route: bool) -> None:
-    images = Images(DaemonConfig(state_dir=state))
+    images = ImageService(DaemonConfig(state_dir=state))
     await images.open()
     try:
         proxy = {("node.invalid/haproxy:1",)} if has_route else set()
@@ -322,9 +324,9 @@ async def test_volumes_can_be_read(engine: Engine, has_route: bool) -> None:
 
 async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engine) -> None:
     told = engine.find("told")
-    ended = Container(told.record, State(status="exited"))
+    ended = Container(told.record, ContainerState(status="exited"))
     directory = state / "containers" / told.id
-    logs = Logs(directory=lambda _: directory, clock=SystemClock(), follow=AsyncMock())
+    logs = ContainerLogs(directory=lambda _: directory, clock=SystemClock(), follow=AsyncMock())
     sent: list[bytes] = []
 
     def encode(message: Message) -> tuple[bytes, ...]:
@@ -332,28 +334,28 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
         return ()
 
     driver = Driver(Endpoint("tcp"), encode)
-    await Forwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
+    await LogForwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
     assert sent == []
     (directory / MARK).rename(directory / "other")
-    await Forwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
+    await LogForwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
     assert sent == [b"hello"]
 
 
 def test_sandboxes_and_local_networks_can_be_read(state: Path) -> None:
-    journal = Journal(state / "network")
-    sandboxes = journal.load("sandboxes", SandboxRecord)
+    journal = RecordStore(state / "network")
+    sandboxes = journal.load_all("sandboxes", SandboxRecord)
     addresses = {one.spec.name: one.legs[0].address for one in sandboxes.values()}
     assert (addresses["keep"], addresses["far"]) == ("172.17.0.2/16", "10.0.0.7/24")
-    local = LocalNetworks(journal).load(sandboxes.values())
+    local = LocalNetworkStore(journal).load(sandboxes.values())
     assert [(network.name, network.labels) for network in local] == [("front", {"tier": "front"})]
-    configs = Configs(journal)
+    configs = ConfigOnlyNetworks(journal)
     configs.load()
     assert [config.spec.name for config in configs.all()] == ["settings"]
 
 
 def test_overlay_networks_on_a_node_can_be_read(state: Path, has_route: bool) -> None:
-    journal = Journal(state / "network")
-    member = journal.get("state", "member", Membership)
+    journal = RecordStore(state / "network")
+    member = journal.get("state", "member", ClusterMembership)
     assert member is not None
     assert (member.index, member.address) == (1, "192.168.231.1")
     table = journal.get("state", "table", NetworkChange)
@@ -361,7 +363,7 @@ def test_overlay_networks_on_a_node_can_be_read(state: Path, has_route: bool) ->
     networks = {item.id: item.name for item in table.puts if isinstance(item, OverlayNetwork)}
     routes = {"shoal-routes"} if has_route else set()
     assert set(networks.values()) == {"back", "shop_default", *routes}
-    assert journal.load("overlays", OverlayRecord).keys() == networks.keys()
+    assert journal.load_all("overlays", OverlayRecord).keys() == networks.keys()
 
 
 async def test_the_task_database_of_an_agent_can_be_read(state: Path, has_route: bool) -> None:
@@ -377,7 +379,7 @@ async def test_the_task_database_of_an_agent_can_be_read(state: Path, has_route:
 
 async def test_cluster_volumes_can_be_unpublished_and_unstaged(state: Path, tmp_path: Path) -> None:
     storage = FakeStorage()
-    await forget(shutil.copytree(state / "csi", tmp_path / "csi"), storage)
+    await unmount_all(shutil.copytree(state / "csi", tmp_path / "csi"), storage)
     assert storage.calls == ["NodeUnpublishVolume", "NodeUnstageVolume"]
     [volume] = (await stored_objects(state)).find(ClusterVolume)
     assert storage.requests["NodeUnpublishVolume"]["volume_id"] == volume.info.volume_id

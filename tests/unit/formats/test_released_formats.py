@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from lab.release import COMMITS
-from tests.support.format_list import FORMATS, RELEASES
-from tests.support.format_shapes import differences
+from tests.support.formats.format_list import FORMATS, RELEASES
+from tests.support.formats.format_shapes import differences
 
 ADVICE = """
 Users have data of that release, and run it beside this code during an upgrade.

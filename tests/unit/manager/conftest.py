@@ -14,7 +14,10 @@ def _codes_agree_with_texts(monkeypatch: pytest.MonkeyPatch) -> None:
         decoded = legacy_messages.task_reason("", cause.text)
         is_own_neighbor = (decoded, cause.reason) == (Reason.NO_NEIGHBOR, Reason.NO_ROOM)
         if cause and cause.reason is not Reason.OTHER and not is_own_neighbor:
-            assert Cause(decoded, cause.text, legacy_messages.task_subject(cause.text)) == cause
+            assert (
+                Cause(decoded, cause.text, legacy_messages.task_blocking_resource(cause.text))
+                == cause
+            )
         return with_cause(status, cause)
 
     monkeypatch.setattr(TaskStatus, "with_cause", checked)

@@ -14,14 +14,14 @@ from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, WORKER, Credentials, Identity
 from common.errors import Forbidden
-from common.protocol.dispatcher import Revoked
+from common.protocol.dispatcher import RevokedNodes
 from common.wire import rpc
 from common.wire.message_stream import Stream
 from manager.ca import certificates
-from manager.ca.authority import removed
-from node.membership.serving.callers import Guard
-from node.membership.serving.cluster_listener import Listener
-from node.membership.serving.layer_route import LayerRoute
+from manager.ca.authority import node_removed_error
+from node.membership.peer_api.authorization import CallerAuthorizer
+from node.membership.peer_api.cluster_listener import ClusterListener
+from node.membership.peer_api.layer_transfer import LayerDownloadHandler
 
 CLUSTER = "c" * 25
 NOW = dt.datetime.now(dt.UTC)
@@ -44,12 +44,12 @@ class Managers:
     def __init__(self) -> None:
         self.served: list[str] = []
         self.authority = SimpleNamespace(
-            check=self._check,
-            check_manager=self._check_manager,
+            check_not_removed=self._check,
+            check_is_manager=self._check_manager,
             check_not_demoted=self._check_manager,
-            is_join_token="right".__eq__,
+            is_valid_join_token="right".__eq__,
             renew=self._renew,
-            confirm=self._confirm,
+            record_certificate_use=self._confirm,
         )
 
     async def wait_leader(self, timeout_s: float) -> None:
@@ -68,7 +68,7 @@ class Managers:
 
     def _check(self, identity: Identity) -> None:
         if identity.node_id == "removed":
-            raise removed(identity.node_id)
+            raise node_removed_error(identity.node_id)
 
     async def serve_agent(self, node_id: str, stream: Stream) -> None:
         self.served.append(node_id)
@@ -88,9 +88,11 @@ def _api() -> web.Application:
     return app
 
 
-def make_listener(role: str, client: rpc.Client, manager: Any = None) -> Listener:
-    services = Mock(root=lambda: ROOT[0], api=_api, layers=LayerRoute(Mock()))
-    return Listener(role, Guard(CLUSTER, Revoked, lambda: manager), client, services)
+def make_listener(role: str, client: rpc.Client, manager: Any = None) -> ClusterListener:
+    services = Mock(root=lambda: ROOT[0], api=_api, layers=LayerDownloadHandler(Mock()))
+    return ClusterListener(
+        role, CallerAuthorizer(CLUSTER, RevokedNodes, lambda: manager), client, services
+    )
 
 
 @contextlib.asynccontextmanager

@@ -55,7 +55,7 @@ def test_the_state_of_an_earlier_release_is_closed_but_not_the_socket(
 
 def start(config: DaemonConfig) -> None:
     make_directories(config)
-    daemon_directories.pair_directories(config, patience_s=0)
+    daemon_directories.pair_state_and_run_dirs(config, patience_s=0)
 
 
 @pytest.mark.parametrize("name", ["state_dir", "run_dir"])

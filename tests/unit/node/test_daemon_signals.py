@@ -24,9 +24,9 @@ class FakeDaemon:
         self.kept_sockets = ["a socket"]
 
     async def check_settings(self, new: DaemonConfig) -> None: ...
-    def keep_sockets(self) -> None: ...
-    def end_containers(self, *, uninstall: bool) -> None: ...
-    def drop_kept_sockets(self) -> None:
+    def retain_sockets(self) -> None: ...
+    def stop_containers_on_exit(self, *, uninstall: bool) -> None: ...
+    def close_retained_sockets(self) -> None:
         self.kept_sockets = []
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -56,5 +56,5 @@ async def test_a_daemon_that_should_stop_does_not_reload_its_settings(
     """Only with sockets for its successor, the daemon starts again."""
     monkeypatch.setattr(FakeDaemon, "signals", signals)
     monkeypatch.setattr(node.daemon, "Daemon", FakeDaemon)
-    monkeypatch.setattr(shoald, "freeze", lambda: None)
+    monkeypatch.setattr(shoald, "freeze_gc", lambda: None)
     assert await shoald._serve(DaemonConfig(), DaemonConfig) == sockets

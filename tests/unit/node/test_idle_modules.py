@@ -11,7 +11,7 @@ NOT_LOADED = {
     "cryptography",
     "importlib.metadata",
     "manager",
-    "node.membership.member",
+    "node.membership.cluster_membership",
     "worker.agent",
     "worker.dockerfile",
     "worker.logdrivers.driver",

@@ -12,9 +12,9 @@ import pytest
 from common.config import DaemonConfig
 from common.errors import Invalid
 from node.daemon import Daemon
-from node.daemon_directories import only_daemon
+from node.daemon_directories import daemon_lock
 from node.host.address import Interface
-from node.settings_check import check
+from node.settings_check import check_new_settings
 from tests.support.certificates import Authority
 from tests.unit.node.tls_settings import settings
 
@@ -34,7 +34,7 @@ def run(
         msgspec.to_builtins(DaemonConfig(**directories | values), enc_hook=str)
         for values in (old, new)
     )
-    check(after, before, [], listener, access)
+    check_new_settings(after, before, [], listener, access)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_socket_of_the_running_daemon_can_have_another_path(tmp_path: Path) ->
 def test_the_state_directory_of_the_running_daemon_can_have_another_path(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "state").symlink_to("disk")
-    with only_daemon(tmp_path / "state"):
+    with daemon_lock(tmp_path / "state"):
         run(tmp_path, {"state_dir": tmp_path / "disk"}, {})
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-from common.compose import env_files, variables
+from common.compose import env_files, interpolation
 from tests.support.paths import COMPOSE
 from tests.support.seeds import for_seeds
 
@@ -54,7 +54,7 @@ def test_variables_are_filled_in_alike(tmp_path: Path) -> None:
         texts = {f"V{n}": some_text(rng, ("'", '"', "\n")) for n in range(200)}
         theirs = by_compose(tmp_path, {"environment": texts})
         for name, text in texts.items():
-            assert variables.substitute(text, OUTSIDE) == theirs[name], repr(text)
+            assert interpolation.substitute(text, OUTSIDE) == theirs[name], repr(text)
 
     for_seeds(check, 2)
 

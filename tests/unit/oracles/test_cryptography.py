@@ -46,6 +46,6 @@ def test_keys_are_derived_by_hkdf() -> None:
         secret, salt = (rng.randbytes(rng.choice((1, 16, 32, 65))) for _ in range(2))
         purpose = "é" * rng.randrange(50)
         theirs = HKDF(hashes.SHA256(), 32, salt, purpose.encode()).derive(secret)
-        assert encryption.derive(secret, salt, purpose) == theirs
+        assert encryption.derive_key(secret, salt, purpose) == theirs
 
     for_seeds(check, 20)

@@ -24,7 +24,7 @@ def check_answer(seed: int) -> None:
     asked = dns.message.make_query(name, kind, id=rng.randrange(1 << 16))
     if size:
         asked.use_edns(payload=size, pad=rng.choice((0, 128)))
-    query = message.parse(asked.to_wire())
+    query = message.parse_query(asked.to_wire())
     assert (query.name, query.kind) == (name.to_text(omit_final_dot=True).lower(), kind)
 
     count = rng.choice((0, 1, 2, 20, 200))
@@ -34,10 +34,10 @@ def check_answer(seed: int) -> None:
         assert records == [name.to_wire() for name in names]
     else:
         records = [rng.randbytes(4 if kind == message.A else 16) for _ in range(count)]
-    data = message.answer(query, records, 7, stream)
+    data = message.build_response(query, records, 7, stream)
     got = dns.message.from_wire(data, one_rr_per_rrset=True)
     assert asked.is_response(got)
-    assert message.is_answer(data, asked.to_wire())
+    assert message.is_response_to(data, asked.to_wire())
     assert got.question[0].name.labels == name.labels  # some resolvers check the letter case
     assert got.edns == asked.edns
     assert stream or len(data) <= max(size, 512)
@@ -46,7 +46,7 @@ def check_answer(seed: int) -> None:
     assert bool(got.flags & dns.flags.TC) == (len(got.answer) < count)
 
     code = rng.choice((message.NXDOMAIN, message.SERVFAIL, *[message.BADVERS] * bool(size)))
-    refusal = dns.message.from_wire(message.refuse(query, code))
+    refusal = dns.message.from_wire(message.build_error_response(query, code))
     assert (asked.is_response(refusal), refusal.rcode()) == (True, code)
 
 
@@ -58,7 +58,7 @@ def check_reverse(seed: int) -> None:
     rng = random.Random(seed)
     address = rng.choice((IPv4Address(rng.randbytes(4)), IPv6Address(rng.randbytes(16))))
     name = dns.reversename.from_address(str(address)).to_text(omit_final_dot=True)
-    assert message.reverse_address(name) == str(address)
+    assert message.parse_reverse_name(name) == str(address)
 
 
 def test_reverse_names_give_their_addresses() -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from common.config import load
-from common.host.platforms import GLIBC, PYTHONS
+from common.config import load_config
+from common.host.supported_platforms import GLIBC, PYTHONS
 from package.build_deb import PROJECT, BuildError, merge
 
 
@@ -53,7 +53,7 @@ def test_examples_in_the_sample_settings_are_valid(tmp_path: Path) -> None:
     sample = (PROJECT / "package/shoald.toml").read_text()
     examples = tmp_path / "shoald.toml"
     examples.write_text(re.sub(r"^#(?! )", "", sample, flags=re.MULTILINE))
-    assert load(examples).log_opts == {"max-size": "10m", "max-file": "3"}
+    assert load_config(examples).log_opts == {"max-size": "10m", "max-file": "3"}
 
 
 def test_dependencies_for_several_pythons_are_merged(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from tests.support.virtual_time import Deadlock, VirtualTimeLoop
+from tests.support.simulation.virtual_time import Deadlock, VirtualTimeLoop
 
 
 async def test_an_hour_of_sleep_passes_at_once() -> None:

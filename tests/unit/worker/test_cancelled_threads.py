@@ -7,38 +7,38 @@ from pathlib import Path
 import pytest
 
 from common.model.container import ContainerCreate
-from tests.support.fake_shim import Kept, fake_engine
+from tests.support.fakes.fake_shim import Kept, fake_engine
 from tests.support.slow_thread import cancel_during
 from worker.engine.engine import Engine
-from worker.images.registry.layer_server import Offers
+from worker.images.registry.peer_layer_server import PeerLayerServer
 from worker.images.store import layer_store
-from worker.images.store.content_store import Store, digest_of
+from worker.images.store.content_store import ContentStore, file_digest
 from worker.images.store.ingest import ImageIngest
-from worker.images.store.layer_store import Layers
+from worker.images.store.layer_store import LayerStore
 from worker.images.store.singleflight import SingleFlight
-from worker.images.tar.unpack import Unpacked
-from worker.volumes import mount, options
-from worker.volumes.mount_refs import Mounted, MountRefs
+from worker.images.tar.unpack import UnpackResult
+from worker.volumes import local_driver_options, mount
+from worker.volumes.mount_refcounts import LocalMount, MountRefs
 
 pytestmark = pytest.mark.real_time
 DIFF_ID = "sha256:" + "a" * 64
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    store = Store(tmp_path / "images")
+def store(tmp_path: Path) -> ContentStore:
+    store = ContentStore(tmp_path / "images")
     store.open()
     return store
 
 
 @pytest.fixture
-def layers(store: Store, monkeypatch: pytest.MonkeyPatch) -> Layers:
-    def unpack(blob: Path, files: Path, limit: int) -> Unpacked:  # the real one needs root
+def layers(store: ContentStore, monkeypatch: pytest.MonkeyPatch) -> LayerStore:
+    def unpack(blob: Path, files: Path, limit: int) -> UnpackResult:  # the real one needs root
         (files / "app").write_text("code")
-        return Unpacked(DIFF_ID, 4)
+        return UnpackResult(DIFF_ID, 4)
 
     monkeypatch.setattr(layer_store, "unpack", unpack)
-    return Layers(store)
+    return LayerStore(store)
 
 
 @pytest.fixture
@@ -49,35 +49,43 @@ async def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     await engine.close()
 
 
-async def test_a_pulled_layer_enters_the_store_with_its_files(store: Store, layers: Layers) -> None:
-    await cancel_during(layers.unpack(store.blob(store.put_blob(b"tar"))), store, "adopt_layer")
-    assert (store.layer(DIFF_ID) / "fs/app").read_text() == "code"
+async def test_a_pulled_layer_enters_the_store_with_its_files(
+    store: ContentStore, layers: LayerStore
+) -> None:
+    await cancel_during(
+        layers.unpack(store.blob_path(store.put_blob(b"tar"))), store, "commit_layer"
+    )
+    assert (store.layer_path(DIFF_ID) / "fs/app").read_text() == "code"
 
 
-async def test_a_pull_leaves_no_directory(store: Store, layers: Layers) -> None:
-    await cancel_during(layers.unpack(store.blob(store.put_blob(b"tar"))), layer_store, "_fresh")
+async def test_a_pull_leaves_no_directory(store: ContentStore, layers: LayerStore) -> None:
+    await cancel_during(
+        layers.unpack(store.blob_path(store.put_blob(b"tar"))), layer_store, "_fresh"
+    )
     assert os.listdir(store.directory / "layers") == []
 
 
-async def test_a_built_layer_enters_the_store_with_its_files(store: Store, layers: Layers) -> None:
-    incoming, packed = ImageIngest(store, layers), store.temporary()
+async def test_a_built_layer_enters_the_store_with_its_files(
+    store: ContentStore, layers: LayerStore
+) -> None:
+    incoming, packed = ImageIngest(store, layers), store.temporary_path()
     packed.write_bytes(b"tar")
-    diff_id = digest_of(packed)
+    diff_id = file_digest(packed)
 
     async def build() -> None:
-        async with incoming.directory() as directory:
+        async with incoming.staging_directory() as directory:
             (directory / "fs").mkdir()
             (directory / "fs/app").write_text("code")
             await incoming.add_unpacked_layer(packed, directory, 4)
 
-    await cancel_during(build(), store, "adopt_layer")
-    assert (store.layer(diff_id) / "fs/app").read_text() == "code"
+    await cancel_during(build(), store, "commit_layer")
+    assert (store.layer_path(diff_id) / "fs/app").read_text() == "code"
 
 
-async def test_an_offered_layer_is_closed(store: Store) -> None:
-    offers, digest = Offers(store, SingleFlight(), store.blob), store.put_blob(b"tar")
+async def test_an_offered_layer_is_closed(store: ContentStore) -> None:
+    offers, digest = PeerLayerServer(store, SingleFlight(), store.blob_path), store.put_blob(b"tar")
     await cancel_during(anext(offers.read(digest, 0, whole=True)), offers, "_open")
-    assert store.blob(digest) not in open_files()
+    assert store.blob_path(digest) not in open_files()
 
 
 def open_files() -> set[Path]:
@@ -86,10 +94,15 @@ def open_files() -> set[Path]:
 
 async def test_a_volume_stays_locked_until_it_is_unmounted(tmp_path: Path) -> None:
     """Otherwise, its next user would find it mounted, and then lose the mount."""
-    refs, source = MountRefs(), options.source({"type": "tmpfs", "device": "tmpfs"})
+    refs, source = (
+        MountRefs(),
+        local_driver_options.parse_mount_spec({"type": "tmpfs", "device": "tmpfs"}),
+    )
     assert source is not None
-    refs.complete()
-    await cancel_during(refs.unmount_unused("v", Mounted("v", source), tmp_path), mount, "detach")
+    refs.allow_unmounts()
+    await cancel_during(
+        refs.unmount_unused("v", LocalMount("v", source), tmp_path), mount, "detach"
+    )
 
 
 async def test_a_container_stays_locked_until_its_secrets_are_written(
@@ -98,10 +111,10 @@ async def test_a_container_stays_locked_until_its_secrets_are_written(
     """Otherwise, they could be written after the container's removal, and stay."""
     monkeypatch.setattr(engine._memory, "write", lambda *_: None)  # it would mount a tmpfs
     ref = await engine.create(ContainerCreate(image="img"))
-    await cancel_during(engine.fill(ref, ()), engine._memory, "write")
+    await cancel_during(engine.write_tmpfs_files(ref, ()), engine._memory, "write")
 
 
 async def test_a_cancelled_creation_leaves_no_container(engine: Engine) -> None:
     work = engine._creation.create(ContainerCreate(image="img"), "web", None, (), "")
     await cancel_during(work, engine._disk, "create")
-    assert engine._disk.load() == []
+    assert engine._disk.load_all() == []

@@ -21,17 +21,17 @@ from common.model.container import (
 )
 from common.model.image import ImageConfig
 from common.model.task import HealthConfig, Ulimit
-from common.numbers import is_number
+from common.numbers import is_whole_number
 from worker import signals
 from worker.engine.config import devices, namespaces
-from worker.engine.config.exposed_ports import single_ports
-from worker.engine.logs import options as log_options
+from worker.engine.config.exposed_ports import expand_port_ranges
+from worker.engine.logs import driver_options
 from worker.network.model import HostPort
 from worker.runtime import capabilities
 from worker.runtime.oci_plan import PREFIX
 from worker.runtime.plan import RLIMITS
 from worker.runtime.seccomp import profile
-from worker.runtime.sysctls import namespace_of
+from worker.runtime.sysctls import sysctl_namespace
 
 _NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]*\Z")
 HOSTNAME_MAX = 63  # in characters; a part of a DNS name cannot be longer
@@ -57,7 +57,9 @@ def check_name(name: str) -> str:
     return bare
 
 
-def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, tuple[str, ...]]:
+def merge_image_defaults(
+    body: ContainerCreate, image: ImageConfig
+) -> tuple[ContainerConfig, tuple[str, ...]]:
     """Complete the create request `body` with the image's defaults. Raises Invalid.
 
     Return the container's configuration, and its command line: the entrypoint, then the command.
@@ -65,7 +67,7 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
     As in Docker, the image's command is not used if the request has an entrypoint. But an empty
     list as the entrypoint only removes the image's entrypoint.
     """
-    entrypoint, command = words(body.entrypoint), words(body.cmd)
+    entrypoint, command = command_args(body.entrypoint), command_args(body.cmd)
     if not entrypoint:
         command = command or image.cmd
         entrypoint = (image.entrypoint or ()) if entrypoint is None else ()
@@ -83,10 +85,10 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
             **{field: getattr(body, field) for field in ContainerConfig.__struct_fields__},
             "user": body.user or image.user,
             "exposed_ports": {text.lower(): value for text, value in exposed.items()} or None,
-            "env": environment(image.env or (), body.env or ()),
+            "env": merge_environment(image.env or (), body.env or ()),
             "cmd": command or None,
             "entrypoint": entrypoint or None,
-            "healthcheck": health(body.healthcheck, image.healthcheck),
+            "healthcheck": merge_health_check(body.healthcheck, image.healthcheck),
             "volumes": {**declared, **(body.volumes or {})} or None,
             "working_dir": clean_dir,
             "labels": {**(image.labels or {}), **(body.labels or {})},
@@ -98,17 +100,17 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
     return config, line
 
 
-def words(value: tuple[str, ...] | str | None) -> tuple[str, ...] | None:
+def command_args(value: tuple[str, ...] | str | None) -> tuple[str, ...] | None:
     """Return a command as a tuple of words, or None if it is None. A text is a single word."""
     return (value,) if isinstance(value, str) else value
 
 
-def environment(image: tuple[str, ...], own: tuple[str, ...]) -> tuple[str, ...]:
+def merge_environment(image: tuple[str, ...], own: tuple[str, ...]) -> tuple[str, ...]:
     """Return the variables in `own`, then those variables in `image` that `own` does not set.
 
     If `own` sets a variable twice, the last value counts. A line without an equals sign removes the
-    variable of `image`. As in Docker, this line stays in the list, and `assigned` leaves it out.
-    PATH has a default value. Raises Invalid.
+    variable of `image`. As in Docker, this line stays in the list, and `process_environment` leaves
+    it out. PATH has a default value. Raises Invalid.
     """
     lines: dict[str, str] = {}
     for line in own:
@@ -122,7 +124,7 @@ def environment(image: tuple[str, ...], own: tuple[str, ...]) -> tuple[str, ...]
     return tuple(lines.values())
 
 
-def assigned(env: tuple[str, ...] | None, hostname: str, tty: bool) -> list[str]:
+def process_environment(env: tuple[str, ...] | None, hostname: str, tty: bool) -> list[str]:
     """Return the environment of a process in the container.
 
     It consists of the variables in `env`, of HOSTNAME, and of TERM if there is a terminal. HOSTNAME
@@ -133,7 +135,7 @@ def assigned(env: tuple[str, ...] | None, hostname: str, tty: bool) -> list[str]
     return [line for line in lines.values() if "=" in line]
 
 
-def health(own: HealthConfig | None, image: HealthConfig | None) -> HealthConfig | None:
+def merge_health_check(own: HealthConfig | None, image: HealthConfig | None) -> HealthConfig | None:
     """Return the container's health check; None if it has none. Raises Invalid.
 
     Fields that the request does not set come from the image. The test ["NONE"] turns the check off.
@@ -169,7 +171,7 @@ def _check_config(config: ContainerConfig) -> None:
     if config.working_dir and not config.working_dir.startswith("/"):
         raise Invalid(f"WorkingDir = {config.working_dir!r} must be an absolute path")
     if config.stop_signal:
-        signals.number(config.stop_signal)
+        signals.parse_signal(config.stop_signal)
     # Check all ports, with those of the image: a wrong one would break each list of containers.
     for text in config.exposed_ports or {}:
         match = _PORT.match(text)
@@ -177,13 +179,13 @@ def _check_config(config: ContainerConfig) -> None:
             raise Invalid(f"ExposedPorts: {text[:40]!r} is not like 80/tcp")
 
 
-def check_host(host: HostConfig, available: int) -> HostConfig:
+def check_host_config(host: HostConfig, available: int) -> HostConfig:
     """Check a container's HostConfig, and return it.
 
     `available`: mask of the capabilities that this machine can give. Raises Invalid, NotSupported.
     """
     _check_limits(host)
-    devices.check(host)
+    devices.check_device_settings(host)
     _check_seccomp(host)
     if host.restart_policy.name not in _RESTART:
         raise Invalid(f"invalid restart policy '{host.restart_policy.name}'")
@@ -196,10 +198,10 @@ def check_host(host: HostConfig, available: int) -> HostConfig:
     if host.auto_remove and host.restart_policy.name not in ("", "no"):
         raise Invalid("can't create 'AutoRemove' container with restart policy")
     try:
-        capabilities.for_container(host.cap_add or (), host.cap_drop or ())
+        capabilities.container_capabilities(host.cap_add or (), host.cap_drop or ())
         named = [capabilities.full_name(n) for n in host.cap_add or () if n.upper() != "ALL"]
         for name in named:
-            if not capabilities.mask([name]) & available:
+            if not capabilities.to_bitmask([name]) & available:
                 raise ValueError(f"{name} is not available on this machine")
     except ValueError as error:
         raise Invalid(f"HostConfig.CapAdd/CapDrop: {error}") from error
@@ -213,7 +215,7 @@ def check_host(host: HostConfig, available: int) -> HostConfig:
         _check_extra_host(entry)
     if host.isolation not in ("", "default"):
         raise Invalid(f"HostConfig.Isolation = {host.isolation!r} is for Windows: leave it out")
-    log_options.rotation(host)
+    driver_options.parse_rotation(host)
     return host
 
 
@@ -286,7 +288,7 @@ def _check_sysctls(host: HostConfig) -> None:
     """Raise Invalid for a sysctl that would change the whole machine."""
     modes = {"network": host.network_mode, "uts": host.uts_mode, "ipc": host.ipc_mode}
     for name in host.sysctls or {}:
-        kind = namespace_of(name)
+        kind = sysctl_namespace(name)
         if not kind:
             raise Invalid(
                 f"sysctl {name!r} does not belong to a namespace, so it would change the whole "
@@ -296,7 +298,7 @@ def _check_sysctls(host: HostConfig) -> None:
             raise Invalid(f"sysctl {name!r} is not allowed with --{kind}=host")
 
 
-class Security(NamedTuple):
+class SecurityOptions(NamedTuple):
     """The security options of a container.
 
     `seccomp` is "builtin", "unconfined", or a profile as JSON text. `apparmor` is the name of a
@@ -308,7 +310,7 @@ class Security(NamedTuple):
     apparmor: str = ""
 
 
-def security(options: tuple[str, ...]) -> Security:
+def parse_security_options(options: tuple[str, ...]) -> SecurityOptions:
     """Parse HostConfig.SecurityOpt. Raises NotSupported."""
     seccomp, no_new_privileges, apparmor = "builtin", False, ""
     for option in options:
@@ -321,7 +323,7 @@ def security(options: tuple[str, ...]) -> Security:
             apparmor = value
         elif (name, value) != ("label", "disable"):
             raise NotSupported(f"HostConfig.SecurityOpt {option[:80]!r} is not supported")
-    return Security(seccomp, no_new_privileges, apparmor)
+    return SecurityOptions(seccomp, no_new_privileges, apparmor)
 
 
 def _pair(option: str) -> tuple[str, str]:
@@ -332,11 +334,11 @@ def _pair(option: str) -> tuple[str, str]:
 
 
 def _check_seccomp(host: HostConfig) -> None:
-    text = security(host.security_opt or ()).seccomp
+    text = parse_security_options(host.security_opt or ()).seccomp
     if text in ("unconfined", "builtin"):
         return
     try:
-        profile.resolve(text, frozenset(), (6, 0))
+        profile.to_oci_profile(text, frozenset(), (6, 0))
     except (ValueError, TypeError, AttributeError) as error:
         raise Invalid(f"HostConfig.SecurityOpt seccomp: {error}") from error
 
@@ -348,7 +350,7 @@ def host_ports(config: ContainerConfig, host: HostConfig) -> tuple[HostPort, ...
     """
     ports = []
     for text, bindings in (host.port_bindings or {}).items():
-        target, protocol = port(text)
+        target, protocol = parse_port(text)
         for binding in bindings or (PortBinding(),):
             published, last = _range(text, binding.host_port)
             if binding.host_ip:
@@ -364,8 +366,8 @@ def host_ports(config: ContainerConfig, host: HostConfig) -> tuple[HostPort, ...
             )
     if host.publish_all_ports:
         bound = {(p.protocol, p.target) for p in ports}
-        for text in single_ports(config.exposed_ports):
-            target, protocol = port(text)
+        for text in expand_port_ranges(config.exposed_ports):
+            target, protocol = parse_port(text)
             if (protocol, target) not in bound:
                 ports.append(HostPort(protocol=protocol, published=0, target=target))
     return () if host.network_mode in ("host", "none") else tuple(ports)
@@ -377,7 +379,7 @@ def _range(what: str, text: str) -> tuple[int, int]:
     (0, 0) stands for any free port, and (PORT, 0) for this port alone. Raises Invalid.
     """
     first, dash, last = text.partition("-")
-    numbers = [int(part) if is_number(part) else -1 for part in (first or "0", last or "0")]
+    numbers = [int(part) if is_whole_number(part) else -1 for part in (first or "0", last or "0")]
     if not all(0 <= number <= 65535 for number in numbers) or (
         dash and not 0 < numbers[0] <= numbers[1]
     ):
@@ -394,7 +396,7 @@ def _check_address(what: str, text: str) -> None:
         raise Invalid(f"PortBindings {what}: HostIp {text!r} is not an address") from None
 
 
-def port(text: str) -> tuple[int, str]:
+def parse_port(text: str) -> tuple[int, str]:
     """Parse a port such as `80/tcp` into (80, "tcp"). Raises Invalid, NotSupported."""
     match = _PORT.match(text)
     if match is None or match[2] or not 0 < int(match[1]) < 65536:
@@ -404,7 +406,7 @@ def port(text: str) -> tuple[int, str]:
     return int(match[1]), match[3] or "tcp"
 
 
-def wanted_networks(
+def requested_networks(
     config: ContainerConfig, host: HostConfig, networking: NetworkingConfig | None
 ) -> tuple[str, dict[str, EndpointConfig]]:
     """Return the container's network mode, and its endpoint settings by network name.
@@ -413,7 +415,7 @@ def wanted_networks(
     """
     mode = host.network_mode
     given = (networking and networking.endpoints_config) or {}
-    if mode in ("none", "host") or namespaces.donor(mode):
+    if mode in ("none", "host") or namespaces.parse_container_mode(mode):
         others = sorted(set(given) - {mode})
         if others:
             raise Invalid(f"conflicting options: network {others[0]} and the network mode {mode}")

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from common import generic_resources
-from common.config import ResourceAccess
+from common.config import GenericResourceConfig
 from common.errors import Invalid, NotSupported
 from common.generic_resources import GenericResource
 from common.model.container import ContainerCreate, DeviceMapping, DeviceRequest
@@ -18,8 +18,10 @@ from common.model.container import ContainerCreate, DeviceMapping, DeviceRequest
 _DRIVERS = ("", "nvidia")  # accepted driver names; all have the same effect
 
 
-def granted(
-    body: ContainerCreate, have: Iterable[GenericResource], access: Mapping[str, ResourceAccess]
+def apply_device_requests(
+    body: ContainerCreate,
+    have: Iterable[GenericResource],
+    access: Mapping[str, GenericResourceConfig],
 ) -> ContainerCreate:
     """Return the request `body` with the devices, mounts and variables for its device requests.
 
@@ -34,13 +36,13 @@ def granted(
                 f"HostConfig.DeviceRequests: this node has no devices for {key}: "
                 f"add [resource_access.{kind}] to its settings"
             )
-    return given(body, keys, access)
+    return add_device_access(body, keys, access)
 
 
 def add_assigned_resources(
     body: ContainerCreate,
     resources: Iterable[GenericResource],
-    access: Mapping[str, ResourceAccess],
+    access: Mapping[str, GenericResourceConfig],
 ) -> ContainerCreate:
     """Return a task's `body` with access to the generic resources that were assigned to the task.
 
@@ -49,19 +51,21 @@ def add_assigned_resources(
     """
     resources = tuple(resources)
     keys = [
-        f"{kind}={name}" for kind, own in generic_resources.names(resources).items() for name in own
+        f"{kind}={name}"
+        for kind, own in generic_resources.names_by_kind(resources).items()
+        for name in own
     ]
     keys += [
         kind
-        for kind in generic_resources.counts(resources)
-        if kind not in generic_resources.names(resources)
+        for kind in generic_resources.counts_by_kind(resources)
+        if kind not in generic_resources.names_by_kind(resources)
     ]
-    told = (*(body.env or ()), *generic_resources.environment(resources))
-    return given(replace(body, env=told or body.env), keys, access)
+    told = (*(body.env or ()), *generic_resources.to_env_vars(resources))
+    return add_device_access(replace(body, env=told or body.env), keys, access)
 
 
-def given(
-    body: ContainerCreate, keys: Iterable[str], access: Mapping[str, ResourceAccess]
+def add_device_access(
+    body: ContainerCreate, keys: Iterable[str], access: Mapping[str, GenericResourceConfig]
 ) -> ContainerCreate:
     """Return `body` with the devices, mounts and variables that `access` lists for some resources.
 
@@ -73,7 +77,7 @@ def given(
     if not found:
         return body
     host = body.host_config
-    devices = [mapping(line) for one in found for line in one.devices]
+    devices = [parse_device_mapping(line) for one in found for line in one.devices]
     binds = [line for one in found for line in one.binds]
     env = [line for one in found for line in one.env]
     # A request that was copied from `inspect` has them already.
@@ -93,7 +97,7 @@ def _keys(request: DeviceRequest, have: tuple[GenericResource, ...]) -> Iterator
             "leave them out: the node's configuration says what a container gets"
         )
     kind = _kind(request, have)
-    names, ids = generic_resources.names(have).get(kind, ()), request.device_ids or ()
+    names, ids = generic_resources.names_by_kind(have).get(kind, ()), request.device_ids or ()
     if ids and request.count:
         raise Invalid("HostConfig.DeviceRequests: Count and DeviceIDs exclude each other")
     if unknown := [id for id in ids if id not in names]:
@@ -101,7 +105,7 @@ def _keys(request: DeviceRequest, have: tuple[GenericResource, ...]) -> Iterator
             f"HostConfig.DeviceRequests: no {kind} is named {unknown[0]!r} here; there are "
             f"{', '.join(names) or 'none with names'}"
         )
-    total = generic_resources.counts(have)[kind]
+    total = generic_resources.counts_by_kind(have)[kind]
     count = total if request.count == -1 else request.count or len(ids) or 1
     if not 0 < count <= total:
         raise Invalid(
@@ -113,7 +117,7 @@ def _keys(request: DeviceRequest, have: tuple[GenericResource, ...]) -> Iterator
 def _kind(request: DeviceRequest, have: tuple[GenericResource, ...]) -> str:
     """Return the kind of resource that a request asks for in its capabilities. Raises Invalid."""
     wanted = request.capabilities or ()
-    kinds = {kind.lower(): kind for kind in generic_resources.counts(have)}
+    kinds = {kind.lower(): kind for kind in generic_resources.counts_by_kind(have)}
     for each in wanted:
         if len(set(each)) == 1 and each[0].lower() in kinds:
             return kinds[each[0].lower()]
@@ -125,7 +129,7 @@ def _kind(request: DeviceRequest, have: tuple[GenericResource, ...]) -> str:
     )
 
 
-def mapping(line: str) -> DeviceMapping:
+def parse_device_mapping(line: str) -> DeviceMapping:
     """Parse the mapping of a device: /dev/a, /dev/a:/dev/b or /dev/a:/dev/b:rwm."""
     here, _, rest = line.partition(":")
     there, _, access = rest.partition(":")

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from common.errors import Invalid
 from common.model.container import DeviceMapping, HostConfig, Limits
-from worker.runtime.cgroups.base import Hierarchy, Unsupported
+from worker.runtime.cgroups.base import Hierarchy, UnsupportedLimit
 
 _ACCESS = re.compile(r"^[rwm]{1,3}\Z")
 _RULE = re.compile(r"^([acb]) (\*|\d{1,20}):(\*|\d{1,20}) ([rwm]{1,3})\Z")
@@ -20,11 +20,11 @@ _THROTTLED = tuple(
 # Files in /dev that a privileged container does not get from the machine. Either the container has
 # its own files with these names, or the machine's files belong to other containers.
 _NOT_OF_PRIVILEGED = {"pts", "shm", "fd", "mqueue", "console", ".udev", ".lxc", ".lxd-mounts"}
-TRIAL = "limits"  # name of the cgroup in which `try_limits` sets limits
+TRIAL = "limits"  # name of the cgroup in which `probe_io_limits` sets limits
 _trying = threading.Lock()
 
 
-class Node(NamedTuple):
+class DeviceNode(NamedTuple):
     """A device file to create in a container."""
 
     path: str
@@ -37,14 +37,14 @@ class Node(NamedTuple):
     access: str
 
 
-class Devices(NamedTuple):
+class ResolvedDevices(NamedTuple):
     """The device files of a container, and its disk limits as OCI's `blockIO`."""
 
-    nodes: tuple[Node, ...]
+    nodes: tuple[DeviceNode, ...]
     block: dict[str, Any]
 
 
-def check(host: HostConfig) -> None:
+def check_device_settings(host: HostConfig) -> None:
     """Check the device settings. Raises Invalid with the name of the wrong field."""
     for mapping in host.devices or ():
         target = mapping.path_in_container or mapping.path_on_host
@@ -56,7 +56,7 @@ def check(host: HostConfig) -> None:
             text = mapping.cgroup_permissions
             raise Invalid(f"HostConfig.Devices: {text!r} is not made of r, w and m")
     for line in host.device_cgroup_rules or ():
-        rule(line)
+        parse_device_rule(line)
     if host.blkio_weight and not 10 <= host.blkio_weight <= 1000:
         raise Invalid(f"HostConfig.BlkioWeight = {host.blkio_weight} is not in 10 … 1000")
     for entry in host.blkio_weight_device or ():
@@ -68,7 +68,7 @@ def check(host: HostConfig) -> None:
                 raise Invalid(f"HostConfig.{name}: the rate of {throttle.path} must be positive")
 
 
-def rule(line: str) -> dict[str, Any]:
+def parse_device_rule(line: str) -> dict[str, Any]:
     """Return a device rule such as `c 1:3 rwm` in OCI's form. Raises Invalid."""
     match = _RULE.match(line)
     if match is None:
@@ -79,7 +79,7 @@ def rule(line: str) -> dict[str, Any]:
     return {"allow": True, "type": match[1], **numbers, "access": match[4]}
 
 
-def rules(host: HostConfig, nodes: tuple[Node, ...]) -> list[dict[str, Any]]:
+def device_cgroup_rules(host: HostConfig, nodes: tuple[DeviceNode, ...]) -> list[dict[str, Any]]:
     """Return the rules, in OCI's form, for the devices that the user gives to the container.
 
     These are the device files `nodes`, and the devices in the setting `device_cgroup_rules`.
@@ -88,24 +88,24 @@ def rules(host: HostConfig, nodes: tuple[Node, ...]) -> list[dict[str, Any]]:
         {"allow": True, "type": n.kind, "major": n.major, "minor": n.minor, "access": n.access}
         for n in nodes
     ]
-    return given + [rule(line) for line in host.device_cgroup_rules or ()]
+    return given + [parse_device_rule(line) for line in host.device_cgroup_rules or ()]
 
 
-def find(host: HostConfig) -> Devices:
+def resolve_devices(host: HostConfig) -> ResolvedDevices:
     """Return a container's device files and disk limits. Raises Invalid if a path is not a device.
 
     This function blocks: call it in a thread.
     """
-    nodes: list[Node] = []
+    nodes: list[DeviceNode] = []
     if host.privileged:
         nodes += _below("/dev", "/dev", "rwm", _NOT_OF_PRIVILEGED)
     for mapping in host.devices or ():
         nodes += _mapped(mapping)
     unique = {node.path: node for node in nodes}
-    return Devices(tuple(unique.values()), block(host))
+    return ResolvedDevices(tuple(unique.values()), block_io_limits(host))
 
 
-def _mapped(mapping: DeviceMapping) -> list[Node]:
+def _mapped(mapping: DeviceMapping) -> list[DeviceNode]:
     source, access = mapping.path_on_host, mapping.cgroup_permissions or "rwm"
     target = mapping.path_in_container or source
     try:
@@ -120,7 +120,7 @@ def _mapped(mapping: DeviceMapping) -> list[Node]:
     return found
 
 
-def _below(directory: str, target: str, access: str, without: set[str]) -> Iterator[Node]:
+def _below(directory: str, target: str, access: str, without: set[str]) -> Iterator[DeviceNode]:
     with os.scandir(directory) as entries:
         for entry in sorted(entries, key=lambda entry: entry.name):
             path = f"{target}/{entry.name}"
@@ -133,7 +133,7 @@ def _below(directory: str, target: str, access: str, without: set[str]) -> Itera
                     yield node
 
 
-def _node(source: str, target: str, access: str) -> Node:
+def _node(source: str, target: str, access: str) -> DeviceNode:
     """Return the machine's device file `source`, as a file at the path `target` in a container.
 
     If `source` is not a device file, the result has the kind "".
@@ -142,7 +142,7 @@ def _node(source: str, target: str, access: str) -> Node:
     kind = "b" if stat.S_ISBLK(info.st_mode) else "c" if stat.S_ISCHR(info.st_mode) else ""
     numbers = os.major(info.st_rdev), os.minor(info.st_rdev)
     mode = stat.S_IMODE(info.st_mode)
-    return Node(target, kind, *numbers, mode, info.st_uid, info.st_gid, access)
+    return DeviceNode(target, kind, *numbers, mode, info.st_uid, info.st_gid, access)
 
 
 def _throttles(host: HostConfig) -> dict[str, Any]:
@@ -154,7 +154,7 @@ def _throttles(host: HostConfig) -> dict[str, Any]:
     }
 
 
-def block(host: HostConfig) -> dict[str, Any]:
+def block_io_limits(host: HostConfig) -> dict[str, Any]:
     """Return the limits on disks as OCI's `blockIO`. Raises Invalid if a path is not a disk.
 
     This function blocks: call it in a thread.
@@ -173,19 +173,19 @@ def block(host: HostConfig) -> dict[str, Any]:
     return found
 
 
-def weighs_disks(hierarchy: Hierarchy, parent: str) -> bool:
+def supports_io_weight(hierarchy: Hierarchy, parent: str) -> bool:
     """Whether this kernel supports weights for disks. This function blocks: call it in a thread.
 
     This creates a cgroup, because the existing ones do not show it.
     """
     try:
-        try_limits(hierarchy, parent, {"blockIO": {"weight": 500}})
-    except Unsupported:
+        probe_io_limits(hierarchy, parent, {"blockIO": {"weight": 500}})
+    except UnsupportedLimit:
         return False
     return True
 
 
-def try_limits(hierarchy: Hierarchy, parent: str, limits: dict[str, Any]) -> None:
+def probe_io_limits(hierarchy: Hierarchy, parent: str, limits: dict[str, Any]) -> None:
     """Raise OSError if the kernel refuses `limits` for a new cgroup under `parent`.
 
     The cgroup is removed again. This function blocks: call it in a thread.
@@ -199,7 +199,7 @@ def try_limits(hierarchy: Hierarchy, parent: str, limits: dict[str, Any]) -> Non
             hierarchy.remove(path)
 
 
-def same_disks(one: HostConfig, other: HostConfig) -> bool:
+def has_same_io_limits(one: HostConfig, other: HostConfig) -> bool:
     """Whether two configurations have the same limits on disks."""
     return all(
         getattr(one, name) == getattr(other, name)
@@ -208,7 +208,7 @@ def same_disks(one: HostConfig, other: HostConfig) -> bool:
     )
 
 
-def changed(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+def block_io_changes(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that change a container's `blockIO` from `old` to `new`. Does no I/O.
 
     If a disk is missing in `new`, its limit gets the value 0, which removes the limit.

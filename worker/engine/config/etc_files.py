@@ -17,7 +17,7 @@ def write(directory: Path, container: Container, sandbox: Sandbox) -> None:
     The files are mounted into the container from there. This function blocks: call it in a thread.
     """
     texts = {
-        "hosts": hosts(container, sandbox),
+        "hosts": render_hosts(container, sandbox),
         "resolv.conf": sandbox.resolv_conf,
         "hostname": f"{container.config.hostname}\n",
     }
@@ -33,16 +33,18 @@ def write_hosts(directory: Path, container: Container, sandbox: Sandbox) -> None
 
     This function blocks: call it in a thread.
     """
-    (directory / "hosts").write_text(hosts(container, sandbox))
+    (directory / "hosts").write_text(render_hosts(container, sandbox))
 
 
-def hosts(container: Container, sandbox: Sandbox) -> str:
+def render_hosts(container: Container, sandbox: Sandbox) -> str:
     """Return the contents of the hosts file. Raises Invalid."""
-    more = extra_hosts(container.host_config.extra_hosts or (), gateway(sandbox))
+    more = render_extra_hosts(
+        container.host_config.extra_hosts or (), host_gateway_address(sandbox)
+    )
     return sandbox.hosts + more
 
 
-def gateway(sandbox: Sandbox) -> str:
+def host_gateway_address(sandbox: Sandbox) -> str:
     """Return the address by which the container reaches its node.
 
     This address replaces `host-gateway` in --add-host. If no network of the container has a
@@ -56,7 +58,7 @@ def gateway(sandbox: Sandbox) -> str:
     return next(filter(None, ways), sandbox.node_gateway)
 
 
-def extra_hosts(entries: tuple[str, ...], node: str) -> str:
+def render_extra_hosts(entries: tuple[str, ...], node: str) -> str:
     """Return entries such as `name:address` as lines of a hosts file. Raises Invalid.
 
     `node` is the address that replaces the word `host-gateway`.

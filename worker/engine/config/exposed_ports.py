@@ -7,7 +7,7 @@ answer that has one.
 from collections.abc import Iterable
 
 
-def single_ports(exposed: Iterable[str] | None) -> list[str]:
+def expand_port_ranges(exposed: Iterable[str] | None) -> list[str]:
     """Return each port in the checked ExposedPorts once, in the form `80/tcp`."""
     ranges = []
     for text in exposed or ():

@@ -68,7 +68,7 @@ def mount_requests(config: ContainerConfig, host: HostConfig) -> list[MountReque
             raise Invalid(f"Duplicate mount point: {request.point.destination}")
         seen.add(request.point.destination)
     for target in config.volumes or {}:
-        clean = destination(target)
+        clean = normalize_destination(target)
         if clean not in seen:
             seen.add(clean)  # `config.volumes` may contain both /data and /data/
             point = MountPoint(type="volume", destination=clean, anonymous=True)
@@ -76,7 +76,7 @@ def mount_requests(config: ContainerConfig, host: HostConfig) -> list[MountReque
     return found
 
 
-def volumes_from(text: str) -> tuple[str, str]:
+def parse_volumes_from(text: str) -> tuple[str, str]:
     """Split a `--volumes-from` value, CONTAINER[:ro|rw]. Raises Invalid."""
     ref, _, mode = text.partition(":")
     if not ref or mode not in ("", "ro", "rw"):
@@ -84,7 +84,7 @@ def volumes_from(text: str) -> tuple[str, str]:
     return ref, mode
 
 
-def inheritable(mounts: tuple[MountPoint, ...], read_only: bool) -> dict[str, MountPoint]:
+def volumes_from_mounts(mounts: tuple[MountPoint, ...], read_only: bool) -> dict[str, MountPoint]:
     """Return the mounts that another container can take over with `--volumes-from`, by destination.
 
     With `read_only`, they all become read-only for the other container.
@@ -96,13 +96,13 @@ def inheritable(mounts: tuple[MountPoint, ...], read_only: bool) -> dict[str, Mo
     }
 
 
-def joined(own: list[MountPoint], inherited: dict[str, MountPoint]) -> tuple[MountPoint, ...]:
+def merge_mounts(own: list[MountPoint], inherited: dict[str, MountPoint]) -> tuple[MountPoint, ...]:
     """Return a container's own mounts, and those `inherited` mounts that have other paths."""
     taken = {point.destination for point in own}
     return (*own, *(point for place, point in inherited.items() if place not in taken))
 
 
-def destination(path: str, bind: bool = False) -> str:
+def normalize_destination(path: str, bind: bool = False) -> str:
     """Return the path of a mount in its simplest form. Raises Invalid if this path is not allowed.
 
     `bind`: whether the mount is a file or directory of the machine.
@@ -122,7 +122,7 @@ def _bind(text: str, driver: str) -> MountRequest:
     """Parse SOURCE:TARGET[:OPTIONS], or only TARGET for an anonymous volume."""
     parts = text.split(":")
     if len(parts) == 1:
-        point = MountPoint(type="volume", destination=destination(text), anonymous=True)
+        point = MountPoint(type="volume", destination=normalize_destination(text), anonymous=True)
         return MountRequest(point, driver=driver, copy=True)
     if len(parts) > 3 or not parts[0]:
         raise Invalid(f"invalid volume specification: {text!r}; use SOURCE:TARGET[:OPTIONS]")
@@ -145,7 +145,7 @@ def _bind(text: str, driver: str) -> MountRequest:
         type="bind" if bind else "volume",
         source=posixpath.normpath(source) if bind else "",
         name="" if bind else source,
-        destination=destination(target, bind),
+        destination=normalize_destination(target, bind),
         read_only=read_only,
         propagation=propagation,
         mode=mode,
@@ -160,7 +160,7 @@ def _bind(text: str, driver: str) -> MountRequest:
 
 
 def _mount(mount: Mount) -> MountRequest:
-    target = destination(mount.target, mount.type == "bind")
+    target = normalize_destination(mount.target, mount.type == "bind")
     mount.check_options()
     if mount.type == "bind":
         return _bind_mount(mount, target)
@@ -230,7 +230,8 @@ def _volume_mount(mount: Mount, target: str) -> MountRequest:
 def _image_mount(mount: Mount, target: str) -> MountRequest:
     """Return a mount of an image.
 
-    The `source` of the mount is the image's name, which `Creation` replaces by the image's id.
+    The `source` of the mount is the image's name, which `ContainerCreator` replaces by the image's
+    id.
     """
     if not mount.source:
         raise Invalid(f"mount {target}: Source is missing: name the image")
@@ -260,4 +261,6 @@ def _tmpfs(target: str, options: str) -> MountRequest:
     for word in words:
         if word.partition("=")[0] not in _TMPFS_SETTINGS and word not in _TMPFS_FLAGS:
             raise Invalid(f"tmpfs {target}: unknown option {word!r}")
-    return MountRequest(MountPoint(type="tmpfs", destination=destination(target), options=words))
+    return MountRequest(
+        MountPoint(type="tmpfs", destination=normalize_destination(target), options=words)
+    )

@@ -16,19 +16,19 @@ _PLAIN = {
 _SHARED = ("PidMode", "IpcMode", "NetworkMode", "UTSMode")
 
 
-def check(body: ContainerCreate) -> None:
+def check_modes(body: ContainerCreate) -> None:
     """Check the namespace modes and the parent cgroup.
 
     Raises NotSupported for unknown modes, and Invalid for contradictions or a wrong parent cgroup.
     """
     host = body.host_config
     for name, value in _modes(host).items():
-        shared = name in _SHARED and donor(value)
+        shared = name in _SHARED and parse_container_mode(value)
         if name in _PLAIN and not shared and value not in _PLAIN[name]:
             raise NotSupported(f"HostConfig.{name} = {value!r} is not supported")
     if host.uts_mode and (body.hostname or body.domainname):
         raise Invalid("conflicting options: hostname and the UTS mode")
-    if donor(host.network_mode):
+    if parse_container_mode(host.network_mode):
         _check_shared_network(body, host)
     elif host.network_mode == "host" and host.links:
         raise Invalid("conflicting options: links and the machine's own network")
@@ -66,7 +66,7 @@ def _check_shared_network(body: ContainerCreate, host: HostConfig) -> None:
             raise Invalid(f"conflicting options: {what} and the container type network mode")
 
 
-def donor(mode: str) -> str:
+def parse_container_mode(mode: str) -> str:
     """Return REF from the mode `container:REF`; "" for other modes. Raises Invalid without REF."""
     if not mode.startswith(CONTAINER):
         return ""
@@ -75,26 +75,30 @@ def donor(mode: str) -> str:
     return mode.removeprefix(CONTAINER)
 
 
-def donors(host: HostConfig) -> dict[str, str]:
+def namespace_owner_ids(host: HostConfig) -> dict[str, str]:
     """Return the ids of the other containers whose namespaces a container uses, by kind.
 
     `host`: the settings of the container.
     """
     wanted = {"pid": host.pid_mode, "ipc": host.ipc_mode, "network": host.network_mode}
     wanted["uts"] = host.uts_mode
-    return {kind: donor(mode) for kind, mode in wanted.items() if donor(mode)}
+    return {
+        kind: parse_container_mode(mode)
+        for kind, mode in wanted.items()
+        if parse_container_mode(mode)
+    }
 
 
-def shares_memory(host: HostConfig) -> bool:
+def is_ipc_shareable(host: HostConfig) -> bool:
     """Whether other containers are allowed to share this container's IPC namespace and /dev/shm."""
-    return host.ipc_mode in ("shareable", "host") or bool(donor(host.ipc_mode))
+    return host.ipc_mode in ("shareable", "host") or bool(parse_container_mode(host.ipc_mode))
 
 
-def namespaces(host: HostConfig, netns: str, joins: dict[str, str]) -> list[dict[str, str]]:
+def oci_namespaces(host: HostConfig, netns: str, joins: dict[str, str]) -> list[dict[str, str]]:
     """Return the list `linux.namespaces` of the OCI configuration.
 
     If the list lacks a kind of namespace, the container uses that of the machine. Only the user
-    namespace is described elsewhere (`process_notes` in `oci_spec.py`).
+    namespace is described elsewhere (`process_annotations` in `oci_spec.py`).
 
     `netns`: the path of the container's network namespace, or "" for the machine's own network.
     `joins`: the paths of namespaces that the container shares with other containers, by kind.

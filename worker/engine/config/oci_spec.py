@@ -11,16 +11,16 @@ from common.model.container import ContainerConfig, HostConfig, RestartPolicy
 from worker.engine.config import (
     container_settings,
     devices,
-    kernel_limits,
     mount_points,
     namespaces,
+    unsupported_limits,
 )
-from worker.engine.config.devices import Devices, Node
+from worker.engine.config.devices import DeviceNode, ResolvedDevices
 from worker.engine.config.etc_files import FILES
-from worker.engine.logs import options as log_options
+from worker.engine.logs import driver_options
 from worker.engine.model.container import ContainerRecord, MountPoint
 from worker.runtime import capabilities
-from worker.runtime.cgroups import Supported
+from worker.runtime.cgroups import SupportedLimits
 from worker.runtime.cgroups.devices import DENY_ALL, USUAL
 from worker.runtime.oci_plan import PREFIX, SUBPATH
 
@@ -55,17 +55,17 @@ _NAMESPACE_FILES = {
 _PERIOD = 100_000  # period of the CPU quota, in µs
 
 
-class Donor(NamedTuple):
+class NamespaceOwner(NamedTuple):
     """A running container whose namespaces another container shares."""
 
     id: str
     pid: int
 
-    def namespace(self, kind: str) -> str:
+    def namespace_path(self, kind: str) -> str:
         return f"/proc/{self.pid}/ns/{kind}"
 
 
-class Surroundings(NamedTuple):
+class NodeSpecInputs(NamedTuple):
     """The node's own additions to a container's configuration, such as directories and devices."""
 
     directory: Path
@@ -80,16 +80,16 @@ class Surroundings(NamedTuple):
     device_filter: bool
     files: Path  # directory with hosts, hostname and resolv.conf
     memory: Path  # directory with the container's files that are only kept in memory
-    devices: Devices
+    devices: ResolvedDevices
     userns: str  # id mapping of the user namespace; "": the machine's namespace
     # The containers whose namespaces this container shares, by OCI's name of the namespace.
-    donors: dict[str, Donor]
+    donors: dict[str, NamespaceOwner]
     apparmor: str = ""  # AppArmor profile; "": the kernel has no AppArmor
     # Limits that the kernel supports now. The container may have been created under another kernel.
-    limits: Supported = kernel_limits.ALL
+    limits: SupportedLimits = unsupported_limits.ALL
 
 
-def configuration(record: ContainerRecord, around: Surroundings) -> dict[str, Any]:
+def build_spec(record: ContainerRecord, around: NodeSpecInputs) -> dict[str, Any]:
     """Return the content of `config.json` for one start of the container."""
     config, host = record.config, record.host_config
     own_names = not host.uts_mode
@@ -100,22 +100,24 @@ def configuration(record: ContainerRecord, around: Surroundings) -> dict[str, An
         "domainname": config.domainname if own_names else "",
         "process": {
             "args": [record.path, *record.args],
-            **process(config, host, device_filter=around.device_filter),
-            **confinement(around.apparmor),
+            **process_spec(config, host, device_filter=around.device_filter),
+            **apparmor_fields(around.apparmor),
         },
-        "mounts": mounts(record, around),
+        "mounts": oci_mounts(record, around),
         "linux": {
-            "namespaces": namespaces.namespaces(
+            "namespaces": namespaces.oci_namespaces(
                 host,
                 around.netns,
                 {
-                    kind: donor.namespace(_NAMESPACE_FILES[kind])
+                    kind: donor.namespace_path(_NAMESPACE_FILES[kind])
                     for kind, donor in around.donors.items()
                 },
             ),
             "devices": [_device(node) for node in _new_nodes(record, around.devices)],
             "cgroupsPath": around.cgroup,
-            "resources": resources(kernel_limits.possible(host, around.limits), around.devices),
+            "resources": oci_resources(
+                unsupported_limits.drop_unsupported(host, around.limits), around.devices
+            ),
             "sysctl": host.sysctls or {},
             "maskedPaths": list(_paths(host.masked_paths, MASKED, host.privileged) or ()),
             "readonlyPaths": list(_paths(host.readonly_paths, READ_ONLY, host.privileged) or ()),
@@ -124,7 +126,7 @@ def configuration(record: ContainerRecord, around: Surroundings) -> dict[str, An
     }
 
 
-def for_another(
+def adapt_to_external_runtime(
     configuration: dict[str, Any], runtime: str, profile: dict[str, Any] | None, init: str
 ) -> dict[str, Any]:
     """Return `configuration` with changes for another OCI runtime, such as runc.
@@ -143,20 +145,22 @@ def for_another(
     return configuration | parts
 
 
-def process(
+def process_spec(
     config: ContainerConfig,
     host: HostConfig,
     privileged: bool = False,
     device_filter: bool = True,
 ) -> dict[str, Any]:
     """Return OCI's `process` member for a container or an exec, without the command line."""
-    names = granted(host, privileged, device_filter)
-    no_new_privileges = container_settings.security(host.security_opt or ()).no_new_privileges
+    names = granted_capabilities(host, privileged, device_filter)
+    no_new_privileges = container_settings.parse_security_options(
+        host.security_opt or ()
+    ).no_new_privileges
     rows, columns = host.console_size
     return {
         "terminal": config.tty,
         "consoleSize": {"height": rows, "width": columns},
-        "env": container_settings.assigned(config.env, config.hostname, config.tty),
+        "env": container_settings.process_environment(config.env, config.hostname, config.tty),
         "cwd": config.working_dir or "/",
         "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), names),
         "noNewPrivileges": no_new_privileges,
@@ -173,23 +177,25 @@ def process(
     }
 
 
-def confinement(apparmor: str) -> dict[str, str]:
+def apparmor_fields(apparmor: str) -> dict[str, str]:
     """Return the AppArmor profile of a process, for its `process` member."""
     return {"apparmorProfile": apparmor} if apparmor else {}
 
 
-def granted(host: HostConfig, privileged: bool = False, device_filter: bool = True) -> list[str]:
+def granted_capabilities(
+    host: HostConfig, privileged: bool = False, device_filter: bool = True
+) -> list[str]:
     """Return the container's capabilities. A privileged exec has all capabilities.
 
     Without a device filter, only privileged processes may create devices, even with `--cap-add`.
     """
     wide = host.privileged or privileged
     drop = () if privileged else host.cap_drop or ()
-    names = capabilities.for_container(host.cap_add or (), drop, wide)
+    names = capabilities.container_capabilities(host.cap_add or (), drop, wide)
     return [name for name in names if wide or device_filter or name != "CAP_MKNOD"]
 
 
-def process_notes(
+def process_annotations(
     config: ContainerConfig, host: HostConfig, seccomp: str, userns: str = ""
 ) -> dict[str, str]:
     """Return the annotations with a process's user, groups, seccomp filter and id mapping."""
@@ -201,10 +207,10 @@ def process_notes(
     }
 
 
-def _annotations(record: ContainerRecord, around: Surroundings) -> dict[str, str]:
+def _annotations(record: ContainerRecord, around: NodeSpecInputs) -> dict[str, str]:
     config, host = record.config, record.host_config
     notes = dict(host.annotations or {})
-    notes |= process_notes(config, host, around.seccomp, around.userns)
+    notes |= process_annotations(config, host, around.seccomp, around.userns)
     notes |= {
         f"{PREFIX}overlay.lower": json.dumps([str(path) for path in around.lower]),
         f"{PREFIX}overlay.upper": f"{around.directory}/upper",
@@ -218,13 +224,13 @@ def _annotations(record: ContainerRecord, around: Surroundings) -> dict[str, str
     if around.donors:
         ids = sorted({donor.id for donor in around.donors.values()})
         notes[f"{PREFIX}requires"] = json.dumps(ids)
-    if container_settings.security(host.security_opt or ()).seccomp == "builtin":
+    if container_settings.parse_security_options(host.security_opt or ()).seccomp == "builtin":
         notes[f"{PREFIX}confined"] = "true"
     if host.init:
         notes[f"{PREFIX}init"] = "true"
     if config.open_stdin:
         notes[f"{PREFIX}stdin"] = "once" if config.stdin_once else "open"
-    log = log_options.rotation(host)
+    log = driver_options.parse_rotation(host)
     if log is None:
         notes[f"{PREFIX}log"] = "none"
     else:
@@ -237,7 +243,7 @@ def _annotations(record: ContainerRecord, around: Surroundings) -> dict[str, str
     return notes
 
 
-def _new_nodes(record: ContainerRecord, found: Devices) -> tuple[Node, ...]:
+def _new_nodes(record: ContainerRecord, found: ResolvedDevices) -> tuple[DeviceNode, ...]:
     """Return the device files to create.
 
     If the machine's /dev is mounted, no files are created in it, because they would remain after
@@ -253,7 +259,7 @@ def _dev_mount(record: ContainerRecord) -> MountPoint | None:
     return next((point for point in record.mounts if point.destination == mount_points.DEV), None)
 
 
-def _device(node: Node) -> dict[str, Any]:
+def _device(node: DeviceNode) -> dict[str, Any]:
     return {
         "path": node.path,
         "type": node.kind,
@@ -265,7 +271,7 @@ def _device(node: Node) -> dict[str, Any]:
     }
 
 
-def effective(host: HostConfig) -> HostConfig:
+def effective_host_config(host: HostConfig) -> HostConfig:
     """Return the settings `host` as clients see them, with defaults for missing values."""
     swappiness = host.memory_swappiness
     return msgspec.structs.replace(
@@ -302,7 +308,7 @@ def _paths(
     return None if privileged else default
 
 
-def mounts(record: ContainerRecord, around: Surroundings) -> list[dict[str, Any]]:
+def oci_mounts(record: ContainerRecord, around: NodeSpecInputs) -> list[dict[str, Any]]:
     """Return a container's mounts in the order in which they are made.
 
     /dev and the kernel's file systems come first, then the user's other mounts and files such as
@@ -311,7 +317,7 @@ def mounts(record: ContainerRecord, around: Surroundings) -> list[dict[str, Any]
     host = record.host_config
     nodev = not (around.device_filter or host.privileged)
     dev = _dev_mount(record)
-    entries = _kernels(host, around, user_mount(dev, nodev) if dev is not None else None)
+    entries = _kernels(host, around, to_oci_mount(dev, nodev) if dev is not None else None)
     taken = {point.destination for point in record.mounts}
     options = ["bind"] + ["ro"] * host.readonly_rootfs
     asked = [
@@ -322,7 +328,7 @@ def mounts(record: ContainerRecord, around: Surroundings) -> list[dict[str, Any]
     asked += [
         _image(point, (*around.images[point.source], around.directory / "rootfs"))
         if point.type == "image"
-        else user_mount(point, nodev)
+        else to_oci_mount(point, nodev)
         for point in record.mounts
         if point is not dev
     ]
@@ -335,7 +341,7 @@ def mounts(record: ContainerRecord, around: Surroundings) -> list[dict[str, Any]
 
 
 def _kernels(
-    host: HostConfig, around: Surroundings, dev: dict[str, Any] | None
+    host: HostConfig, around: NodeSpecInputs, dev: dict[str, Any] | None
 ) -> list[dict[str, Any]]:
     """Return the mounts of /dev and the kernel's file systems.
 
@@ -356,7 +362,7 @@ def _kernels(
     ]
 
 
-def _shared_memory(host: HostConfig, donor: Donor | None) -> list[dict[str, Any]]:
+def _shared_memory(host: HostConfig, donor: NamespaceOwner | None) -> list[dict[str, Any]]:
     """Return the mount of /dev/shm, which is shared together with the IPC namespace.
 
     The list is empty if the container has no /dev/shm.
@@ -366,12 +372,12 @@ def _shared_memory(host: HostConfig, donor: Donor | None) -> list[dict[str, Any]
     if host.ipc_mode == "host":
         return [_mount("/dev/shm", "bind", ["bind"], "/dev/shm")]
     if donor is not None:
-        return [_mount("/dev/shm", "shm-of", [], donor.namespace("mnt"))]
+        return [_mount("/dev/shm", "shm-of", [], donor.namespace_path("mnt"))]
     size = host.shm_size or _SHM_SIZE
     return [_mount("/dev/shm", "tmpfs", ["nosuid", "noexec", "nodev", "mode=1777", f"size={size}"])]
 
 
-def user_mount(point: MountPoint, nodev: bool = False) -> dict[str, Any]:
+def to_oci_mount(point: MountPoint, nodev: bool = False) -> dict[str, Any]:
     """Return a mount that the user asked for, in OCI's form."""
     if point.type == "tmpfs":
         # Of two opposites, keep the later one. The built-in runtime would keep the stricter one.
@@ -405,7 +411,7 @@ def _mount(target: str, kind: str, options: list[str], source: str = "") -> dict
     return {"destination": target, "type": kind, "source": source or kind, "options": options}
 
 
-def resources(host: HostConfig, found: Devices | None = None) -> dict[str, Any]:
+def oci_resources(host: HostConfig, found: ResolvedDevices | None = None) -> dict[str, Any]:
     """Return the container's limits, for `linux.resources` in the OCI configuration."""
     memory: dict[str, Any] = {}
     if host.memory:
@@ -432,7 +438,7 @@ def resources(host: HostConfig, found: Devices | None = None) -> dict[str, Any]:
         "cpu": {name: value for name, value in cpu.items() if value},
         "devices": []
         if host.privileged
-        else [DENY_ALL, *USUAL, *devices.rules(host, found.nodes if found else ())],
+        else [DENY_ALL, *USUAL, *devices.device_cgroup_rules(host, found.nodes if found else ())],
     }
     if found and found.block:
         result["blockIO"] = found.block

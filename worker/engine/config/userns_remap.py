@@ -9,12 +9,12 @@ import msgspec
 from common.errors import Invalid
 from common.model.container import HostConfig
 from worker.engine.config import namespaces
-from worker.engine.model.container import InMemoryFile
-from worker.runtime.plan import Mapping
-from worker.runtime.userns import host_id
+from worker.engine.model.container import TmpfsFile
+from worker.runtime.plan import IdMapping
+from worker.runtime.userns import to_host_id
 
 _DEFAULT = "dockremap"  # the user that "default" stands for, as in Docker
-NO_MAPPING = Mapping((), ())
+NO_MAPPING = IdMapping((), ())
 _NOBODY = 65534  # id that the kernel shows for an id outside of the mapping
 Range = tuple[int, int, int]  # first id in the container, first id on the machine, number of ids
 
@@ -31,42 +31,42 @@ class UsernsMap:
         """The ranges of user ids, and those of group ids. Both are empty if ids are not mapped."""
         return self._uids, self._gids
 
-    def check(self, host: HostConfig, runtime: str) -> None:
+    def check_compatible(self, host: HostConfig, runtime: str) -> None:
         """If ids are mapped, raise Invalid for settings that need the machine's user namespace."""
         if not self._uids or host.userns_mode == "host":
             return
-        wishes = {
+        features = {
             "privileged mode": host.privileged,
             "adding capabilities": host.cap_add,
             "sharing the machine's pid namespace": host.pid_mode == "host",
             "the machine's network": host.network_mode == "host",
-            "sharing another container's namespaces": namespaces.donors(host),
+            "sharing another container's namespaces": namespaces.namespace_owner_ids(host),
             f"the runtime {runtime}": runtime,
         }
-        for what, wanted in wishes.items():
+        for what, wanted in features.items():
             if wanted:
                 raise Invalid(f"{what} needs --userns=host, because this node remaps user ids")
 
-    def mapping(self, host: HostConfig) -> Mapping:
+    def mapping(self, host: HostConfig) -> IdMapping:
         """Return the mapping of a container. It is empty if the container has none."""
-        return NO_MAPPING if host.userns_mode == "host" else Mapping(self._uids, self._gids)
+        return NO_MAPPING if host.userns_mode == "host" else IdMapping(self._uids, self._gids)
 
-    def annotation(self, host: HostConfig) -> str:
+    def oci_annotation(self, host: HostConfig) -> str:
         """Return the mapping as an annotation for the runtime; "" if the container has none."""
         mapping = self.mapping(host)
         return json.dumps({"uids": mapping.uids, "gids": mapping.gids}) if mapping.uids else ""
 
-    def outside(self, host: HostConfig, files: Iterable[InMemoryFile]) -> list[InMemoryFile]:
+    def with_host_ids(self, host: HostConfig, files: Iterable[TmpfsFile]) -> list[TmpfsFile]:
         """Return `files` with the ids of their owners as the machine sees them.
 
         Raises Invalid if an owner is not in the mapping.
         """
-        if not self.annotation(host):
+        if not self.oci_annotation(host):
             return list(files)
         try:
             return [
                 msgspec.structs.replace(
-                    file, uid=host_id(self._uids, file.uid), gid=host_id(self._gids, file.gid)
+                    file, uid=to_host_id(self._uids, file.uid), gid=to_host_id(self._gids, file.gid)
                 )
                 for file in files
             ]
@@ -85,7 +85,7 @@ def id_in_container(ids: tuple[Range, ...], number: int) -> int:
     return _NOBODY if ids else number
 
 
-def load(wanted: str, directory: Path = Path("/etc")) -> UsernsMap:
+def load_mapping(wanted: str, directory: Path = Path("/etc")) -> UsernsMap:
     """Return the mapping for the setting `userns_remap`. Raises Invalid.
 
     The setting is "USER[:GROUP]", "default", or "" for no mapping. The ids are read from the files
@@ -98,7 +98,7 @@ def load(wanted: str, directory: Path = Path("/etc")) -> UsernsMap:
     for name, owner in (("subuid", user), ("subgid", group or user)):
         path = directory / name
         text = path.read_text(errors="replace") if path.exists() else ""
-        ids = ranges(text, owner)
+        ids = parse_subid_ranges(text, owner)
         if not ids:
             raise Invalid(
                 f"userns_remap = {wanted!r}: {path} has no range for {owner}; "
@@ -108,7 +108,7 @@ def load(wanted: str, directory: Path = Path("/etc")) -> UsernsMap:
     return UsernsMap(*found)
 
 
-def ranges(text: str, owner: str) -> tuple[Range, ...]:
+def parse_subid_ranges(text: str, owner: str) -> tuple[Range, ...]:
     """Return the id ranges that `owner` has in `text`, the content of a subuid or subgid file.
 
     In the container, the ranges follow each other without gaps, from id 0. Does no I/O.

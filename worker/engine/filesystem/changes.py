@@ -20,13 +20,23 @@ import msgspec
 
 from common.disk.disk_usage import disk_usage
 from common.errors import Invalid
-from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
-from worker.engine.filesystem.tar_writer import MAX_DEPTH, FixedLengthReader, header, tar_stream
+from worker.engine.filesystem.rootfs import (
+    DIRECTORY,
+    open_in_root,
+    path_in_container,
+    reopen_path_fd,
+)
+from worker.engine.filesystem.tar_writer import (
+    MAX_DEPTH,
+    FixedLengthReader,
+    build_tar_header,
+    tar_stream,
+)
 from worker.engine.model.container_store import MOUNTS
-from worker.images.tar.tar_output import TarOutput
+from worker.images.tar.fast_tar_writer import FastTarWriter
 from worker.images.tar.unpack import OPAQUE, WHITEOUT
 from worker.runtime import syscalls as sc
-from worker.runtime.overlayfs import overlay
+from worker.runtime.overlayfs import create_overlay
 
 MODIFIED, ADDED, DELETED = 0, 1, 2
 _LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -48,7 +58,7 @@ _MOUNT_POINTS = (
 )
 
 
-class Change(msgspec.Struct, frozen=True):
+class FileChange(msgspec.Struct, frozen=True):
     """A changed path. `kind` is 0 for modified, 1 for added, 2 for deleted.
 
     `opaque` is true for a directory that hides everything that the image has in this directory.
@@ -59,13 +69,15 @@ class Change(msgspec.Struct, frozen=True):
     opaque: bool = False
 
 
-def changes(upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]) -> list[Change]:
+def find_changes(
+    upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]
+) -> list[FileChange]:
     """Return the changes in a container's directory `upper`. A directory comes before its contents.
 
     `lower` are the layers of the image. New, empty files and directories at `mount_points` do not
     count as changes.
     """
-    image = open_image(lower)
+    image = open_image_root(lower)
     try:
         mount_points |= {_resolved(image, point) for point in mount_points}
         top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
@@ -81,25 +93,25 @@ def _resolved(image: int, path: str) -> str:
     """Return `path` without the image's links to directories, such as /bin or /var/run."""
     for above in Path(path).parents:
         try:
-            fd = open_inside(image, str(above), os.O_PATH)
+            fd = open_in_root(image, str(above), os.O_PATH)
         except OSError:
             continue
         try:
-            real = true_path(fd).removeprefix(true_path(image).rstrip("/"))
+            real = path_in_container(fd).removeprefix(path_in_container(image).rstrip("/"))
         finally:
             os.close(fd)
         return str(Path("/", real, Path(path).relative_to(above)))
     return path
 
 
-def open_image(lower: tuple[Path, ...]) -> int:
+def open_image_root(lower: tuple[Path, ...]) -> int:
     """Return a descriptor of an image's root, for reading. `lower` are the image's layers.
 
     Several layers are mounted together until the descriptor is closed.
     """
     if len(lower) == 1:  # an overlay without an upper layer needs at least two layers
         return os.open(lower[0], DIRECTORY | os.O_CLOEXEC)
-    return overlay(tuple(map(str, lower)), attributes=sc.MOUNT_ATTR_RDONLY)
+    return create_overlay(tuple(map(str, lower)), attributes=sc.MOUNT_ATTR_RDONLY)
 
 
 class _Scan:
@@ -107,7 +119,7 @@ class _Scan:
         self._mount_points = mount_points | frozenset(_MOUNT_POINTS)
         self._above = {path.rpartition("/")[0] for path in self._mount_points}
 
-    def directory(self, upper: int, image: int, path: str, depth: int = 0) -> Iterator[Change]:
+    def directory(self, upper: int, image: int, path: str, depth: int = 0) -> Iterator[FileChange]:
         """Yield the changes below a directory.
 
         `image` is a descriptor of the image's directory at the same path, or -1 if there is none.
@@ -122,15 +134,15 @@ class _Scan:
                 finally:
                     os.close(entry)
 
-    def _entry(self, fd: int, image: int, name: str, path: str, depth: int) -> Iterator[Change]:
+    def _entry(self, fd: int, image: int, name: str, path: str, depth: int) -> Iterator[FileChange]:
         info, old = os.fstat(fd), _stat(image, name)
         if _is_whiteout(info):
             if old is not None:
-                yield Change(path, DELETED)
+                yield FileChange(path, DELETED)
             return
         if not stat.S_ISDIR(info.st_mode):
             if not self._is_ours(fd, path, info, old):
-                yield Change(path, ADDED if old is None else MODIFIED)
+                yield FileChange(path, ADDED if old is None else MODIFIED)
             return
         yield from self._directory_entry(fd, image, name, path, depth, info, old)
 
@@ -155,7 +167,7 @@ class _Scan:
         depth: int,
         info: os.stat_result,
         old: os.stat_result | None,
-    ) -> Iterator[Change]:
+    ) -> Iterator[FileChange]:
         was_directory = old is not None and stat.S_ISDIR(old.st_mode)
         opaque = was_directory and _is_opaque(fd)
         with contextlib.ExitStack() as opened:
@@ -169,7 +181,7 @@ class _Scan:
             if opaque:
                 below = sorted([*below, *_hidden(image, name, path, content)], key=_by_path)
         if below or opaque or self._counts(path, info, old):
-            yield Change(path, ADDED if old is None else MODIFIED, opaque)
+            yield FileChange(path, ADDED if old is None else MODIFIED, opaque)
         yield from below
 
     def _counts(self, path: str, info: os.stat_result, old: os.stat_result | None) -> bool:
@@ -181,7 +193,7 @@ class _Scan:
         return not same or (touched and path not in self._mount_points)
 
 
-def _by_path(change: Change) -> str:
+def _by_path(change: FileChange) -> str:
     return change.path
 
 
@@ -196,12 +208,12 @@ def _is_opaque(fd: int) -> bool:
         return False
 
 
-def _hidden(image: int, name: str, path: str, content: int) -> Iterator[Change]:
+def _hidden(image: int, name: str, path: str, content: int) -> Iterator[FileChange]:
     """Yield a deletion for each entry of the image that the opaque directory lacks."""
     directory = _open(image, name)
     try:
         for old in set(os.listdir(directory)) - set(os.listdir(content)):
-            yield Change(f"{path}/{old}", DELETED)
+            yield FileChange(f"{path}/{old}", DELETED)
     finally:
         os.close(directory)
 
@@ -219,7 +231,7 @@ def _open(directory: int, name: str) -> int:
     return os.open(name, DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
 
 
-def write_layer(upper: Path, found: list[Change], out: IO[bytes]) -> None:
+def write_layer(upper: Path, found: list[FileChange], out: IO[bytes]) -> None:
     """Write the changes in the list `found` as the tar of an image layer.
 
     `upper` is the directory with the changed files. Raises Invalid if a path is too long for a
@@ -238,7 +250,9 @@ def write_layer(upper: Path, found: list[Change], out: IO[bytes]) -> None:
         os.close(top)
 
 
-def _add(tar: TarOutput, top: int, change: Change, links: dict[tuple[int, int], str]) -> None:
+def _add(
+    tar: FastTarWriter, top: int, change: FileChange, links: dict[tuple[int, int], str]
+) -> None:
     name = change.path.lstrip("/")
     if len(os.fsencode(name)) >= _PATH_MAX:
         raise Invalid(f"the path {name[:80]}… has {_PATH_MAX} bytes or more: too long for an image")
@@ -258,9 +272,9 @@ def _add(tar: TarOutput, top: int, change: Change, links: dict[tuple[int, int], 
         tar.addfile(tarfile.TarInfo(f"{name}/{OPAQUE}"))
 
 
-def _add_member(tar: TarOutput, fd: int, name: str, links: dict[tuple[int, int], str]) -> None:
+def _add_member(tar: FastTarWriter, fd: int, name: str, links: dict[tuple[int, int], str]) -> None:
     info = os.fstat(fd)
-    member = header(fd, info, name)
+    member = build_tar_header(fd, info, name)
     if member is None or _is_whiteout(info):
         return
     known = links.setdefault((info.st_dev, info.st_ino), name) if info.st_nlink > 1 else name
@@ -269,11 +283,11 @@ def _add_member(tar: TarOutput, fd: int, name: str, links: dict[tuple[int, int],
     if not member.isreg():
         tar.addfile(member)
         return
-    with open(reopen(fd, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
+    with open(reopen_path_fd(fd, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
         tar.addfile(member, FixedLengthReader(file, member.size))
 
 
-def keep_only(upper: Path, found: list[Change]) -> int:
+def keep_only_changes(upper: Path, found: list[FileChange]) -> int:
     """Remove sockets and all files that are not in `found`, to make `upper` an unpacked layer.
 
     Returns the total size of the remaining files, in bytes. Call this only if nothing else uses

@@ -1,6 +1,6 @@
 """Opens the file tree of a container as a descriptor, for copying files.
 
-Its functions block, except `running`: call them in a thread.
+Its functions block, except `open_running_root`: call them in a thread.
 
 The mounts of a stopped container's tree exist only while the descriptor is open, so a crash of the
 daemon leaves none behind. The kernel resolves all paths below the descriptor (openat2 with
@@ -20,13 +20,13 @@ from worker.engine.model.container import MountPoint
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
-from worker.runtime.overlayfs import overlay
+from worker.runtime.overlayfs import create_overlay
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
 
 @contextlib.contextmanager
-def running(pid: int, container_id: str) -> Iterator[int]:
+def open_running_root(pid: int, container_id: str) -> Iterator[int]:
     """Yield the root of a running container, as its first process sees it.
 
     Its volumes stay in place within this context, even if the container ends.
@@ -54,13 +54,13 @@ def _read(directory: int, name: str) -> str:
         return file.read().decode(errors="replace")
 
 
-def image_and_changes(directory: Path, lower: tuple[Path, ...]) -> int:
+def open_read_only_root(directory: Path, lower: tuple[Path, ...]) -> int:
     """Open the container's own files on top of its image, read-only and without volumes."""
     layers = (str(directory / "upper"), *map(str, lower))
-    return overlay(layers, attributes=sc.MOUNT_ATTR_RDONLY)
+    return create_overlay(layers, attributes=sc.MOUNT_ATTR_RDONLY)
 
 
-def stopped(
+def open_stopped_root(
     directory: Path,
     lower: tuple[Path, ...],
     points: tuple[MountPoint, ...],
@@ -79,10 +79,10 @@ def stopped(
     sc.unshare(sc.CLONE_NEWNS)
     machine = os.open("/", secure_join.DIRECTORY)
     try:
-        sc.mount_propagation(machine, sc.MS_SLAVE)
+        sc.set_propagation(machine, sc.MS_SLAVE)
     finally:
         os.close(machine)
-    root = overlay(tuple(map(str, lower)), str(directory / "upper"), str(directory / "work"))
+    root = create_overlay(tuple(map(str, lower)), str(directory / "upper"), str(directory / "work"))
     try:
         sc.move_mount(root, sc.AT_FDCWD, str(directory / "rootfs"))
         own = [
@@ -98,7 +98,7 @@ def stopped(
                 os.close(secure_join.open_target(root, working_dir, directory=True))
         if read_only:
             sc.mount_setattr(root, sc.MOUNT_ATTR_RDONLY)
-        return mounts.clone("", recursive=True, at=root)
+        return mounts.clone_mount("", recursive=True, at=root)
     finally:
         os.close(root)
 
@@ -107,9 +107,9 @@ def _bind(root: int, point: MountPoint) -> None:
     attributes = sc.MOUNT_ATTR_RDONLY if point.read_only else 0
     try:
         if point.subpath:
-            source = mounts.clone_inside(point.source, point.subpath, attributes, point.recursive)
+            source = mounts.clone_subpath(point.source, point.subpath, attributes, point.recursive)
         else:
-            source = mounts.clone(point.source, attributes, point.recursive)
+            source = mounts.clone_mount(point.source, attributes, point.recursive)
     except FileNotFoundError:
         return  # the source of a bind mount is missing; only a start needs it
     try:
@@ -123,7 +123,7 @@ def _bind(root: int, point: MountPoint) -> None:
         os.close(source)
 
 
-def link(root: int, path: PurePosixPath, target: str) -> None:
+def replace_with_symlink(root: int, path: PurePosixPath, target: str) -> None:
     """Replace `path` below `root` by a link to `target`. Raises Invalid."""
     try:
         parent = secure_join.open_target(root, str(path.parent), directory=True)
@@ -137,7 +137,7 @@ def link(root: int, path: PurePosixPath, target: str) -> None:
         raise Invalid(f"cannot create {path} in the container: {error.strerror}") from error
 
 
-def open_inside(root: int, path: str, flags: int) -> int:
+def open_in_root(root: int, path: str, flags: int) -> int:
     """Open `path` under `root`, and follow links. Raises OSError, Unavailable."""
     try:
         return sc.openat2(root, path, flags, secure_join.INSIDE)
@@ -146,11 +146,11 @@ def open_inside(root: int, path: str, flags: int) -> int:
         raise Unavailable(message) from error
 
 
-def reopen(fd: int, flags: int) -> int:
+def reopen_path_fd(fd: int, flags: int) -> int:
     """Open the contents of a file that was opened with O_PATH."""
     return os.open(f"/proc/self/fd/{fd}", flags | os.O_CLOEXEC)
 
 
-def true_path(fd: int) -> str:
+def path_in_container(fd: int) -> str:
     """Return the path of an open file, as seen from the container's root."""
     return os.readlink(f"/proc/self/fd/{fd}")

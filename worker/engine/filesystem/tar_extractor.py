@@ -1,6 +1,6 @@
 """Unpacks a tar into a container, for `docker cp`. Its functions block: call them in a thread.
 
-As for an image layer (`images/unpack.py`), every name is resolved within the container's root. But
+As for an image layer (`tar/unpack.py`), every name is resolved within the container's root. But
 there are two differences: the container can run meanwhile, and files called `.wh.NAME` are ordinary
 files. In a layer, they mark deleted files.
 """
@@ -15,29 +15,29 @@ from typing import IO, NamedTuple
 
 from common.errors import Invalid, Unavailable
 from worker.engine.config.userns_remap import NO_MAPPING
-from worker.engine.filesystem.rootfs import open_inside, reopen
+from worker.engine.filesystem.rootfs import open_in_root, reopen_path_fd
 from worker.engine.filesystem.tar_writer import FileMissing
-from worker.images.tar.tar_reader import members, tar_of
-from worker.images.tar.unpack import Tree
+from worker.images.tar.tar_reader import iter_members, open_tar
+from worker.images.tar.unpack import TarExtractor
 from worker.runtime import user_lookup, userns
-from worker.runtime.plan import Mapping
+from worker.runtime.plan import IdMapping
 
 _OF_DISK = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # errors that are not the fault of the client
 _ETC_LIMIT = 1 << 20  # maximum number of bytes that are read from /etc/passwd or /etc/group
 
 
-class Owner(NamedTuple):
+class FileOwner(NamedTuple):
     """The owner of all unpacked files, instead of the owners in the tar."""
 
     uid: int
     gid: int
 
 
-class _Target(Tree):
+class _Target(TarExtractor):
     """The container's root, with the directory into which the tar is unpacked."""
 
     def __init__(
-        self, root: int, directory: str, keep_kinds: bool, owner: Owner | None, ids: Mapping
+        self, root: int, directory: str, keep_kinds: bool, owner: FileOwner | None, ids: IdMapping
     ) -> None:
         super().__init__(root, owner=True)
         self._directory_name = directory.strip("/")
@@ -45,7 +45,7 @@ class _Target(Tree):
         self._new_owner = owner
         self._ids = ids
 
-    def add(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
+    def extract_member(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         clean = "/".join(part for part in member.name.split("/") if part not in ("", "."))
         if not clean and not member.isdir():
             raise Invalid("a member of the archive has no name")
@@ -55,12 +55,12 @@ class _Target(Tree):
             raise Invalid(f"{member.name!r} in the archive leads out of the target")
         if self._new_owner is not None:
             member.uid, member.gid = self._new_owner
-        member.uid = userns.host_id(self._ids.uids, member.uid)
-        member.gid = userns.host_id(self._ids.gids, member.gid)
+        member.uid = userns.to_host_id(self._ids.uids, member.uid)
+        member.gid = userns.to_host_id(self._ids.gids, member.gid)
         member.name = self._below(clean)
         if member.islnk():
             member.linkname = self._below(member.linkname)
-        super().add(member, tar)
+        super().extract_member(member, tar)
 
     def _below(self, name: str) -> str:
         return f"{self._directory_name}/{name}"
@@ -141,8 +141,8 @@ def unpack(
     path: str,
     source: IO[bytes],
     keep_kinds: bool,
-    owner: Owner | None,
-    ids: Mapping = NO_MAPPING,
+    owner: FileOwner | None,
+    ids: IdMapping = NO_MAPPING,
     like_cp: bool = False,
 ) -> None:
     """Unpack the tar `source` into the directory `path` under `root`, and close `root`.
@@ -159,14 +159,14 @@ def unpack(
     target = (_CpTarget if like_cp else _Target)(root, path, keep_kinds, owner, ids)
     try:
         if ids.uids:
-            userns.act_as_root(ids)
+            userns.act_as_container_root(ids)
         _check_directory(root, path)
-        with tar_of(source) as tar:
-            for member in members(tar):
-                target.add(member, tar)
+        with open_tar(source) as tar:
+            for member in iter_members(tar):
+                target.extract_member(member, tar)
             if like_cp and tar.fileobj.tell() < tar.offset + tarfile.BLOCKSIZE:
                 raise EOFError("its end is missing")
-        target.finish()
+        target.set_directory_times()
     except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
         raise Invalid(f"the archive is damaged: {error}") from error
     except OSError as error:
@@ -178,32 +178,32 @@ def unpack(
 
 def _check_directory(root: int, path: str) -> None:
     try:
-        os.close(open_inside(root, path, os.O_PATH | os.O_DIRECTORY))
+        os.close(open_in_root(root, path, os.O_PATH | os.O_DIRECTORY))
     except FileNotFoundError:
         raise FileMissing(path) from None
     except NotADirectoryError:
         raise Invalid("extraction point is not a directory") from None
 
 
-def owner_of(root: int, user: str) -> Owner:
+def resolve_owner(root: int, user: str) -> FileOwner:
     """Return the uid and gid of `user`, from the container's own /etc. Raises Invalid."""
     try:
         account = user_lookup.resolve(user, (), _etc(root, "passwd"), _etc(root, "group"))
     except user_lookup.UserError as error:
         raise Invalid(str(error)) from error
-    return Owner(account.uid, account.gid)
+    return FileOwner(account.uid, account.gid)
 
 
 def _etc(root: int, name: str) -> str:
     try:
         # Only with O_PATH: the file may be a device, and opening one can start a watchdog.
-        fd = open_inside(root, f"/etc/{name}", os.O_PATH)
+        fd = open_in_root(root, f"/etc/{name}", os.O_PATH)
     except OSError:
         return ""
     try:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             return ""
-        with open(reopen(fd, os.O_RDONLY), "rb") as file:
+        with open(reopen_path_fd(fd, os.O_RDONLY), "rb") as file:
             return file.read(_ETC_LIMIT).decode(errors="replace")
     except OSError:
         return ""

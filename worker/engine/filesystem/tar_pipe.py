@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import IO, TypeVar
 
 from common.asyncio_tasks import run_in_own_thread
-from common.fd_ready import ready
+from common.fd_ready import wait_fd_ready
 
 T = TypeVar("T")
 _CHUNK = 256 * 1024
@@ -59,7 +59,7 @@ async def _read(fd: int) -> bytes:
         try:
             return os.read(fd, _CHUNK)
         except BlockingIOError:
-            await ready(fd)
+            await wait_fd_ready(fd)
 
 
 async def stream_to_thread(chunks: AsyncIterator[bytes], work: Callable[[IO[bytes]], T]) -> T:
@@ -96,7 +96,7 @@ async def _write(fd: int, data: bytes) -> bool:
         try:
             view = view[os.write(fd, view) :]
         except BlockingIOError:
-            await ready(fd, write=True)
+            await wait_fd_ready(fd, write=True)
         except BrokenPipeError:
             return False
     return True

@@ -22,10 +22,15 @@ import msgspec
 
 from common.errors import Invalid, NotFound
 from worker.engine.config.userns_remap import NO_MAPPING, id_in_container
-from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
-from worker.images.tar.tar_output import TarOutput
-from worker.runtime.plan import Mapping
-from worker.runtime.syscalls import is_of_kernel
+from worker.engine.filesystem.rootfs import (
+    DIRECTORY,
+    open_in_root,
+    path_in_container,
+    reopen_path_fd,
+)
+from worker.images.tar.fast_tar_writer import FastTarWriter
+from worker.runtime.plan import IdMapping
+from worker.runtime.syscalls import is_on_pseudo_fs
 
 _CHUNK = 256 * 1024
 MAX_DEPTH = 256  # maximum depth of directories; Python's stack would be too small for about 330
@@ -73,7 +78,7 @@ class PathStat(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.mode & _GO_DIRECTORY)
 
 
-def plain(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Return `path` as an absolute path in its simplest form. Raises Invalid.
 
     A slash or dot at the end stays, because it has a meaning for `docker cp`.
@@ -91,16 +96,16 @@ def base_name(path: str) -> str:
     return path.rstrip("/").rpartition("/")[2] or "/"
 
 
-def find(root: int, path: str) -> int:
+def open_path(root: int, path: str) -> int:
     """Open `path` under `root` with O_PATH.
 
     If `path` is a link, this opens the link itself; with a slash at the end, the link's target.
 
     Raises FileMissing, Invalid, Unavailable.
     """
-    directory, _, name = plain(path).rpartition("/")
+    directory, _, name = normalize_path(path).rpartition("/")
     try:
-        parent = open_inside(root, directory or "/", os.O_PATH | os.O_DIRECTORY)
+        parent = open_in_root(root, directory or "/", os.O_PATH | os.O_DIRECTORY)
         if name in ("", "."):
             return parent
         try:
@@ -118,21 +123,21 @@ def find(root: int, path: str) -> int:
 
 
 def _is_kernels(fd: int) -> bool:
-    return is_of_kernel(f"/proc/self/fd/{fd}")
+    return is_on_pseudo_fs(f"/proc/self/fd/{fd}")
 
 
-def describe(root: int, path: str) -> PathStat:
+def stat_path(root: int, path: str) -> PathStat:
     """Return the properties of `path` under `root`. Raises FileMissing, Invalid, Unavailable."""
-    fd = find(root, path)
+    fd = open_path(root, path)
     try:
         info = os.fstat(fd)
         link = _target(root, fd, path) if stat.S_ISLNK(info.st_mode) else ""
     finally:
         os.close(fd)
     return PathStat(
-        name=base_name(plain(path)),
+        name=base_name(normalize_path(path)),
         size=info.st_size,
-        mode=go_mode(info.st_mode),
+        mode=to_go_file_mode(info.st_mode),
         mtime_ns=info.st_mtime_ns,
         link_target=link,
     )
@@ -144,17 +149,19 @@ def _target(root: int, link: int, path: str) -> str:
     There may be no file at this path.
     """
     try:
-        fd = open_inside(root, path, os.O_PATH)
+        fd = open_in_root(root, path, os.O_PATH)
     except OSError:
-        there = posixpath.join(posixpath.dirname(true_path(link)), os.readlink("", dir_fd=link))
+        there = posixpath.join(
+            posixpath.dirname(path_in_container(link)), os.readlink("", dir_fd=link)
+        )
         return posixpath.normpath(there)
     try:
-        return true_path(fd)
+        return path_in_container(fd)
     finally:
         os.close(fd)
 
 
-def go_mode(mode: int) -> int:
+def to_go_file_mode(mode: int) -> int:
     """Convert a file mode to the bits of Go's os.FileMode."""
     bits = (mode & 0o777) | _SPECIAL.get(stat.S_IFMT(mode), 0)
     for flag, there in (
@@ -171,7 +178,7 @@ def pack(
     path: str,
     out: IO[bytes],
     volumes: frozenset[str],
-    ids: Mapping = NO_MAPPING,
+    ids: IdMapping = NO_MAPPING,
     tmpfs: frozenset[str] = frozenset(),
 ) -> None:
     """Write `path` and everything under it as a tar.
@@ -182,12 +189,12 @@ def pack(
 
     `ids`: the container's id mapping, if the owners of files under `root` are ids of the machine.
     """
-    name = base_name(plain(path))
-    fd = find(root, path)
+    name = base_name(normalize_path(path))
+    fd = open_path(root, path)
     try:
         with tar_stream(out) as tar:
             packer = _Packer(tar, root, volumes, tmpfs, ids)
-            packer.add(fd, "" if name == "/" else name, true_path(fd))
+            packer.add(fd, "" if name == "/" else name, path_in_container(fd))
     finally:
         os.close(fd)
 
@@ -200,12 +207,12 @@ def pack_root(root: int, out: IO[bytes]) -> None:
 
 
 @contextlib.contextmanager
-def tar_stream(out: IO[bytes]) -> Iterator[TarOutput]:
+def tar_stream(out: IO[bytes]) -> Iterator[FastTarWriter]:
     """Yield a tar to which files can be added. It is written to `out` piece by piece.
 
     After an error within this context, the end of the tar is missing.
     """
-    tar = TarOutput(out)
+    tar = FastTarWriter(out)
     yield tar
     tar.close()
 
@@ -215,11 +222,11 @@ class _Packer:
 
     def __init__(
         self,
-        tar: TarOutput,
+        tar: FastTarWriter,
         root: int,
         volumes: frozenset[str],
         tmpfs: frozenset[str],
-        ids: Mapping,
+        ids: IdMapping,
     ) -> None:
         self._tar = tar
         self._root = root
@@ -293,24 +300,24 @@ class _Packer:
         yield from targets
         for target in targets:
             try:
-                fd = open_inside(self._root, target, os.O_PATH)
+                fd = open_in_root(self._root, target, os.O_PATH)
             except OSError:
                 continue
             try:
-                path = true_path(fd)
+                path = path_in_container(fd)
             finally:
                 os.close(fd)
             yield path
 
     def _header(self, fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
-        member = header(fd, info, name)
+        member = build_tar_header(fd, info, name)
         if member is not None:
             member.uid = id_in_container(self._ids.uids, member.uid)
             member.gid = id_in_container(self._ids.gids, member.gid)
         return member
 
     def _add_file(self, fd: int, member: tarfile.TarInfo) -> None:
-        with open(reopen(fd, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
+        with open(reopen_path_fd(fd, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
             self._tar.addfile(member, FixedLengthReader(file, member.size))
 
 
@@ -333,7 +340,7 @@ class FixedLengthReader:
         return data.ljust(wanted, b"\0")
 
 
-def header(fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
+def build_tar_header(fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
     """Return the tar header of a file, or None for a socket, which a tar cannot contain."""
     member = tarfile.TarInfo(name)
     member.mode, member.uid, member.gid = stat.S_IMODE(info.st_mode), info.st_uid, info.st_gid

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from worker.engine.model.container import InMemoryFile
+from worker.engine.model.container import TmpfsFile
 from worker.runtime import syscalls as sc
 
 SIZE = 256 << 20  # largest total size of all files, in bytes
@@ -23,14 +23,14 @@ _OPTIONS: dict[str, str | None] = {"source": "tmpfs", "size": str(SIZE), "mode":
 _ATTRIBUTES = sc.MOUNT_ATTR_NOSUID | sc.MOUNT_ATTR_NODEV
 
 
-class MemoryFiles:
+class TmpfsFiles:
     """The in-memory files of all containers of one daemon."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._lock = threading.Lock()  # prevents writing while `remove` unmounts the tmpfs
 
-    def keep(self, container_ids: Collection[str]) -> None:
+    def remove_all_except(self, container_ids: Collection[str]) -> None:
         """Remove the files of all containers that are not in `container_ids`.
 
         A crash may have left such files.
@@ -41,7 +41,7 @@ class MemoryFiles:
                     self.remove(directory)
 
     def write(
-        self, container_id: str, points: Sequence[InMemoryFile], contents: Sequence[bytes]
+        self, container_id: str, points: Sequence[TmpfsFile], contents: Sequence[bytes]
     ) -> None:
         """Write the files of a container, and replace its earlier files."""
         with self._lock:
@@ -49,7 +49,7 @@ class MemoryFiles:
             self._write(container_id, points, contents)
 
     def _write(
-        self, container_id: str, points: Sequence[InMemoryFile], contents: Sequence[bytes]
+        self, container_id: str, points: Sequence[TmpfsFile], contents: Sequence[bytes]
     ) -> None:
         new, directory = self._root / f"{container_id}.new", self.directory(container_id)
         shutil.rmtree(new, ignore_errors=True)
@@ -67,7 +67,7 @@ class MemoryFiles:
         """Return the directory for a container's files, whether it exists or not."""
         return self._root / container_id
 
-    def missing(self, container_id: str, points: Sequence[InMemoryFile]) -> bool:
+    def has_missing_files(self, container_id: str, points: Sequence[TmpfsFile]) -> bool:
         """Whether some of the container's files are missing, so that it cannot start."""
         directory = self.directory(container_id)
         return any(not (directory / str(number)).exists() for number in range(len(points)))

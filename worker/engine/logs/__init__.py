@@ -1,5 +1,5 @@
 """Reads containers' log files, and forwards their lines to log drivers.
 
-Start with `reader.py`. The shim writes the files. A follower gets each line once, also across a
-rotation.
+Start with `file_reader.py`. The shim writes the files. A follower gets each line once, also across
+a rotation.
 """

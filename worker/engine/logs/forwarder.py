@@ -16,14 +16,14 @@ from pathlib import Path
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk import files, stored
-from common.waiting import wait_set
-from worker.engine.logs.logs import Logs
-from worker.engine.logs.reader import Place, Reader
+from common.disk import files, state_files
+from common.waiting import wait_for_event
+from worker.engine.logs.container_logs import ContainerLogs
+from worker.engine.logs.file_reader import LogPosition, LogReader
 from worker.engine.model.container import Container
-from worker.logdrivers.connection import Connection
+from worker.logdrivers.connection import LogServerConnection
 from worker.logdrivers.driver import Driver
-from worker.logdrivers.message import Begun, Cutter, Message
+from worker.logdrivers.message import LineSplitter, Message, PartialLine
 from worker.runtime import logfile
 
 NAME = "forwarded.json"
@@ -35,7 +35,7 @@ _AGAIN_S = 30.0  # after the disk could not be read, try again after this many s
 _log = logging.getLogger(__name__)
 
 
-class Mark(msgspec.Struct, frozen=True):
+class LogCheckpoint(msgspec.Struct, frozen=True):
     """The progress of sending a log.
 
     All messages before `place` were sent, and `sent` messages after it. `begun` are the lines that
@@ -43,13 +43,13 @@ class Mark(msgspec.Struct, frozen=True):
     the log.
     """
 
-    place: Place | None = None
-    begun: tuple[Begun, ...] = ()
+    place: LogPosition | None = None
+    begun: tuple[PartialLine, ...] = ()
     sent: int = 0
     time_ns: int = 0
 
 
-class Forwarder:
+class LogForwarder:
     """Sends the log of one container. `directory` contains the log's files."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Forwarder:
         *,
         container: Container,
         directory: Path,
-        logs: Logs,
+        logs: ContainerLogs,
         driver: Driver,
         report: Callable[[OSError | None], None] = lambda _: None,
     ) -> None:
@@ -66,10 +66,12 @@ class Forwarder:
         self._newest = directory / logfile.NAME
         self._logs = logs
         self._driver = driver
-        self._connection = Connection(driver.endpoint, driver.answer, container.name, report)
-        self._reader = Reader(self._newest, _BATCH)
-        self._cutter = Cutter()
-        self._mark = self._saved = Mark()
+        self._connection = LogServerConnection(
+            driver.endpoint, driver.answer, container.name, report
+        )
+        self._reader = LogReader(self._newest, _BATCH)
+        self._cutter = LineSplitter()
+        self._mark = self._saved = LogCheckpoint()
         self._saved_at = 0.0
         # Number of messages after the saved position that were already sent before the restart.
         self._skip = 0
@@ -80,11 +82,11 @@ class Forwarder:
         """Send the log. Returns when the container has ended and everything was sent."""
         try:
             await self._begin()
-            async with self._logs.growing(self._container) as grown:
+            async with self._logs.watch_output(self._container) as grown:
                 while True:
                     grown.clear()
-                    live = self._container.live
-                    if frames := await run_in_thread_shielded(self._reader.batch):
+                    live = self._container.has_process
+                    if frames := await run_in_thread_shielded(self._reader.read_batch):
                         await self._send(frames)
                         await self._save_now_and_then()
                     elif live:
@@ -93,8 +95,8 @@ class Forwarder:
                     else:
                         break
             await self._deliver(self._cutter.flush())
-            if (end := self._reader.place) is not None:
-                self._mark = Mark(end, time_ns=self._mark.time_ns)
+            if (end := self._reader.position) is not None:
+                self._mark = LogCheckpoint(end, time_ns=self._mark.time_ns)
         finally:
             try:
                 await run_in_thread_shielded(self._finish)
@@ -126,35 +128,39 @@ class Forwarder:
             self._lost = -1
         elif self._has_all_sent(place):
             self._reader.seek(place)
-            self._cutter, self._skip = Cutter(self._mark.begun), self._mark.sent
+            self._cutter, self._skip = LineSplitter(self._mark.begun), self._mark.sent
         else:
-            self._reader.seek(Place(place.start, 0))
+            self._reader.seek(LogPosition(place.start, 0))
 
-    def _read(self) -> Mark:
+    def _read(self) -> LogCheckpoint:
         """Return the saved progress. If its file is corrupt, the whole log is sent again."""
         try:
-            return stored.read(self._path, lambda data: stored.decode(data, Mark), has_copy=False)
+            return state_files.read(
+                self._path, lambda data: state_files.decode(data, LogCheckpoint), has_copy=False
+            )
         except FileNotFoundError:
-            return Mark()
-        except stored.Damaged as error:
+            return LogCheckpoint()
+        except state_files.CorruptFile as error:
             remedy = f"All lines of container {self._container.name} are sent again."
             if self._path.stat().st_size:
-                stored.put_aside(self._path, error, remedy)
+                state_files.quarantine(self._path, error, remedy)
             else:  # the file can be empty after a power failure
                 _log.warning("%s is empty. %s", self._path, remedy)
-            return Mark()
+            return LogCheckpoint()
 
-    def _has_all_sent(self, place: Place) -> bool:
+    def _has_all_sent(self, place: LogPosition) -> bool:
         """Whether the log still contains everything that was sent.
 
         After a power failure, the end of the log may be missing, and newer lines may follow there.
         Call this only while the reader is at `place`. The call moves the reader forward.
         """
-        frames = self._reader.batch()
+        frames = self._reader.read_batch()
         if self._mark.sent:
             return any(frame.time_ns == self._mark.time_ns for frame in frames)
         # Read again if the size differs: a container that has just started may have written since.
-        return bool(frames or self._newest.stat().st_size == place.offset or self._reader.batch())
+        return bool(
+            frames or self._newest.stat().st_size == place.offset or self._reader.read_batch()
+        )
 
     def _finish(self) -> None:
         try:
@@ -166,7 +172,7 @@ class Forwarder:
         if self._mark != self._saved:
             # Ignore errors: the container is being removed, or the disk is full.
             with contextlib.suppress(OSError):
-                files.replace(self._path, stored.encode(self._mark), sync=False)
+                files.replace(self._path, state_files.encode(self._mark), sync=False)
                 self._saved = self._mark
 
     async def _save_now_and_then(self) -> None:
@@ -176,16 +182,18 @@ class Forwarder:
             await run_in_thread_shielded(self._save)
 
     async def _wait(self, grown: asyncio.Event) -> None:
-        if not await wait_set(grown, _SAVE_S if self._mark != self._saved else None):
+        if not await wait_for_event(grown, _SAVE_S if self._mark != self._saved else None):
             await self._save_now_and_then()
-        elif self._container.live:
+        elif self._container.has_process:
             await asyncio.sleep(_PAUSE_S)
 
     async def _send(self, frames: list[logfile.Frame]) -> None:
         if self._reader.lost > self._lost:
             self._tell_loss(frames[-1].time_ns)
             await self._deliver(self._cutter.flush())
-        self._mark = Mark(self._reader.began, self._cutter.begun, 0, frames[-1].time_ns)
+        self._mark = LogCheckpoint(
+            self._reader.began, self._cutter.partial_lines, 0, frames[-1].time_ns
+        )
         await self._deliver(itertools.chain.from_iterable(map(self._cutter.feed, frames)))
 
     def _tell_loss(self, time_ns: int) -> None:
@@ -202,7 +210,7 @@ class Forwarder:
         self._behind = True  # do not report further gaps until all lines have been sent
 
     async def _deliver(self, messages: Iterable[Message]) -> None:
-        size = 1 if self._driver.endpoint.datagrams else _GROUP
+        size = 1 if self._driver.endpoint.is_datagram else _GROUP
         left = iter(messages)
         # Skip without a pause. If the daemon stopped in between, it would save an older position.
         known = sum(1 for _ in itertools.islice(left, self._skip))

@@ -37,7 +37,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True):
     make_source: bool = False  # a start creates the directory `source` if it is missing
 
 
-class InMemoryFile(msgspec.Struct, frozen=True):
+class TmpfsFile(msgspec.Struct, frozen=True):
     """A file of a container that is only in memory, such as a secret (`tmpfs_files.py`)."""
 
     destination: str
@@ -46,10 +46,10 @@ class InMemoryFile(msgspec.Struct, frozen=True):
     mode: int = 0o444
 
 
-class Damage(msgspec.Struct, frozen=True, kw_only=True):
+class RecordCorruption(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the damage of a container whose `container.json` cannot be read.
 
-    `rebuild_record.py` has created a new record, which may be wrong. So the container cannot be
+    `record_recovery.py` has created a new record, which may be wrong. So the container cannot be
     started with this record, and only a user can remove it.
     """
 
@@ -75,16 +75,16 @@ class ContainerRecord(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     args: tuple[str, ...]
     mounts: tuple[MountPoint, ...] = ()
-    files: tuple[InMemoryFile, ...] = ()
+    files: tuple[TmpfsFile, ...] = ()
     network_mode: str = "private"  # private, none, host or container:ID
     attachments: tuple[Attachment, ...] = ()
     detached: bool = False  # the container was disconnected from all its networks
     host_ports: tuple[HostPort, ...] = ()
     owner: str = ""  # id of the task that the container belongs to, or BUILD
-    damage: Damage | None = None
+    damage: RecordCorruption | None = None
 
 
-class State(msgspec.Struct, kw_only=True):
+class ContainerState(msgspec.Struct, kw_only=True):
     """The changing state of a container (`state.json`)."""
 
     status: Status = "created"
@@ -99,7 +99,7 @@ class State(msgspec.Struct, kw_only=True):
     frozen_for_commit: bool = False  # paused by the engine for a commit, not by the user
 
 
-class Probe(msgspec.Struct, frozen=True, kw_only=True):
+class HealthCheckResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one health check."""
 
     start: dt.datetime
@@ -108,12 +108,12 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     output: str
 
 
-def images_of(record: ContainerRecord) -> set[str]:
+def required_image_ids(record: ContainerRecord) -> set[str]:
     """Return the ids of the images that a container needs: its own, and mounted images."""
     return {record.image_id, *(p.source for p in record.mounts if p.type == "image")}
 
 
-def volumes_of(points: tuple[MountPoint, ...]) -> tuple[str, ...]:
+def mounted_volume_names(points: tuple[MountPoint, ...]) -> tuple[str, ...]:
     """Return the names of the volumes among these mounts."""
     return tuple(point.name for point in points if point.type == "volume")
 
@@ -135,14 +135,14 @@ Predicate = Callable[["Container"], bool]
 class Container:
     """A container. Only the engine changes its state, on the event loop."""
 
-    def __init__(self, record: ContainerRecord, state: State) -> None:
+    def __init__(self, record: ContainerRecord, state: ContainerState) -> None:
         self.record = record
         self.current = state
         self.sandbox: Sandbox | None = None
         self.adopted_cgroup = ""  # the cgroup in which an earlier daemon has started it
         self.health = ""  # "" (no health checks), starting, healthy or unhealthy
         self.failing_streak = 0
-        self.probes: list[Probe] = []
+        self.probes: list[HealthCheckResult] = []
         self.exec_ids: list[str] = []
         self.exits = 0  # number of times that the container has ended since this daemon started
         self.backup_pauses = 0  # number of times that a backup has begun to freeze it
@@ -178,19 +178,19 @@ class Container:
         return self.record.owner
 
     @property
-    def task(self) -> str:
+    def task_id(self) -> str:
         """The id of the task that the container belongs to; "" for other containers."""
         return "" if self.owner == BUILD else self.owner
 
     @property
-    def damaged(self) -> bool:
+    def is_corrupt(self) -> bool:
         return self.record.damage is not None
 
     @property
     def state(self) -> Status:
         """The container's status. A corrupt container that does not run is "dead", as in Docker."""
         at_rest = self.current.status in ("created", "exited")
-        return "dead" if self.damaged and at_rest else self.current.status
+        return "dead" if self.is_corrupt and at_rest else self.current.status
 
     @property
     def pid(self) -> int:
@@ -220,23 +220,26 @@ class Container:
         return self.current.finished_at
 
     @property
-    def node_address(self) -> str:
+    def bridge_address(self) -> str:
         """The container's address on the node's own bridge, or ""."""
         return self.sandbox.node_address if self.sandbox is not None else ""
 
     @property
-    def live(self) -> bool:
+    def has_process(self) -> bool:
         """Whether the container has a process."""
         return self.current.status in _LIVE
 
-    def inspect_data(self) -> tuple[object, ...]:
+    def inspect_cache_key(self) -> tuple[object, ...]:
         """Return all data that `inspect` shows, to find out whether its output has changed."""
         state = msgspec.structs.replace(self.current)
         health = (self.health, self.failing_streak, tuple(self.probes))
         return self.record, state, self.sandbox, health, tuple(self.exec_ids)
 
     def wake_waiters(self) -> None:
-        """Wake each caller of `until` whose predicate is true now. Call this after a change."""
+        """Wake each caller of `wait_until` whose predicate is true now.
+
+        Call this after a change.
+        """
         waiting = []
         for predicate, future in self._waiters:
             if future.done():
@@ -247,7 +250,7 @@ class Container:
                 waiting.append((predicate, future))
         self._waiters = waiting
 
-    async def until(self, predicate: Predicate) -> None:
+    async def wait_until(self, predicate: Predicate) -> None:
         """Wait until `predicate` is true. It may be false again when this method returns."""
         if predicate(self):
             return

@@ -1,14 +1,14 @@
 """Stores containers on disk, so that they stay readable after a crash at any moment.
 
-containers/ID/container.json   the configuration, with a checksum and a copy (common/disk/stored.py)
+containers/ID/container.json   the configuration, with a checksum and a copy (state_files.py)
 containers/ID/state.json       the state, with a checksum
 containers/ID/config.json      the OCI configuration of the last start
 containers/ID/{upper,work,rootfs}, hosts, hostname, resolv.conf, keeper.json, container.log
 containers/ID/forwarded.json   how much of the log was sent to a log server (logs/forwarder.py)
-containers/ID/{diff,mount-id}  see docker_layout.py
+containers/ID/{diff,mount-id}  see overlay2_compat.py
 containers/.ID.removing        a container that is being removed
 
-A container with corrupt files is kept: `rebuild_record.py` rebuilds its record.
+A container with corrupt files is kept: `record_recovery.py` rebuilds its record.
 """
 
 import contextlib
@@ -21,14 +21,14 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from common.disk import files, stored
-from common.disk.remove_tree import put_away, remove_tree
-from worker.engine.model import docker_layout, rebuild_record
-from worker.engine.model.container import ContainerRecord, Damage, State
-from worker.images.tar import implied_directories
+from common.disk import files, state_files
+from common.disk.remove_tree import remove_tree, rename_for_deletion
+from worker.engine.model import overlay2_compat, record_recovery
+from worker.engine.model.container import ContainerRecord, ContainerState, RecordCorruption
+from worker.images.tar import implicit_parent_dirs
 
 RECORD, STATE, CONFIG = "container.json", "state.json", "config.json"
-COPY = f"{RECORD}{stored.COPY}"
+COPY = f"{RECORD}{state_files.COPY}"
 MOUNTS = "/proc/mounts"
 _PARTS = ("upper", "work", "rootfs")
 _OWN_FILES = {".dockerenv", "etc", "etc/mtab"}  # files that `create` puts into `upper`
@@ -39,7 +39,7 @@ _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _log = logging.getLogger(__name__)
 
 
-class Disk:
+class ContainerStore:
     """The directories of all containers. Call all methods but `directory` in a thread."""
 
     def __init__(self, root: Path) -> None:
@@ -63,23 +63,27 @@ class Disk:
         # Programs look for this file to find out that they run in a container.
         (directory / "upper/.dockerenv").touch(0o755)
         _link_mtab(directory / "upper/etc", [layer / "etc" for layer in lower])
-        implied_directories.restore(directory / "upper", lower)
+        implicit_parent_dirs.restore_attributes(directory / "upper", lower)
         with self._named_errors():
-            stored.create(directory / RECORD, stored.encode(record), sync=not record.owner)
-            docker_layout.add(directory)
+            state_files.create(
+                directory / RECORD, state_files.encode(record), sync=not record.owner
+            )
+            overlay2_compat.add_overlay2_files(directory)
 
     def save_record(self, record: ContainerRecord) -> None:
         """Replace the record of a container, unless the old record could not be read from disk."""
         if record.damage is None or not record.damage.unread:
             path = self.directory(record.id) / RECORD
             with self._named_errors():
-                stored.replace(path, stored.encode(record), sync=not record.owner)
+                state_files.replace(path, state_files.encode(record), sync=not record.owner)
 
-    def save_state(self, container_id: str, state: State) -> None:
+    def save_state(self, container_id: str, state: ContainerState) -> None:
         """Save the state without syncing it. After a power cut, no container runs anyway."""
-        replace(self.directory(container_id) / STATE, stored.encode(state), sync=False)
+        replace_atomically(
+            self.directory(container_id) / STATE, state_files.encode(state), sync=False
+        )
 
-    def load(self) -> list[tuple[ContainerRecord, State]]:
+    def load_all(self) -> list[tuple[ContainerRecord, ContainerState]]:
         """Return all containers on disk, corrupt ones last.
 
         Delete the directories of containers whose creation or removal was interrupted.
@@ -106,13 +110,13 @@ class Disk:
     def _show_to_monitoring(self, ids: list[str]) -> None:
         """Add the files for monitoring programs, which containers of release 0.1.0 lack."""
         try:
-            docker_layout.link(self.root)
+            overlay2_compat.create_overlay2_links(self.root)
             for container_id in ids:
-                docker_layout.add(self.directory(container_id))
+                overlay2_compat.add_overlay2_files(self.directory(container_id))
         except OSError as error:
             _log.warning("cAdvisor may not show all containers: %s", error)
 
-    def lost(self, container_id: str) -> ContainerRecord:
+    def placeholder_record(self, container_id: str) -> ContainerRecord:
         """Return a record for a container that runs although its directory is missing."""
         directory = self.directory(container_id)
         error = (
@@ -148,7 +152,7 @@ class Disk:
         """
         gone = self.root / f".{container_id}.removing"
         with contextlib.suppress(FileNotFoundError):
-            gone = put_away(self.directory(container_id), gone)
+            gone = rename_for_deletion(self.directory(container_id), gone)
         remove_tree(gone)
 
 
@@ -172,7 +176,7 @@ def _link_mtab(own: Path, images: list[Path]) -> None:
     (own / "mtab").symlink_to(MOUNTS)
 
 
-def replace(path: Path, data: bytes, sync: bool) -> None:
+def replace_atomically(path: Path, data: bytes, sync: bool) -> None:
     """Replace a file in one step, so that a crash leaves the old or the new file."""
     files.replace(path, data, sync=sync)
 
@@ -188,12 +192,12 @@ def _read_record(directory: Path) -> ContainerRecord | None:
     path = directory / RECORD
     parse = partial(_parse, directory.name)
     try:
-        return stored.read(path, parse)
+        return state_files.read(path, parse)
     except FileNotFoundError:
         if _is_unfinished(directory):
             return None
         return _rebuild(directory, "it is missing")
-    except stored.Damaged as error:
+    except state_files.CorruptFile as error:
         if _is_unfinished(directory):
             return None
         return _rebuild(directory, str(error))
@@ -204,9 +208,9 @@ def _read_record(directory: Path) -> ContainerRecord | None:
 
 
 def _parse(container_id: str, data: bytes) -> ContainerRecord:
-    record = stored.decode(data, ContainerRecord)
+    record = state_files.decode(data, ContainerRecord)
     if record.id != container_id:
-        raise stored.Damaged(f"it is the record of container {record.id[:80]}")
+        raise state_files.CorruptFile(f"it is the record of container {record.id[:80]}")
     return record
 
 
@@ -223,7 +227,7 @@ def _is_unused(path: Path) -> bool:
     if path.name in _PARTS:
         own = _OWN_FILES if path.name == "upper" else set()
         return all(str(one.relative_to(path)) in own for one in path.rglob("*"))
-    if path.name in docker_layout.FILES:
+    if path.name in overlay2_compat.FILES:
         return True
     return path.name in (RECORD, COPY, f".{RECORD}.new") and not path.stat().st_size
 
@@ -234,20 +238,20 @@ def _rebuild(directory: Path, why: str) -> ContainerRecord:
     try:
         for path in (directory / RECORD, directory / COPY):
             if path.exists() and path.stat().st_size:
-                stored.put_aside(path, why, _remedy(directory))
+                state_files.quarantine(path, why, _remedy(directory))
     except OSError as error:
         _log.error("cannot put the damaged record of %s aside: %s", directory, error)
         is_aside = False
     text = f"{RECORD} of this container is damaged ({why}), so it cannot be started again. "
     text += "Copy the files that you need (`shoal cp`), then remove it (`shoal rm`)."
-    if aside := next(iter(sorted(directory.glob(f"{RECORD}{stored.DAMAGED}*"))), None):
+    if aside := next(iter(sorted(directory.glob(f"{RECORD}{state_files.DAMAGED}*"))), None):
         text += f" Or repair {aside}, rename it to {RECORD} and restart the daemon."
     elif is_aside:
         _log.error("%s is lost: %s. %s", directory / RECORD, why, _remedy(directory))
     record = _salvaged(directory, text, unread=not is_aside)
     try:
         if is_aside:  # otherwise the corrupt file would be overwritten
-            stored.create(directory / RECORD, stored.encode(record))
+            state_files.create(directory / RECORD, state_files.encode(record))
     except OSError as error:  # if the disk is full, the next start of the daemon tries again
         _log.error("cannot write the rebuilt record of %s: %s", directory, error)
     return record
@@ -268,7 +272,7 @@ def _without_disk(directory: Path, error: OSError) -> ContainerRecord:
     _log.error("cannot read or restore %s: %s", directory / RECORD, error)
     try:
         return _parse(directory.name, (directory / COPY).read_bytes())
-    except (OSError, stored.Damaged):
+    except (OSError, state_files.CorruptFile):
         return _salvaged(
             directory,
             f"{directory / RECORD} cannot be read ({error.strerror}), so this container cannot be "
@@ -278,40 +282,42 @@ def _without_disk(directory: Path, error: OSError) -> ContainerRecord:
 
 
 def _salvaged(directory: Path, error: str, *, unread: bool = False) -> ContainerRecord:
-    found = rebuild_record.Found(
+    found = record_recovery.SalvagedFiles(
         records=tuple(_text(path) for path in sorted(directory.glob(f"{RECORD}*"))),
         config=_text(directory / CONFIG),
         sandbox=_text(directory.parents[1] / "network/sandboxes" / f"{directory.name}.json"),
         created_at=dt.datetime.fromtimestamp(_changed_at(directory), dt.UTC),
     )
-    return rebuild_record.record(directory.name, found, Damage(error=error, unread=unread))
+    return record_recovery.salvage_record(
+        directory.name, found, RecordCorruption(error=error, unread=unread)
+    )
 
 
-def _read_state(directory: Path) -> State:
+def _read_state(directory: Path) -> ContainerState:
     """Return the container's state.
 
     A corrupt file is renamed. Lost parts of the state are determined again, or are not needed.
     """
     path = directory / STATE
     try:
-        return stored.decode(path.read_bytes(), State)
+        return state_files.decode(path.read_bytes(), ContainerState)
     except FileNotFoundError:
-        return State()
-    except stored.Damaged as error:
+        return ContainerState()
+    except state_files.CorruptFile as error:
         text = _text(path)
         if text:
             try:
-                stored.put_aside(
+                state_files.quarantine(
                     path, error, "Nothing to do: the container's status is determined again."
                 )
             except OSError as failure:
                 _log.error("cannot put %s aside: %s", path, failure)
-        return rebuild_record.state(text)
+        return record_recovery.salvage_state(text)
     except OSError as error:
         if error.errno in _SHORTAGES:
             raise
         _log.error("cannot read %s: %s", path, error)
-        return rebuild_record.state("")
+        return record_recovery.salvage_state("")
 
 
 def _changed_at(directory: Path) -> float:

@@ -30,7 +30,7 @@ class Challenge(msgspec.Struct, frozen=True):
     scope: str = ""
 
 
-class TokenAnswer(msgspec.Struct, frozen=True):
+class TokenResponse(msgspec.Struct, frozen=True):
     """The answer of a token server. The token is in `token` or in `access_token`."""
 
     token: str = ""
@@ -42,7 +42,7 @@ class TokenAnswer(msgspec.Struct, frozen=True):
         return self.token or self.access_token
 
 
-def challenges(header: str) -> list[Challenge]:
+def parse_challenges(header: str) -> list[Challenge]:
     """Return the challenges in a `WWW-Authenticate` header (RFC 9110, 11.6.1)."""
     found: list[tuple[str, dict[str, str]]] = []
     place = 0
@@ -62,7 +62,7 @@ def challenges(header: str) -> list[Challenge]:
     ]
 
 
-def basic(auth: RegistryAuth) -> str:
+def basic_auth_header(auth: RegistryAuth) -> str:
     """Return the value of an Authorization header, or "" if `auth` contains no credentials."""
     if auth.username:
         plain = f"{auth.username}:{auth.password}".encode()

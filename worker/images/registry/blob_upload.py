@@ -12,9 +12,9 @@ import aiohttp
 
 from common.asyncio_tasks import read_in_thread
 from common.docker.image_reference import Reference
-from common.errors import Forbidden, ShoalError, Unauthorized, Unavailable, describe
-from worker.images.registry.blob_writer import progress
-from worker.images.registry.registry_client import Connection, complaint
+from common.errors import Forbidden, ShoalError, Unauthorized, Unavailable, describe_error
+from worker.images.registry.blob_writer import progress_message
+from worker.images.registry.registry_client import RegistryConnection, read_registry_error
 from worker.images.registry.repository import registry_error
 from worker.images.store.manifest import Descriptor
 from worker.images.store.singleflight import Report
@@ -24,22 +24,24 @@ _TRIES = 5
 _PAUSE_S = 0.25
 
 
-class Upload:
+class RepositoryUploader:
     """Uploads to one repository.
 
     All methods raise Unauthorized, Forbidden, Unavailable, Invalid.
     """
 
-    def __init__(self, reference: Reference, connection: Connection) -> None:
+    def __init__(self, reference: Reference, connection: RegistryConnection) -> None:
         self._path = f"/v2/{reference.path}"
         self._connection = connection
 
-    async def has(self, digest: str) -> bool:
+    async def has_blob(self, digest: str) -> bool:
         """Whether the registry's repository has this blob."""
         async with self._connection.request("HEAD", f"{self._path}/blobs/{digest}") as response:
             return response.status == 200
 
-    async def blob(self, descriptor: Descriptor, path: Path, source: str, report: Report) -> bool:
+    async def upload_blob(
+        self, descriptor: Descriptor, path: Path, source: str, report: Report
+    ) -> bool:
         """Upload a file as a blob. Return whether the file was sent.
 
         The file is not sent if the registry can copy the blob from its own repository `source` (""
@@ -54,12 +56,13 @@ class Upload:
             except (aiohttp.ClientError, TimeoutError, ConnectionError, Unavailable) as error:
                 if left == 0:
                     raise Unavailable(
-                        f"the upload to registry {self._connection.host} failed: {describe(error)}"
+                        f"the upload to registry {self._connection.host} failed: "
+                        f"{describe_error(error)}"
                     ) from error
                 await asyncio.sleep(_PAUSE_S * 2 ** (_TRIES - left))
         raise AssertionError("unreachable")
 
-    async def manifest(self, data: bytes, media_type: str, target: str) -> None:
+    async def upload_manifest(self, data: bytes, media_type: str, target: str) -> None:
         """Store a manifest under a tag or digest."""
 
         async def body() -> AsyncIterator[bytes]:
@@ -78,7 +81,7 @@ class Upload:
             async with self._connection.request("POST", path, {"Content-Length": "0"}) as response:
                 if not source or response.status in (201, 202):
                     await self._check(response, f"blob {digest}", 201, 202)
-                    return "" if response.status == 201 else self._connection.located(response)
+                    return "" if response.status == 201 else self._connection.location_url(response)
         except Unauthorized:
             if not source:
                 raise
@@ -91,7 +94,7 @@ class Upload:
                 while chunk := await read_in_thread(file.read, _CHUNK):
                     yield chunk
                     sent += len(chunk)
-                    report(progress("Pushing", sent, descriptor.size))
+                    report(progress_message("Pushing", sent, descriptor.size))
 
         headers = {
             "Content-Type": "application/octet-stream",
@@ -112,7 +115,7 @@ class Upload:
 
     async def _refusal(self, response: aiohttp.ClientResponse, what: str) -> ShoalError:
         host = self._connection.host
-        code, message = await complaint(response)
+        code, message = await read_registry_error(response)
         if response.status == 403 or code == "DENIED":
             return Forbidden(f"denied: {message or 'requested access to the resource is denied'}")
         if response.status == 401:

@@ -10,7 +10,7 @@ import aiohttp
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
-from worker.images.store.content_store import full_disk
+from worker.images.store.content_store import translate_disk_full
 from worker.images.store.manifest import Descriptor
 from worker.images.store.singleflight import Report
 
@@ -39,12 +39,12 @@ class BlobWriter:
             self._file.close()
             path.unlink()
             self._file = path.open("a+b")
-            self.restart()
+            self.truncate()
         if self.size > descriptor.size:
-            self.restart()
+            self.truncate()
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self.size == self.descriptor.size
 
     @property
@@ -53,13 +53,13 @@ class BlobWriter:
 
     def write(self, data: bytes) -> None:
         """Append data to the blob's file. Raises DiskFull."""
-        with full_disk(self._path.parent):
+        with translate_disk_full(self._path.parent):
             self._file.write(data)
             self._file.flush()
         self._hash.update(data)
         self.size += len(data)
 
-    def restart(self) -> None:
+    def truncate(self) -> None:
         self._file.truncate(0)
         self._hash = hashlib.sha256()
         self.size = 0
@@ -70,11 +70,11 @@ class BlobWriter:
             self._file.close()
 
 
-async def open_blob(path: Path, descriptor: Descriptor) -> BlobWriter:
+async def open_partial_blob(path: Path, descriptor: Descriptor) -> BlobWriter:
     """Open a partly downloaded blob. If the caller is cancelled, the file does not stay open."""
     opened: list[BlobWriter] = []
     try:
-        with full_disk(path.parent):
+        with translate_disk_full(path.parent):
             await run_in_thread_shielded(lambda: opened.append(BlobWriter(path, descriptor)))
     except asyncio.CancelledError:
         for growing in opened:
@@ -83,7 +83,7 @@ async def open_blob(path: Path, descriptor: Descriptor) -> BlobWriter:
     return opened[0]
 
 
-async def receive(
+async def receive_blob(
     response: aiohttp.ClientResponse, growing: BlobWriter, sender: str, report: Report
 ) -> None:
     """Write the rest of a blob from `response` to the blob's file.
@@ -93,7 +93,7 @@ async def receive(
     """
     descriptor = growing.descriptor
     if growing.size and not _continues(response, growing.size):
-        await run_in_thread_shielded(growing.restart)
+        await run_in_thread_shielded(growing.truncate)
     pending, told = bytearray(), growing.size
     try:
         async for chunk in response.content.iter_any():
@@ -106,7 +106,7 @@ async def receive(
                 )
             if size - told >= _REPORT_EVERY:
                 told = size
-                report(progress("Downloading", told, descriptor.size))
+                report(progress_message("Downloading", told, descriptor.size))
             if len(pending) >= _WRITE:
                 data, pending = bytes(pending), bytearray()
                 await run_in_thread_shielded(growing.write, data)
@@ -115,11 +115,11 @@ async def receive(
         await run_in_thread_shielded(growing.write, bytes(pending))
         raise
     await run_in_thread_shielded(growing.write, bytes(pending))
-    if not growing.whole:
+    if not growing.is_complete:
         raise ConnectionError(f"{growing.size} of {descriptor.size} bytes were received")
 
 
-def progress(status: str, current: int, total: int) -> dict[str, Any]:
+def progress_message(status: str, current: int, total: int) -> dict[str, Any]:
     """Return Docker's message for a progress bar."""
     return {"status": status, "progressDetail": {"current": current, "total": total}}
 

@@ -12,31 +12,31 @@ import msgspec
 from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Invalid, ShoalError, Unavailable
-from worker.images.registry.layer_fetcher import Peers
-from worker.images.registry.layer_server import Offers
+from worker.images.registry.peer_layer_fetcher import LayerPeers
+from worker.images.registry.peer_layer_server import PeerLayerServer
 from worker.images.registry.repository import ImageSource
 from worker.images.store import manifest as manifests
-from worker.images.store.content_store import DiskFull, Store
-from worker.images.store.index import Layer, Record
-from worker.images.store.layer_store import Layers
-from worker.images.store.manifest import Descriptor, Index, Manifest, Platform
+from worker.images.store.content_store import ContentStore, DiskFull
+from worker.images.store.index import ImageRecord, Layer
+from worker.images.store.layer_store import LayerStore
+from worker.images.store.manifest import Descriptor, Manifest, ManifestIndex, Platform
 from worker.images.store.singleflight import Report, SingleFlight
 
 _DOWNLOADS = 4  # simultaneous downloads from registries, for all pulls together
 
 
-class Pulled(msgspec.Struct, frozen=True, kw_only=True):
+class PullResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a pull: the image, and the digest to which its name referred.
 
     `new`: whether this node did not have the image before.
     """
 
-    record: Record
+    record: ImageRecord
     digest: str
     new: bool
 
 
-class _Told(NamedTuple):
+class _ResolvedName(NamedTuple):
     """The registry's answer about an image name.
 
     `digest`: digest of the manifest or index to which the name refers. `manifest`: the manifest for
@@ -52,12 +52,14 @@ class _Told(NamedTuple):
 class Puller:
     """Pulls images from registries into the store."""
 
-    def __init__(self, store: Store, layers: Layers, shared: Callable[[str], Path]) -> None:
+    def __init__(
+        self, store: ContentStore, layers: LayerStore, shared: Callable[[str], Path]
+    ) -> None:
         self._store = store
         self._layers = layers
         self._flights: SingleFlight[None] = SingleFlight()
         self._slots = asyncio.Semaphore(_DOWNLOADS)
-        self.offers = Offers(store, self._flights, shared)
+        self.offers = PeerLayerServer(store, self._flights, shared)
 
     async def pull(
         self,
@@ -65,17 +67,18 @@ class Puller:
         reference: Reference,
         wanted: Platform,
         report: Report,
-        peers: Peers | None = None,
-    ) -> Pulled:
+        peers: LayerPeers | None = None,
+    ) -> PullResult:
         """Pull an image into the store. The caller adds it to the index.
 
-        Call it within `Store.busy`. Layers are downloaded from other nodes (`peers`) if possible.
+        Call it within `ContentStore.pause_gc`. Layers are downloaded from other nodes (`peers`) if
+        possible.
         """
         told = await self._manifest(repository, reference, wanted)
         manifest = told.manifest
-        report({"status": f"Pulling from {reference.path}", "id": reference.target})
+        report({"status": f"Pulling from {reference.path}", "id": reference.digest_or_tag})
         raw = await self._config(repository, manifest, self._is_known(reference, told.digest))
-        config = manifests.parse_config(raw, len(manifest.layers), reference.familiar)
+        config = manifests.parse_config(raw, len(manifest.layers), reference.familiar_name)
         pairs = list(zip(manifest.layers, config.rootfs.diff_ids, strict=True))
         try:
             await read_in_thread(self._check_room, manifest.layers)
@@ -89,26 +92,26 @@ class Puller:
         await run_in_thread_shielded(self._store.put_blob, raw)
         new = manifest.config.digest not in self._store.index.images
         record = await read_in_thread(self._record, manifest, came, pairs)
-        return Pulled(record=record, digest=told.digest, new=new)
+        return PullResult(record=record, digest=told.digest, new=new)
 
     async def close(self) -> None:
         await self._flights.close()
 
     async def _manifest(
         self, repository: ImageSource, reference: Reference, wanted: Platform
-    ) -> _Told:
+    ) -> _ResolvedName:
         digest, data = await self._named(repository, reference)
-        documents, found = [data], manifests.parse(data, reference.familiar)
-        if isinstance(found, Index):
-            chosen = manifests.choose(found, wanted, reference.familiar).digest
+        documents, found = [data], manifests.parse(data, reference.familiar_name)
+        if isinstance(found, ManifestIndex):
+            chosen = manifests.select_manifest(found, wanted, reference.familiar_name).digest
             is_known = self._is_known(reference, digest)
             data = await read_in_thread(self._stored_manifest, chosen) if is_known else b""
             if not data:
                 _, data = await repository.manifest(chosen)
-            documents, found = [data, *documents], manifests.parse(data, reference.familiar)
-        if isinstance(found, Index):
-            raise Invalid(f"the index of {reference.familiar} points to another index")
-        return _Told(digest, found, documents)
+            documents, found = [data, *documents], manifests.parse(data, reference.familiar_name)
+        if isinstance(found, ManifestIndex):
+            raise Invalid(f"the index of {reference.familiar_name} points to another index")
+        return _ResolvedName(digest, found, documents)
 
     async def _named(self, repository: ImageSource, reference: Reference) -> tuple[str, bytes]:
         """Return the digest and the contents of the manifest or index to which a name refers.
@@ -118,11 +121,11 @@ class Puller:
         """
         known = f"{reference.repository}@"
         if any(name.startswith(known) for name in self._store.index.digests):
-            digest = await repository.digest(reference.target)
+            digest = await repository.resolve_digest(reference.digest_or_tag)
             is_known = self._is_known(reference, digest)
             if is_known and (data := await read_in_thread(self._stored_manifest, digest)):
                 return digest, data
-        return await repository.manifest(reference.target)
+        return await repository.manifest(reference.digest_or_tag)
 
     def _is_known(self, reference: Reference, digest: str) -> bool:
         """Whether this repository has had the image `digest` before.
@@ -150,7 +153,7 @@ class Puller:
         missing = {
             one.digest: one.size for one in layers if not self._store.has_blob(one.digest, one.size)
         }
-        self._store.check_room(missing)
+        self._store.check_free_space(missing)
 
     def _delete_partial_layers(self, layers: Sequence[Descriptor]) -> None:
         """Delete the partly downloaded layers, because the disk is full.
@@ -159,18 +162,18 @@ class Puller:
         """
         for descriptor in layers:
             if descriptor.digest not in self._flights:
-                self._store.partial(descriptor.digest).unlink(missing_ok=True)
+                self._store.partial_blob_path(descriptor.digest).unlink(missing_ok=True)
 
     async def _config(self, repository: ImageSource, manifest: Manifest, is_known: bool) -> bytes:
         if is_known:
             with contextlib.suppress(OSError):
                 return await read_in_thread(self._store.read_blob, manifest.config.digest)
-        return await repository.small_blob(manifest.config)
+        return await repository.read_blob(manifest.config)
 
     async def _layer(
         self,
         repository: ImageSource,
-        peers: Peers | None,
+        peers: LayerPeers | None,
         descriptor: Descriptor,
         diff_id: str,
         report: Report,
@@ -196,16 +199,16 @@ class Puller:
                     raise
                 # The pull that began the download may have had another registry or login.
                 await self._flights.run(descriptor.digest, download, tell)
-        blob = self._store.blob(descriptor.digest)
+        blob = self._store.blob_path(descriptor.digest)
         try:
-            await self._layers.ensure(blob, diff_id, tell)
+            await self._layers.ensure_unpacked(blob, diff_id, tell)
         except DiskFull:
             raise
         except (Invalid, Unavailable):
             if not await run_in_thread_shielded(self._is_damaged, descriptor.digest):
                 raise
             await self._flights.run(descriptor.digest, download, tell)
-            await self._layers.ensure(blob, diff_id, tell)
+            await self._layers.ensure_unpacked(blob, diff_id, tell)
         tell({"status": "Pull complete"})
 
     def _is_damaged(self, digest: str) -> bool:
@@ -214,24 +217,28 @@ class Puller:
         A corrupt file is renamed.
         """
         try:
-            self._store.check(digest)
+            self._store.verify_blob(digest)
         except OSError as error:
             return error.errno in (errno.ENOENT, errno.EIO)
         return False
 
     async def _download(
-        self, repository: ImageSource, peers: Peers | None, descriptor: Descriptor, tell: Report
+        self,
+        repository: ImageSource,
+        peers: LayerPeers | None,
+        descriptor: Descriptor,
+        tell: Report,
     ) -> None:
-        partial = self._store.partial(descriptor.digest)
-        if peers is None or not await peers.fetch(descriptor, partial, tell):
+        partial = self._store.partial_blob_path(descriptor.digest)
+        if peers is None or not await peers.fetch_layer(descriptor, partial, tell):
             async with self._slots:
-                await repository.download(descriptor, partial, tell)
-        await run_in_thread_shielded(self._store.adopt, partial, descriptor.digest)
+                await repository.download_blob(descriptor, partial, tell)
+        await run_in_thread_shielded(self._store.commit_blob, partial, descriptor.digest)
         tell({"status": "Download complete"})
 
     def _record(
         self, manifest: Manifest, came: Sequence[str], pairs: list[tuple[Descriptor, str]]
-    ) -> Record:
+    ) -> ImageRecord:
         layers = tuple(
             Layer(
                 blob=descriptor.digest,
@@ -242,7 +249,9 @@ class Puller:
             for descriptor, diff_id in pairs
         )
         size = sum(self._store.layer_size(layer.diff_id) for layer in layers)
-        return Record(id=manifest.config.digest, layers=layers, manifests=tuple(came), size=size)
+        return ImageRecord(
+            id=manifest.config.digest, layers=layers, manifests=tuple(came), size=size
+        )
 
 
 def _unique(pairs: list[tuple[Descriptor, str]]) -> list[tuple[Descriptor, str]]:

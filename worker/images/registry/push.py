@@ -11,13 +11,13 @@ import msgspec
 from common.asyncio_tasks import gather_or_cancel, read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference, parse
 from common.errors import Invalid
-from worker.images.registry.blob_upload import Upload
+from worker.images.registry.blob_upload import RepositoryUploader
 from worker.images.store import manifest as manifests
-from worker.images.store.archives import manifest_of
-from worker.images.store.content_store import Store, full_disk
-from worker.images.store.index import Index, Layer, Record
+from worker.images.store.archive_formats import build_manifest
+from worker.images.store.content_store import ContentStore, translate_disk_full
+from worker.images.store.index import ImageRecord, Layer, StoreIndex
 from worker.images.store.manifest import Descriptor, Manifest
-from worker.images.store.several_platforms import members
+from worker.images.store.multi_platform import read_index
 from worker.images.store.singleflight import Report, SingleFlight
 from worker.images.tar.gzip_codec import compressor
 
@@ -28,16 +28,16 @@ _CHUNK = 1024 * 1024
 class Pusher:
     """Pushes images from the store to registries."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: ContentStore) -> None:
         self._store = store
         self._flights: SingleFlight[Layer] = SingleFlight()
         self._slots = asyncio.Semaphore(_UPLOADS)
 
-    async def packed(self, record: Record, report: Report) -> Record:
+    async def compress_layers(self, record: ImageRecord, report: Report) -> ImageRecord:
         """Return the image with compressed layers, as needed for a push.
 
         Layers stay uncompressed if the image was pulled or pushed with a manifest that lists them
-        uncompressed. Call it within `Store.busy`.
+        uncompressed. Call it within `ContentStore.pause_gc`.
         """
         if await read_in_thread(self._manifest, record) is not None:
             return record
@@ -45,21 +45,24 @@ class Pusher:
         return msgspec.structs.replace(record, layers=tuple(layers))
 
     async def push_index(
-        self, upload: Upload, reference: Reference, record: Record, report: Report
+        self, upload: RepositoryUploader, reference: Reference, record: ImageRecord, report: Report
     ) -> str:
         """Push the images for all platforms, and an index of them as `reference`.
 
         Returns the digest of the index. If the image has no index, or if some images of the index
         are missing here, pushes nothing and returns "".
         """
-        found = await read_in_thread(members, self._store, record, reference.key)
+        found = await read_in_thread(read_index, self._store, record, reference.full_name)
         if found is None:
             return ""
         data, images = found
         for member, digest in images:
             await self.push(upload, reference, member, report, digest)
-        kind = msgspec.json.decode(data, type=manifests.Index).media_type or manifests.OCI_INDEX
-        await upload.manifest(data, kind, reference.tag)
+        kind = (
+            msgspec.json.decode(data, type=manifests.ManifestIndex).media_type
+            or manifests.OCI_INDEX
+        )
+        await upload.upload_manifest(data, kind, reference.tag)
         digest, size = f"sha256:{hashlib.sha256(data).hexdigest()}", len(data)
         report({"status": f"{reference.tag}: digest: {digest} size: {size}"})
         aux = {"Tag": reference.tag, "Digest": digest, "Size": size}
@@ -68,35 +71,35 @@ class Pusher:
 
     async def push(
         self,
-        upload: Upload,
+        upload: RepositoryUploader,
         reference: Reference,
-        record: Record,
+        record: ImageRecord,
         report: Report,
         target: str = "",
-    ) -> tuple[Record, str]:
+    ) -> tuple[ImageRecord, str]:
         """Push one image. Return its new record, and the digest of its manifest.
 
         A pulled image is pushed with its original manifest, so its digest stays the same. If the
         image is pushed for an index, `target` is the digest of the image's manifest. The manifest
         is then pushed without the tag, because the tag is for the index.
 
-        Call this method within `Store.busy`. Raises FileNotFoundError if a blob is missing or
-        corrupt.
+        Call this method within `ContentStore.pause_gc`. Raises FileNotFoundError if a blob is
+        missing or corrupt.
         """
         data = await read_in_thread(self._wanted_manifest, record, target)
-        manifest = manifests.parse(data, reference.familiar)
+        manifest = manifests.parse(data, reference.familiar_name)
         assert isinstance(manifest, Manifest)
         diff_ids = {layer.blob: layer.diff_id for layer in record.layers}
         await gather_or_cancel(
             self._layer(upload, reference, one, diff_ids.get(one.digest, one.digest), report)
             for one in {one.digest: one for one in manifest.layers}.values()
         )
-        if not await upload.has(manifest.config.digest):
-            config = self._store.blob(manifest.config.digest)
-            await run_in_thread_shielded(self._store.check, manifest.config.digest)
-            await upload.blob(manifest.config, config, "", lambda _: None)
+        if not await upload.has_blob(manifest.config.digest):
+            config = self._store.blob_path(manifest.config.digest)
+            await run_in_thread_shielded(self._store.verify_blob, manifest.config.digest)
+            await upload.upload_blob(manifest.config, config, "", lambda _: None)
         kind = manifest.media_type or manifests.OCI_MANIFEST
-        await upload.manifest(data, kind, target or reference.tag)
+        await upload.upload_manifest(data, kind, target or reference.tag)
         digest = await run_in_thread_shielded(self._store.put_blob, data)
         if target:
             return record, digest
@@ -109,13 +112,13 @@ class Pusher:
     async def close(self) -> None:
         await self._flights.close()
 
-    def _wanted_manifest(self, record: Record, digest: str) -> bytes:
+    def _wanted_manifest(self, record: ImageRecord, digest: str) -> bytes:
         """Return the manifest `digest`. If this is "", return any manifest of the image."""
         if digest:
             return self._store.read_blob(digest)
-        return self._manifest(record) or manifest_of(self._store, record)
+        return self._manifest(record) or build_manifest(self._store, record)
 
-    def _manifest(self, record: Record) -> bytes | None:
+    def _manifest(self, record: ImageRecord) -> bytes | None:
         """Return a known manifest that lists the image's current layers, or None."""
         blobs = [layer.blob for layer in record.layers]
         for digest in record.manifests:
@@ -128,7 +131,7 @@ class Pusher:
 
     async def _layer(
         self,
-        upload: Upload,
+        upload: RepositoryUploader,
         reference: Reference,
         descriptor: Descriptor,
         diff_id: str,
@@ -139,13 +142,13 @@ class Pusher:
 
         tell({"status": "Preparing"})
         async with self._slots:
-            if await upload.has(descriptor.digest):
+            if await upload.has_blob(descriptor.digest):
                 tell({"status": "Layer already exists"})
                 return
-            source = repository_with(self._store.index, reference, descriptor.digest)
-            path = self._store.blob(descriptor.digest)
-            await run_in_thread_shielded(self._store.check, descriptor.digest)
-            sent = await upload.blob(descriptor, path, source, tell)
+            source = find_repository_with_blob(self._store.index, reference, descriptor.digest)
+            path = self._store.blob_path(descriptor.digest)
+            await run_in_thread_shielded(self._store.verify_blob, descriptor.digest)
+            sent = await upload.upload_blob(descriptor, path, source, tell)
             tell({"status": "Pushed" if sent else f"Mounted from {source}"})
 
     async def _packed(self, layer: Layer, report: Report) -> Layer:
@@ -162,7 +165,7 @@ class Pusher:
                     return other
 
         async def work(_: Report) -> Layer:
-            temporary = self._store.temporary()
+            temporary = self._store.temporary_path()
             try:
                 return await run_in_thread_shielded(self._compress, layer, temporary)
             finally:
@@ -173,12 +176,12 @@ class Pusher:
 
     def _compress(self, layer: Layer, temporary: Path) -> Layer:
         """Compress a layer. The gzip file contains no time and no name."""
-        self._store.check(layer.blob)
+        self._store.verify_blob(layer.blob)
         engine = compressor()
         total, size = hashlib.sha256(), 0
         with (
-            full_disk(self._store.directory),
-            self._store.blob(layer.blob).open("rb") as plain,
+            translate_disk_full(self._store.directory),
+            self._store.blob_path(layer.blob).open("rb") as plain,
             temporary.open("wb") as out,
         ):
             while True:
@@ -189,7 +192,7 @@ class Pusher:
                 if not chunk:
                     break
         digest = f"sha256:{total.hexdigest()}"
-        self._store.adopt(temporary, digest)
+        self._store.commit_blob(temporary, digest)
         return Layer(
             blob=digest,
             diff_id=layer.diff_id,
@@ -198,7 +201,7 @@ class Pusher:
         )
 
 
-def repository_with(index: Index, reference: Reference, blob: str) -> str:
+def find_repository_with_blob(index: StoreIndex, reference: Reference, blob: str) -> str:
     """Return another repository with this blob in the same registry, or "" if none is known."""
     holders = {
         image

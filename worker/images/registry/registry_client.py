@@ -16,23 +16,23 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from common.asyncio_tasks import read_in_thread
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.crypto.tls import public_client_context
 from common.docker import go_json_reader
-from common.errors import Forbidden, Invalid, ShoalError, Unauthorized, Unavailable, describe
+from common.errors import Forbidden, Invalid, ShoalError, Unauthorized, Unavailable, describe_error
 from common.model.image import RegistryAuth
 from common.reasons import Reason
-from common.wire.proxies import proxy_for
+from common.wire.http_proxies import proxy_for
 from worker.images.registry import auth as authentication
-from worker.images.registry.auth import Challenge, TokenAnswer
-from worker.images.registry.registry_hosts import Host, is_off_limits
+from worker.images.registry.auth import Challenge, TokenResponse
+from worker.images.registry.registry_hosts import RegistryHost, is_restricted_address
 
 Body = Callable[[], AsyncIterator[bytes]]
 """Returns a request's body. It is called again each time that the request is repeated."""
 
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=30)
 # A longer timeout for requests that send data, because the registry can need time to copy the data.
-_PATIENT = aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=300)
+_LONG_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=300)
 # The registry can answer in place of a mirror, so a mirror that drops packets is soon given up.
 _OF_MIRRORS = aiohttp.ClientTimeout(total=None, sock_connect=4, sock_read=30)
 _MAX_REDIRECTS = 5
@@ -51,33 +51,33 @@ _CLIENT = "shoal"  # name of this client for token servers
 _OFF_LIMITS = "a loopback, link-local or metadata address; registries must not redirect there"
 
 
-class Web:
+class HttpSessions:
     """The connections to all registries, and to other servers to which they redirect."""
 
-    def __init__(self, proxies: Proxies) -> None:
+    def __init__(self, proxies: ProxyConfig) -> None:
         context = public_client_context()
         self.trusted = _session(context, None)
-        self.guarded = _session(context, _Guarded())
+        self.guarded = _session(context, _RestrictedResolver())
         self._proxies = proxies
 
-    def proxy(self, target: SplitResult) -> str | None:
+    def proxy_for_url(self, target: SplitResult) -> str | None:
         """Return the proxy for a URL, or None."""
         return proxy_for(target, self._proxies)
 
-    def session(self, target: SplitResult, *, is_trusted: bool) -> aiohttp.ClientSession:
+    def session_for_url(self, target: SplitResult, *, is_trusted: bool) -> aiohttp.ClientSession:
         """Return the HTTP session for a URL.
 
-        The session for redirect targets refuses the addresses of `is_off_limits`. It is not used
-        with a proxy, because the proxy can have such an address.
+        The session for redirect targets refuses the addresses of `is_restricted_address`. It is not
+        used with a proxy, because the proxy can have such an address.
         """
-        return self.trusted if is_trusted or self.proxy(target) else self.guarded
+        return self.trusted if is_trusted or self.proxy_for_url(target) else self.guarded
 
     async def close(self) -> None:
         await self.trusted.close()
         await self.guarded.close()
 
 
-class Connection:
+class RegistryConnection:
     """The connection to one registry for one user.
 
     `scopes` are the permissions that a token must have. `settings` returns the operator's settings
@@ -86,11 +86,11 @@ class Connection:
 
     def __init__(
         self,
-        web: Web,
-        host: Host,
+        web: HttpSessions,
+        host: RegistryHost,
         scopes: Sequence[str],
         auth: RegistryAuth | None,
-        settings: Callable[[str], Host] | None = None,
+        settings: Callable[[str], RegistryHost] | None = None,
     ) -> None:
         self._settings = settings
         self._others_tls: dict[str, ssl.SSLContext | bool] = {}
@@ -132,12 +132,12 @@ class Connection:
         Raises Unavailable, Invalid, Unauthorized if the token server refuses the credentials, and
         Forbidden for a redirect or a token server that is not allowed.
         """
-        wanted = _Wanted(method, target, headers or {}, body)
+        wanted = _Request(method, target, headers or {}, body)
         used = dict(self._authorizations)
         response = await self._with_retries(partial(self._send, wanted), wanted)
         asked: set[str] = set()
         # The registry may want credentials, and then another registry to which it redirects.
-        while response.status == 401 and (party := self.party(response)) not in asked:
+        while response.status == 401 and (party := self.redirect_host(response)) not in asked:
             asked.add(party)
             if len(asked) > _MAX_REDIRECTS or not await self._log_in(response, used.get(party, "")):
                 break
@@ -148,11 +148,11 @@ class Connection:
         finally:
             response.close()
 
-    def located(self, response: aiohttp.ClientResponse) -> str:
+    def location_url(self, response: aiohttp.ClientResponse) -> str:
         """Return the URL in a response's Location header. Raises Forbidden for a refused URL."""
         return self._checked(str(response.url), response.headers.get("Location", ""))
 
-    def party(self, response: aiohttp.ClientResponse) -> str:
+    def redirect_host(self, response: aiohttp.ClientResponse) -> str:
         """Return the server that has answered after a redirect; "" for the registry itself."""
         return self._party(urlsplit(str(response.url)))
 
@@ -166,8 +166,8 @@ class Connection:
         only for the registry itself.
         """
         asked = refused.headers.getall("WWW-Authenticate", [])
-        challenges = [one for value in asked for one in authentication.challenges(value)]
-        party = self.party(refused)
+        challenges = [one for value in asked for one in authentication.parse_challenges(value)]
+        party = self.redirect_host(refused)
         auth = RegistryAuth() if party else self._auth
         async with self._login:
             if self._authorizations.get(party, "") != used:
@@ -176,7 +176,7 @@ class Connection:
             if bearer is not None:
                 self._authorizations[party] = f"Bearer {await self._token(bearer, party)}"
             elif any(one.scheme == "basic" for one in challenges):
-                self._authorizations[party] = authentication.basic(auth) or used
+                self._authorizations[party] = authentication.basic_auth_header(auth) or used
             return self._authorizations.get(party, "") != used
 
     async def _token(self, challenge: Challenge, party: str) -> str:
@@ -189,14 +189,14 @@ class Connection:
         wanted = _token_request(challenge, scopes, auth)
         realm = urlsplit(challenge.realm)
         self._check_target(realm)
-        login = "" if auth.identitytoken else authentication.basic(auth)
+        login = "" if auth.identitytoken else authentication.basic_auth_header(auth)
 
         async def send() -> aiohttp.ClientResponse:
             try:
                 return await self._follow(
                     wanted, wanted.target, lambda url: login if _place(url) == _place(realm) else ""
                 )
-            except _NoAnswer as failed:
+            except _NoResponse as failed:
                 raise Unavailable(
                     f"the token server of registry {self.host}, {_server(failed.url)}, does not "
                     f"answer: {_reason(failed.error)}"
@@ -204,7 +204,7 @@ class Connection:
 
         async with await self._with_retries(send, wanted) as response:
             if party and response.status in (400, 401, 403):
-                raise refusal_of_other(self.host, party, response.status, "")
+                raise redirect_denied_error(self.host, party, response.status, "")
             answer = await self._read_token(response)
         if not party:
             # Keep only accepted scopes: every later request for a token repeats them, and would
@@ -213,20 +213,20 @@ class Connection:
             self.identity_token = answer.refresh_token
         return answer.value
 
-    async def _read_token(self, response: aiohttp.ClientResponse) -> TokenAnswer:
+    async def _read_token(self, response: aiohttp.ClientResponse) -> TokenResponse:
         if response.status >= 400:
-            _, message = await complaint(response)
+            _, message = await read_registry_error(response)
             if response.status in (400, 401, 403):
-                given = self._auth.identitytoken or authentication.basic(self._auth)
+                given = self._auth.identitytoken or authentication.basic_auth_header(self._auth)
                 reason = "incorrect username or password" if given else "authentication required"
                 raise Unauthorized(
                     f"registry {self.host}: unauthorized: {message or reason}",
                     reason=Reason.REGISTRY_DENIED,
                 )
             raise self._no_token(response, message)
-        data = await bounded(response, _MAX_TOKEN, "a token")
+        data = await read_limited_body(response, _MAX_TOKEN, "a token")
         try:
-            answer = go_json_reader.decode(data, TokenAnswer)
+            answer = go_json_reader.decode(data, TokenResponse)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise self._no_token(response) from error
         if not answer.value:
@@ -240,7 +240,7 @@ class Connection:
         )
 
     async def _with_retries(
-        self, send: Callable[[], Awaitable[aiohttp.ClientResponse]], wanted: "_Wanted"
+        self, send: Callable[[], Awaitable[aiohttp.ClientResponse]], wanted: "_Request"
     ) -> aiohttp.ClientResponse:
         """Call `send`, and repeat that if the server is busy or the connection fails.
 
@@ -255,7 +255,7 @@ class Connection:
                 if wanted.body is not None or done >= self._tries(error.__cause__, wanted):
                     raise
             else:
-                asked = retry_after(response.headers.get("Retry-After", ""), time.time())
+                asked = parse_retry_after(response.headers.get("Retry-After", ""), time.time())
                 is_last = done >= self._tries(None, wanted)
                 if response.status not in _BUSY or is_last or asked > _LONGEST_WAIT_S:
                     self._has_answered = True
@@ -263,7 +263,7 @@ class Connection:
                 response.close()
             await asyncio.sleep(max(asked, min(_FIRST_PAUSE_S * 2 ** (done - 1), _LONGEST_PAUSE_S)))
 
-    def _tries(self, error: BaseException | None, wanted: "_Wanted") -> int:
+    def _tries(self, error: BaseException | None, wanted: "_Request") -> int:
         """Return how often in all to send a request that fails with `error`; None: by status."""
         if error is None and self._host.mirror and wanted.method == "HEAD":
             return 1  # tasks wait only briefly for a digest, and the registry can answer instead
@@ -278,7 +278,7 @@ class Connection:
             return _TRIES_IN_OUTAGE
         return 1 if isinstance(error, aiohttp.ClientConnectorError) else _TRIES
 
-    async def _send(self, wanted: "_Wanted") -> aiohttp.ClientResponse:
+    async def _send(self, wanted: "_Request") -> aiohttp.ClientResponse:
         """Send the request with TLS, or without if that is allowed.
 
         Later requests use the scheme (https or http) that worked.
@@ -291,7 +291,7 @@ class Connection:
                 response = await self._follow(
                     wanted, url, lambda url: self._authorizations.get(self._party(url), "")
                 )
-            except _NoAnswer as failed:
+            except _NoResponse as failed:
                 if other := self._party(failed.url):
                     self._bases = (base,)
                     raise Unavailable(
@@ -310,7 +310,7 @@ class Connection:
         ) from error
 
     async def _follow(
-        self, wanted: "_Wanted", url: str, authorization: Callable[[SplitResult], str]
+        self, wanted: "_Request", url: str, authorization: Callable[[SplitResult], str]
     ) -> aiohttp.ClientResponse:
         """Send a request, and follow redirects. `authorization` returns this header for a URL."""
         reads, first = wanted.method in ("GET", "HEAD"), urlsplit(url)
@@ -324,7 +324,7 @@ class Connection:
                 exact = exact.with_user(None)  # aiohttp refuses a request with two logins
             is_trusted = self._is_home(target) or self._host.local
             try:
-                response = await self._web.session(target, is_trusted=is_trusted).request(
+                response = await self._web.session_for_url(target, is_trusted=is_trusted).request(
                     wanted.method,
                     exact,
                     headers=sent,
@@ -334,12 +334,12 @@ class Connection:
                     if self._host.mirror
                     else _TIMEOUT
                     if reads or wanted.form
-                    else _PATIENT,
+                    else _LONG_TIMEOUT,
                     ssl=await self._tls(target, has_credentials=bool(value or wanted.form)),
-                    proxy=self._web.proxy(target),
+                    proxy=self._web.proxy_for_url(target),
                 )
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise _NoAnswer(target, error) from error
+                raise _NoResponse(target, error) from error
             if response.status not in (_REDIRECTS if reads else _SAME_METHOD):
                 return response
             response.close()
@@ -386,18 +386,18 @@ class Connection:
         return there.geturl()
 
     def _check_target(self, target: SplitResult) -> None:
-        """Raise Forbidden if a URL has a loopback address, or another address of `is_off_limits`.
+        """Raise Forbidden if a URL's address is restricted, as loopback addresses are.
 
         URLs of the registry itself are always allowed. If the registry has a loopback address, all
-        URLs are allowed. If the URL contains a host name, `_Guarded` checks its addresses later,
-        unless the request goes through a proxy.
+        URLs are allowed. If the URL contains a host name, `_RestrictedResolver` checks its
+        addresses later, unless the request goes through a proxy.
         """
         name = target.hostname or ""
         if self._host.local or self._is_home(target):
             return
         refused = name == "localhost" or name.endswith(".localhost")
         with contextlib.suppress(ValueError):
-            refused = refused or is_off_limits(name)
+            refused = refused or is_restricted_address(name)
         if refused:
             raise Forbidden(f"registry {self.host} redirects to {target.geturl()!r}, {_OFF_LIMITS}")
 
@@ -410,7 +410,7 @@ def _place(url: SplitResult) -> tuple[str | None, int | None]:
     return url.hostname, url.port or _PORTS.get(url.scheme)
 
 
-class _Wanted(msgspec.Struct, frozen=True):
+class _Request(msgspec.Struct, frozen=True):
     method: str
     target: str
     headers: Mapping[str, str]
@@ -418,7 +418,7 @@ class _Wanted(msgspec.Struct, frozen=True):
     form: dict[str, str] | None = None  # fields with credentials, in place of a body
 
 
-class _NoAnswer(Exception):
+class _NoResponse(Exception):
     def __init__(self, url: SplitResult, error: Exception) -> None:
         self.url = url
         self.error = error
@@ -429,21 +429,21 @@ def _server(url: SplitResult) -> str:
     return url.netloc.rpartition("@")[2].lower().removesuffix(f":{_PORTS.get(url.scheme)}")
 
 
-def _token_request(challenge: Challenge, scopes: Sequence[str], auth: RegistryAuth) -> _Wanted:
+def _token_request(challenge: Challenge, scopes: Sequence[str], auth: RegistryAuth) -> _Request:
     """Return the request for a token, without the header for a password."""
     realm, fields = str(URL(challenge.realm)), [("service", challenge.service)]
     if auth.identitytoken:
         form = {"refresh_token": auth.identitytoken, "client_id": _CLIENT}
         form |= {"grant_type": "refresh_token", "scope": " ".join(scopes)}
-        return _Wanted("POST", realm, {}, None, dict(fields) | form)
+        return _Request("POST", realm, {}, None, dict(fields) | form)
     fields += [("scope", scope) for scope in scopes]
     # A login needs no scopes. Ask for a token that can replace the password later.
-    if not scopes and authentication.basic(auth):
+    if not scopes and authentication.basic_auth_header(auth):
         fields += [("offline_token", "true"), ("client_id", _CLIENT)]
-    return _Wanted("GET", str(URL(realm).extend_query(fields)), {}, None)
+    return _Request("GET", str(URL(realm).extend_query(fields)), {}, None)
 
 
-def refusal_of_other(registry: str, server: str, status: int, message: str) -> Forbidden:
+def redirect_denied_error(registry: str, server: str, status: int, message: str) -> Forbidden:
     """Return the error for a refusal by a `server` to which `registry` has redirected."""
     return Forbidden(
         f"registry {registry} redirects to {server}, which refuses with status {status}"
@@ -452,14 +452,14 @@ def refusal_of_other(registry: str, server: str, status: int, message: str) -> F
     )
 
 
-class _Guarded(AbstractResolver):
+class _RestrictedResolver(AbstractResolver):
     """Resolves host names. Raises OSError for addresses to which registries must not redirect."""
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         found = await aiohttp.ThreadedResolver().resolve(host, port, family)
-        if any(is_off_limits(one["host"]) for one in found):
+        if any(is_restricted_address(one["host"]) for one in found):
             raise OSError(None, f"the address of {host} is {_OFF_LIMITS}")
         return found
 
@@ -477,7 +477,7 @@ def _session(context: ssl.SSLContext, resolver: AbstractResolver | None) -> aioh
     )
 
 
-async def bounded(response: aiohttp.ClientResponse, limit: int, what: str) -> bytes:
+async def read_limited_body(response: aiohttp.ClientResponse, limit: int, what: str) -> bytes:
     """Return the whole body of a response.
 
     Raises Invalid if it is larger than `limit` bytes, and Unavailable if the connection breaks.
@@ -490,15 +490,15 @@ async def bounded(response: aiohttp.ClientResponse, limit: int, what: str) -> by
                 raise Invalid(f"{what} is larger than {limit} bytes")
     except (aiohttp.ClientError, TimeoutError) as error:
         raise Unavailable(
-            f"the connection to the registry broke while it sent {what}: {describe(error)}"
+            f"the connection to the registry broke while it sent {what}: {describe_error(error)}"
         ) from error
     return bytes(data)
 
 
-async def complaint(response: aiohttp.ClientResponse) -> tuple[str, str]:
+async def read_registry_error(response: aiohttp.ClientResponse) -> tuple[str, str]:
     """Return the code and text of a registry's error, or ("", "") if there is none."""
     try:
-        body = msgspec.json.decode(await bounded(response, 64 * 1024, "a complaint"))
+        body = msgspec.json.decode(await read_limited_body(response, 64 * 1024, "a complaint"))
         first = (body.get("errors") or [{"message": body["details"]}])[0]  # as Docker Hub does
         return str(first.get("code", "")), str(first.get("message", ""))[:200]
     except (
@@ -513,7 +513,7 @@ async def complaint(response: aiohttp.ClientResponse) -> tuple[str, str]:
         return "", ""
 
 
-def retry_after(header: str, now: float) -> float:
+def parse_retry_after(header: str, now: float) -> float:
     """Return how many seconds a client has to wait because of a `Retry-After` header.
 
     The header contains a number of seconds, or a date. For any other text, the result is 0.
@@ -538,4 +538,4 @@ def _reason(error: BaseException) -> str:
         return f"its certificate is not trusted: {getattr(refused, 'verify_message', refused)}"
     if _lacks_tls(error):
         return "it does not use TLS; to allow that, add it to insecure_registries in shoald.toml"
-    return describe(error)
+    return describe_error(error)

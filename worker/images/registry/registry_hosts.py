@@ -12,14 +12,14 @@ from common.config import DaemonConfig
 from common.crypto.tls import public_client_context
 from common.docker.image_reference import DEFAULT_HOST
 from common.errors import Invalid
-from common.wire.proxies import in_networks, is_loopback
+from common.wire.http_proxies import is_in_subnets, is_loopback
 
 _HUB = "registry-1.docker.io"
 # Addresses of clouds' metadata services that are not link-local.
 _METADATA = frozenset(("100.100.100.200", "168.63.129.16", "192.0.0.192", "fd00:ec2::254"))
 
 
-class Host(msgspec.Struct, frozen=True, kw_only=True):
+class RegistryHost(msgspec.Struct, frozen=True, kw_only=True):
     """The address and the TLS settings of a registry or mirror."""
 
     name: str  # host[:port], as users write it
@@ -31,7 +31,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     mirror: bool = False
 
 
-class Hosts:
+class RegistryHosts:
     """The operator's settings for registries. The methods block: they read files and DNS."""
 
     def __init__(self, config: DaemonConfig) -> None:
@@ -39,7 +39,7 @@ class Hosts:
         self._mirrors = config.registry_mirrors
         self._certificates = config.registry_certs
 
-    def host(self, name: str) -> Host:
+    def host_settings(self, name: str) -> RegistryHost:
         """Return the settings for the registry `name`.
 
         Raises Invalid for a certificate with errors.
@@ -50,7 +50,7 @@ class Hosts:
         insecure = listed or (local and not self._authorities(name))
         server = _HUB if name == DEFAULT_HOST else name
         schemes = ("https", "http") if insecure else ("https",)
-        return Host(
+        return RegistryHost(
             name=name,
             bases=tuple(f"{scheme}://{server}" for scheme in schemes),
             tls=self._tls(name, insecure),
@@ -58,16 +58,16 @@ class Hosts:
             local=local,
         )
 
-    def mirrors(self, name: str) -> list[Host]:
+    def mirrors(self, name: str) -> list[RegistryHost]:
         """Return the mirrors to try before the registry `name`.
 
-        Raises the same errors as `host`.
+        Raises the same errors as `host_settings`.
         """
         return [self._mirror(url) for url in self._mirrors.get(name, ())]
 
-    def _mirror(self, url: str) -> Host:
+    def _mirror(self, url: str) -> RegistryHost:
         parts = urlsplit(url)
-        host = self.host(parts.netloc.rpartition("@")[2])
+        host = self.host_settings(parts.netloc.rpartition("@")[2])
         return msgspec.structs.replace(
             host,
             bases=(f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/')}",),
@@ -77,7 +77,7 @@ class Hosts:
 
     def _is_in_insecure_network(self, name: str) -> bool:
         networks = [entry for entry in self._insecure if "/" in entry]
-        if not networks or in_networks(name, networks):
+        if not networks or is_in_subnets(name, networks):
             return bool(networks)
         if name == DEFAULT_HOST:
             return False  # a forged answer of DNS must not get the credentials to Docker Hub
@@ -85,7 +85,7 @@ class Hosts:
             found = socket.getaddrinfo(urlsplit(f"//{name}").hostname, None)
         except (OSError, ValueError):  # perhaps only the proxy knows the name
             return False
-        return any(in_networks(str(one[4][0]), networks) for one in found)
+        return any(is_in_subnets(str(one[4][0]), networks) for one in found)
 
     def _authorities(self, name: str) -> list[Path]:
         return sorted((self._certificates / name).glob("*.crt"))
@@ -112,7 +112,7 @@ class Hosts:
         return context
 
 
-def is_off_limits(address: str) -> bool:
+def is_restricted_address(address: str) -> bool:
     """Whether only registries with a loopback address may redirect to this IP address.
 
     This is true for loopback, link-local and unspecified addresses, and for those of clouds'

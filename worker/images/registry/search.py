@@ -8,9 +8,9 @@ from urllib.parse import quote
 import msgspec
 
 from common.docker import go_json_reader
-from common.docker.image_reference import DEFAULT_HOST, registry_of
+from common.docker.image_reference import DEFAULT_HOST, registry_host
 from common.errors import Invalid, NotFound, Unavailable
-from worker.images.registry.registry_client import Connection, bounded
+from worker.images.registry.registry_client import RegistryConnection, read_limited_body
 from worker.images.registry.repository import registry_error
 
 HUB = "index.docker.io"  # Docker Hub's search is on another server than its registry
@@ -27,11 +27,11 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     is_automated: bool = False
 
 
-class _Answer(msgspec.Struct, frozen=True, kw_only=True):
+class _SearchResponse(msgspec.Struct, frozen=True, kw_only=True):
     results: list[SearchResult] = []
 
 
-def split(term: str) -> tuple[str, str]:
+def split_search_term(term: str) -> tuple[str, str]:
     """Split a search term such as `registry.lan:5000/web` into the registry and the words.
 
     Raises Invalid.
@@ -41,11 +41,11 @@ def split(term: str) -> tuple[str, str]:
     words = rest if named else term
     if not words:
         raise Invalid("the term parameter is missing: give the words to search for")
-    found = registry_of(host) if named else DEFAULT_HOST
+    found = registry_host(host) if named else DEFAULT_HOST
     return (HUB if found == DEFAULT_HOST else found), words
 
 
-async def search(connection: Connection, words: str, limit: int) -> list[SearchResult]:
+async def search(connection: RegistryConnection, words: str, limit: int) -> list[SearchResult]:
     """Return at most `limit` repositories that match `words`.
 
     Raises NotFound if the registry has no search, Unauthorized, Forbidden, Unavailable, Invalid.
@@ -56,8 +56,8 @@ async def search(connection: Connection, words: str, limit: int) -> list[SearchR
             raise NotFound(f"registry {connection.host} has no search")
         if response.status != 200:
             raise registry_error(connection.host, response.status, "", "the search")
-        data = await bounded(response, _MAX_ANSWER, "the answer to a search")
+        data = await read_limited_body(response, _MAX_ANSWER, "the answer to a search")
     try:
-        return go_json_reader.decode(data, _Answer).results[:limit]
+        return go_json_reader.decode(data, _SearchResponse).results[:limit]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Unavailable(f"registry {connection.host} sent an invalid answer: {error}") from error

@@ -16,15 +16,15 @@ import msgspec
 from msgspec.structs import replace
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import files, stored
-from worker.images.store.index import Layer, Record
+from common.disk import files, state_files
+from worker.images.store.index import ImageRecord, Layer
 
 _NOTED_S = 600.0  # write a step's last use to disk if the time there is this many seconds older
 
 log = logging.getLogger(__name__)
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class CachedStep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build step.
 
     `key` is a digest of the step's description and of the image before the step. See `key` in
@@ -32,7 +32,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     key: str
-    record: Record  # the image after the step
+    record: ImageRecord  # the image after the step
     config: str  # the image's configuration as JSON; read from disk only when it is needed
     told: str  # description of the step, which users see in lists of the build cache
     layer: str = ""  # diff id of the layer that the step added; "" if it added none
@@ -52,15 +52,15 @@ class BuildCache:
         """
         self._directory = directory
         self._sync_store = sync_store
-        self._unsaved: dict[str, Step] = {}
-        self._steps: dict[str, Step] = {}
+        self._unsaved: dict[str, CachedStep] = {}
+        self._steps: dict[str, CachedStep] = {}
         # key -> last use of the step, as it is on disk after the next `save`
         self._noted: dict[str, float] = {}
-        self._protected: list[Step] = []
+        self._protected: list[CachedStep] = []
         self._writing = asyncio.Lock()
         self.unread = False  # whether some files could not be read at the start
 
-    def open(self, whole: Callable[[Record], bool]) -> None:
+    def open(self, whole: Callable[[ImageRecord], bool]) -> None:
         """Read the steps. Delete steps whose image is incomplete, and rename corrupt files.
 
         `whole` says whether an image is complete. Call this method in a thread: it blocks.
@@ -69,7 +69,7 @@ class BuildCache:
         shared: dict[Layer, Layer] = {}
         damaged = []
         for path in self._directory.iterdir():
-            if stored.DAMAGED in path.name:
+            if state_files.DAMAGED in path.name:
                 continue
             try:
                 # Delete a file that a crash left unfinished.
@@ -80,7 +80,7 @@ class BuildCache:
                 if not whole(step.record):
                     path.unlink()
                     continue
-            except stored.Damaged:
+            except state_files.CorruptFile:
                 damaged.append(path.name)
             except OSError as error:
                 log.warning("cannot read %s (%s); builds will repeat this step", path, error)
@@ -93,20 +93,20 @@ class BuildCache:
         if damaged:
             self._put_aside(damaged)
 
-    def _read(self, key: str) -> Step:
-        """Return a step with its configuration. Raises Damaged, OSError."""
-        step = stored.decode((self._directory / key).read_bytes(), Step)
+    def _read(self, key: str) -> CachedStep:
+        """Return a step with its configuration. Raises CorruptFile, OSError."""
+        step = state_files.decode((self._directory / key).read_bytes(), CachedStep)
         if step.key != key:
-            raise stored.Damaged("it belongs to another step")
+            raise state_files.CorruptFile("it belongs to another step")
         return step
 
     def _put_aside(self, keys: list[str]) -> None:
         for key in keys:
             path = self._directory / key
-            aside, number = f"{path}{stored.DAMAGED}", 1
+            aside, number = f"{path}{state_files.DAMAGED}", 1
             while os.path.lexists(aside):
                 number += 1
-                aside = f"{path}{stored.DAMAGED}-{number}"
+                aside = f"{path}{state_files.DAMAGED}-{number}"
             with contextlib.suppress(OSError):  # the disk may be read-only
                 path.rename(aside)
         log.error(
@@ -115,18 +115,18 @@ class BuildCache:
             len(keys),
             self._directory,
             keys[0],
-            stored.DAMAGED,
+            state_files.DAMAGED,
             ", …" if keys[1:] else "",
         )
 
-    def _read_again(self, known: Step) -> Step | None:
+    def _read_again(self, known: CachedStep) -> CachedStep | None:
         """Return a step with its configuration, or None if it cannot be read.
 
         If the step's file is corrupt or missing, the step is removed from the cache.
         """
         try:
             return self._read(known.key)
-        except stored.Damaged:
+        except state_files.CorruptFile:
             self._put_aside([known.key])
         except FileNotFoundError:
             pass
@@ -139,16 +139,16 @@ class BuildCache:
     def __len__(self) -> int:
         return len(self._steps)
 
-    def __iter__(self) -> Iterator[Step]:
+    def __iter__(self) -> Iterator[CachedStep]:
         """Iterate over all steps, from the longest unused to the most recently used."""
         return iter(sorted(self._steps.values(), key=lambda step: step.used))
 
     @property
-    def needed(self) -> Iterable[Record]:
+    def referenced_images(self) -> Iterable[ImageRecord]:
         """The images of all build steps. Their layers must not be deleted."""
         return [step.record for step in (*self._steps.values(), *self._protected)]
 
-    async def find(self, key: str, now: float) -> Step | None:
+    async def find(self, key: str, now: float) -> CachedStep | None:
         """Return the step with this key, and record that it is used.
 
         Return None if the step is missing or cannot be read.
@@ -162,12 +162,12 @@ class BuildCache:
         again = replace(step, used=now, uses=known.uses + 1)
         # A step that was removed from the cache meanwhile is not in `_noted`, and is added again.
         if now - self._noted.get(key, 0.0) > _NOTED_S:
-            await self.keep(again)
+            await self.add(again)
         else:
             self._steps[key] = again
         return again
 
-    def image(self, ref: str) -> Step | None:
+    def find_by_image(self, ref: str) -> CachedStep | None:
         """Return the step whose image has this id, or None.
 
         The beginning of the id is enough if only one image matches.
@@ -180,7 +180,7 @@ class BuildCache:
         step = next(iter(found.values()))
         return step if step.config else self._read_again(step)
 
-    async def keep(self, step: Step) -> None:
+    async def add(self, step: CachedStep) -> None:
         """Add the result of a build step. `save` writes it to disk."""
         self._steps[step.key] = self._unsaved[step.key] = step
         self._noted[step.key] = step.used
@@ -197,19 +197,19 @@ class BuildCache:
                 self._unsaved = kept | self._unsaved
                 raise
 
-    def _write(self, steps: list[Step]) -> None:
+    def _write(self, steps: list[CachedStep]) -> None:
         self._sync_store()  # first sync the layers that the steps refer to
         for step in steps:
-            files.replace(self._directory / step.key, stored.encode(step), sync=False)
+            files.replace(self._directory / step.key, state_files.encode(step), sync=False)
 
-    async def forget(self, step: Step) -> None:
+    async def remove(self, step: CachedStep) -> None:
         for steps in (self._steps, self._unsaved, self._noted):
             steps.pop(step.key, None)
         async with self._writing:  # `save` may be writing the step at the moment
             await run_in_thread_shielded((self._directory / step.key).unlink, True)
 
     @contextlib.contextmanager
-    def protect(self, step: Step) -> Iterator[None]:
+    def pin_layers(self, step: CachedStep) -> Iterator[None]:
         """Protect the layers of a step from deletion within this context.
 
         This is for a step that is not in the cache. The layers of steps in the cache are always

@@ -1,11 +1,11 @@
 """Stores images on this node's disk: blobs by digest, and an index of names.
 
 images/
-  index.json            names and images, with a copy (common/disk/stored.py)
+  index.json            names and images, with a copy (common/disk/state_files.py)
   blobs/sha256/HEX      manifests, configurations, and layers as they were downloaded
   ingest/               files that are still being written; an interrupted download is continued
   layers/HEX/fs, size   unpacked layers by the digest of their tar
-  last-use.json         when each image was last used (last_use.py)
+  last-use.json         when each image was last used (last_used_times.py)
   steps/KEY             results of build steps (build_cache.py)
   trash/                files that are being deleted
   empty/                an empty directory, for images without layers
@@ -32,12 +32,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from common.disk import files, stored
-from common.disk.remove_tree import put_away
+from common.disk import files, state_files
+from common.disk.remove_tree import rename_for_deletion
 from common.docker.image_reference import is_digest, parse
 from common.errors import Unavailable
-from worker.images.store import damaged_index, layer_size
-from worker.images.store.index import Index, Record
+from worker.images.store import index_recovery, layer_size
+from worker.images.store.index import ImageRecord, StoreIndex
 
 _CHUNK = 1024 * 1024
 _RESUME_S = 24 * 3600.0  # number of seconds for which an interrupted download is kept
@@ -53,14 +53,14 @@ class DiskFull(Unavailable):
     missing = 1_000_000_000  # assumed if the number of bytes is unknown
 
 
-class Store:
+class ContentStore:
     """The directory with all images, and its index. Only one daemon may use it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.index = Index()
+        self.index = StoreIndex()
         # Returns further images whose layers are needed, such as build results.
-        self.others: Callable[[], Iterable[Record]] = tuple
+        self.others: Callable[[], Iterable[ImageRecord]] = tuple
         self._unsynced = False  # whether there are new blobs or layers since the last sync
         self._syncing = threading.Lock()
         self._incoming = 0
@@ -82,7 +82,7 @@ class Store:
         layers = self.directory / "layers"
         for name in os.listdir(layers):
             if is_digest(f"sha256:{name}") and os.path.isdir(f"{layers}/{name}/fs"):
-                self._sizes[f"sha256:{name}"] = layer_size.size_of(f"{layers}/{name}")
+                self._sizes[f"sha256:{name}"] = layer_size.read_layer_size(f"{layers}/{name}")
         self.index = self._read()
         for path in (self.directory / "ingest").iterdir():
             if not is_digest(f"sha256:{path.name}"):
@@ -91,34 +91,34 @@ class Store:
         for path in (self.directory / "layers").glob(".*"):
             self._discard(path)
 
-    def save(self, index: Index) -> None:
+    def save_index(self, index: StoreIndex) -> None:
         """Replace the index, first on disk and then in memory.
 
         Calls must not overlap. Raises OSError, and Unavailable if the disk is full.
         """
-        self.sync()
-        with full_disk(self.directory):
-            stored.replace(self.directory / _INDEX, stored.encode(index))
+        self.sync_to_disk()
+        with translate_disk_full(self.directory):
+            state_files.replace(self.directory / _INDEX, state_files.encode(index))
         self.index = index
 
-    def save_removal(self, index: Index) -> None:
+    def save_smaller_index(self, index: StoreIndex) -> None:
         """Replace the index by one with fewer names. This is also possible on a full disk.
 
         The copy of the index is then deleted first, because it has the size of the new index.
-        Raises the errors of `save`.
+        Raises the errors of `save_index`.
         """
         try:
-            self.save(index)
+            self.save_index(index)
         except DiskFull:
-            (self.directory / f"{_INDEX}{stored.COPY}").unlink(missing_ok=True)
-            self.save(index)
+            (self.directory / f"{_INDEX}{state_files.COPY}").unlink(missing_ok=True)
+            self.save_index(index)
 
-    def sync(self) -> None:
+    def sync_to_disk(self) -> None:
         """Sync new files to disk.
 
         Call it in a thread, before an index or a build step that names these files is written.
         """
-        with self._syncing, full_disk(self.directory):
+        with self._syncing, translate_disk_full(self.directory):
             if self._unsynced:
                 self._unsynced = False
                 try:
@@ -128,7 +128,7 @@ class Store:
                     raise
 
     @contextlib.contextmanager
-    def busy(self) -> Iterator[None]:
+    def pause_gc(self) -> Iterator[None]:
         """Delete no unneeded files within this context.
 
         Files of an image that is being added seem unneeded, because they are not in the index yet.
@@ -139,7 +139,7 @@ class Store:
         finally:
             self._incoming -= 1
 
-    def check_room(self, blobs: Mapping[str, int]) -> None:
+    def check_free_space(self, blobs: Mapping[str, int]) -> None:
         """Raise DiskFull if the disk has no room for the missing parts of these blobs.
 
         `blobs` maps digests to sizes.
@@ -147,7 +147,7 @@ class Store:
         size = sum(blobs.values())
         for digest in blobs:
             with contextlib.suppress(FileNotFoundError):
-                size -= self.partial(digest).stat().st_size
+                size -= self.partial_blob_path(digest).stat().st_size
         free = shutil.disk_usage(self.directory).free
         if size > free:
             error = DiskFull(
@@ -157,7 +157,7 @@ class Store:
             error.missing = _UNPACKED * size - free
             raise error
 
-    def blob(self, digest: str) -> Path:
+    def blob_path(self, digest: str) -> Path:
         """Return the path of a blob, whether it exists or not."""
         assert is_digest(digest), digest
         return self.directory / "blobs" / "sha256" / digest.removeprefix("sha256:")
@@ -165,7 +165,7 @@ class Store:
     def has_blob(self, digest: str, size: int = -1) -> bool:
         """Whether a blob exists. With `size`, it must also have that many bytes."""
         try:
-            found = self.blob(digest).stat().st_size
+            found = self.blob_path(digest).stat().st_size
         except FileNotFoundError:
             return False
         return size in (-1, found)
@@ -175,26 +175,26 @@ class Store:
 
         Raises FileNotFoundError if it is missing or corrupt. A corrupt blob is renamed.
         """
-        data = self.blob(digest).read_bytes()
-        self.check(digest, f"sha256:{hashlib.sha256(data).hexdigest()}")
+        data = self.blob_path(digest).read_bytes()
+        self.verify_blob(digest, f"sha256:{hashlib.sha256(data).hexdigest()}")
         return data
 
-    def check(self, digest: str, found: str = "") -> None:
+    def verify_blob(self, digest: str, found: str = "") -> None:
         """Check a blob. If its digest is wrong, rename it and raise FileNotFoundError.
 
         `found` is the digest of the blob's contents. Without it, the blob is read. Call this method
         in a thread: it blocks.
         """
-        path = self.blob(digest)
-        if (found or digest_of(path)) == digest:
+        path = self.blob_path(digest)
+        if (found or file_digest(path)) == digest:
             return
         tags = self.index.tags.items()
         users = {
-            next((parse(tag).familiar for tag, image in tags if image == record.id), record.id)
+            next((parse(tag).familiar_name for tag, image in tags if image == record.id), record.id)
             for record in self.index.images.values()
             if digest in (record.id, *record.manifests, *(layer.blob for layer in record.layers))
         }
-        stored.put_aside(
+        state_files.quarantine(
             path,
             "its digest is another",
             f"It belongs to {', '.join(sorted(users)) or 'no image'}: pull or load that again, or "
@@ -202,11 +202,11 @@ class Store:
         )
         raise FileNotFoundError(errno.ENOENT, "the file was damaged", str(path))
 
-    def partial(self, digest: str) -> Path:
+    def partial_blob_path(self, digest: str) -> Path:
         """Return the path of a partly downloaded blob, whether it exists or not."""
         return self.directory / "ingest" / digest.removeprefix("sha256:")
 
-    def temporary(self, kind: str = "ingest") -> Path:
+    def temporary_path(self, kind: str = "ingest") -> Path:
         """Return a new path for a temporary file, which is deleted when the daemon starts again."""
         return self.directory / kind / f".{self._mark}-{next(self._serials)}"
 
@@ -216,37 +216,37 @@ class Store:
         try:
             self.read_blob(digest)
         except OSError:  # an existing file that cannot be read is replaced
-            temporary = self.temporary()
+            temporary = self.temporary_path()
             try:
-                with full_disk(self.directory):
+                with translate_disk_full(self.directory):
                     temporary.write_bytes(data)
-                self.adopt(temporary, digest)
+                self.commit_blob(temporary, digest)
             finally:
                 with contextlib.suppress(OSError):
                     temporary.unlink()
         return digest
 
-    def adopt(self, path: Path, digest: str) -> None:
+    def commit_blob(self, path: Path, digest: str) -> None:
         """Move a file into the store as the blob `digest`.
 
         The caller must have checked the digest. Call it in a thread: it blocks.
         """
-        with full_disk(self.directory):
+        with translate_disk_full(self.directory):
             if self.has_blob(digest):
                 # An image may need this blob, so a power failure must not leave an empty file.
                 with path.open("rb") as file:
                     os.fsync(file.fileno())
-            path.rename(self.blob(digest))
+            path.rename(self.blob_path(digest))
         self._unsynced = True
 
-    def adopt_layer(self, path: Path, diff_id: str, size: int) -> None:
+    def commit_layer(self, path: Path, diff_id: str, size: int) -> None:
         """Move a directory into the store as an unpacked layer, unless the layer exists.
 
         `size` is the total size of its files, in bytes. Call it in a thread: it blocks.
         """
-        with full_disk(self.directory):
+        with translate_disk_full(self.directory):
             (path / layer_size.NAME).write_text(layer_size.encode(size))
-        layer = self.layer(diff_id)
+        layer = self.layer_path(diff_id)
         if layer.exists() and not (layer / "fs").exists():
             self._discard(layer)  # the directory exists, but the layer's files are lost
         try:
@@ -258,19 +258,19 @@ class Store:
             self._unsynced = True
         self._sizes[diff_id] = size
 
-    def layer(self, diff_id: str) -> Path:
+    def layer_path(self, diff_id: str) -> Path:
         """Return the directory of an unpacked layer, whether it exists or not."""
         assert is_digest(diff_id), diff_id
         return self.directory / "layers" / diff_id.removeprefix("sha256:")
 
     def has_layer(self, diff_id: str) -> bool:
-        return diff_id in self._sizes and self.layer(diff_id).exists()
+        return diff_id in self._sizes and self.layer_path(diff_id).exists()
 
-    def lacks(self, record: Record) -> str:
+    def find_missing_layer(self, record: ImageRecord) -> str:
         """Return the diff id of a layer of the image that is not unpacked here, or "" for none."""
         return next((one.diff_id for one in record.layers if one.diff_id not in self._sizes), "")
 
-    def whole(self, record: Record) -> bool:
+    def has_all_layers(self, record: ImageRecord) -> bool:
         """Whether all layers of an image exist, packed and unpacked."""
         return all(self.has_blob(one.blob) and self.has_layer(one.diff_id) for one in record.layers)
 
@@ -278,13 +278,14 @@ class Store:
         """Return the size of a layer's files in bytes, or 0 if the layer is missing."""
         return self._sizes.get(diff_id, 0)
 
-    def collect(self) -> None:
+    def collect_garbage(self) -> None:
         """Move unneeded files to the trash, unless an image is being added.
 
         This is quick; `empty_trash` deletes the files.
         """
         if self._incoming:
-            # keep the files of an image that is being added; `collect` is called again afterwards
+            # keep the files of an image that is being added; `collect_garbage` is called again
+            # afterwards
             return
         self._discard_old_downloads()
         for path in self._unneeded():
@@ -300,24 +301,24 @@ class Store:
             if is_digest(f"sha256:{path.name}") and path.stat().st_mtime < oldest:
                 self._discard(path)
 
-    def is_in_doubt(self) -> bool:
+    def is_index_unreliable(self) -> bool:
         """Whether images may be missing in the index, because it was corrupt."""
-        return bool(stored.damaged_files(self.directory, [_INDEX]))
+        return bool(state_files.quarantined_files(self.directory, [_INDEX]))
 
-    def keep_all(self) -> None:
+    def retain_unreferenced(self) -> None:
         """Keep all files that seem unneeded now, because containers may still need them."""
         self._kept = frozenset(self._unneeded())
 
     def _unneeded(self) -> Iterator[Path]:
         more = [layer for record in self.others() for layer in record.layers]
-        blobs = self.index.blobs.union(layer.blob for layer in more)
-        layers = self.index.layers.union(layer.diff_id for layer in more)
+        blobs = self.index.referenced_blobs.union(layer.blob for layer in more)
+        layers = self.index.referenced_layers.union(layer.diff_id for layer in more)
         for directory, needed in (("blobs/sha256", blobs), ("layers", layers)):
             # There may be thousands of files, so no Path objects are created here.
             for name in os.listdir(self.directory / directory):
                 if f"sha256:{name}" in needed:
                     continue
-                hexadecimal, damaged, _ = name.partition(stored.DAMAGED)
+                hexadecimal, damaged, _ = name.partition(state_files.DAMAGED)
                 digest = f"sha256:{hexadecimal}"
                 if is_digest(digest) and (
                     digest not in needed or (damaged and self.has_blob(digest))
@@ -338,19 +339,19 @@ class Store:
         """Move a file or directory to the trash, if it exists. On a read-only disk, it stays.
 
         On a full disk, the trash may have no room for another name. Then a file is deleted at once,
-        which frees space. A directory waits for the next `collect`, because a half-deleted layer
-        must not keep its name.
+        which frees space. A directory waits for the next `collect_garbage`, because a half-deleted
+        layer must not keep its name.
         """
         with contextlib.suppress(OSError):
-            if put_away(path, self.temporary("trash")) == path:
+            if rename_for_deletion(path, self.temporary_path("trash")) == path:
                 path.unlink()
 
-    def _read(self) -> Index:
+    def _read(self) -> StoreIndex:
         path = self.directory / _INDEX
         try:
-            return stored.read(path, lambda data: stored.decode(data, Index))
-        except (FileNotFoundError, stored.Damaged) as error:
-            if isinstance(error, stored.Damaged) or any(self._unneeded()):
+            return state_files.read(path, lambda data: state_files.decode(data, StoreIndex))
+        except (FileNotFoundError, state_files.CorruptFile) as error:
+            if isinstance(error, state_files.CorruptFile) or any(self._unneeded()):
                 return self._rebuild(path, error)
         except OSError as error:
             raise Unavailable(
@@ -358,35 +359,37 @@ class Store:
                 "if only this file cannot be read, move it away, so that its copy is used"
             ) from error
         # Create the file now, so that a missing file later means that it was lost.
-        stored.create(path, stored.encode(Index()))
-        return Index()
+        state_files.create(path, state_files.encode(StoreIndex()))
+        return StoreIndex()
 
-    def _rebuild(self, path: Path, error: Exception) -> Index:
+    def _rebuild(self, path: Path, error: Exception) -> StoreIndex:
         """Create a new index from the files in the store, and rename the corrupt one."""
-        copy = path.with_name(path.name + stored.COPY)
+        copy = path.with_name(path.name + state_files.COPY)
         left = [each for each in (path, copy) if each.exists()]
         # If both files are missing, use corrupt files that an earlier start has renamed. That start
         # may have ended before it wrote a new index.
-        texts = left or stored.damaged_files(self.directory, [f"{_INDEX}*"])
+        texts = left or state_files.quarantined_files(self.directory, [f"{_INDEX}*"])
         log.warning("%s cannot be used; looking for images without it", path)
-        index = damaged_index.rebuilt(self, [each.read_bytes() for each in texts])
+        index = index_recovery.rebuild_index(self, [each.read_bytes() for each in texts])
         if copy.exists():
-            stored.put_aside(copy, "its original is damaged, too", "The next line says what to do.")
+            state_files.quarantine(
+                copy, "its original is damaged, too", "The next line says what to do."
+            )
         if not path.exists():
             path.touch()
-        stored.put_aside(
+        state_files.quarantine(
             path,
-            error if isinstance(error, stored.Damaged) else "it was missing",
+            error if isinstance(error, state_files.CorruptFile) else "it was missing",
             f"Images found without it: {len(index.images)}; names: {len(index.tags)}. Look at "
             "`docker image ls`, and pull, build or tag again what is missing. Until you move the "
             "damaged file away, other files of images are kept, as containers may need them.",
         )
-        self.save(index)
+        self.save_index(index)
         return index
 
 
 @contextlib.contextmanager
-def full_disk(directory: Path) -> Iterator[None]:
+def translate_disk_full(directory: Path) -> Iterator[None]:
     """Turn the error for a full disk into DiskFull, whose text tells users what to do."""
     try:
         yield
@@ -398,7 +401,7 @@ def full_disk(directory: Path) -> Iterator[None]:
         raise
 
 
-def digest_of(path: Path) -> str:
+def file_digest(path: Path) -> str:
     """Return the digest of a file. Call it in a thread: it blocks."""
     total = hashlib.sha256()
     with path.open("rb") as source:

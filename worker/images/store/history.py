@@ -18,7 +18,7 @@ class CommitInfo(msgspec.Struct, frozen=True, kw_only=True):
     comment: str = ""
 
 
-def extended(base: bytes, settings: dict[str, Any], diff_id: str, note: CommitInfo) -> bytes:
+def append_layer(base: bytes, settings: dict[str, Any], diff_id: str, note: CommitInfo) -> bytes:
     """Return the image configuration `base` with one more layer. Raises Invalid."""
     config = json.loads(base)
     layers = config["rootfs"].get("diff_ids") or []
@@ -44,7 +44,7 @@ def extended(base: bytes, settings: dict[str, Any], diff_id: str, note: CommitIn
     return json.dumps(changed).encode()
 
 
-def history(config: bytes, sizes: list[int]) -> list[dict[str, Any]]:
+def parse_history(config: bytes, sizes: list[int]) -> list[dict[str, Any]]:
     """Return the entries of an image's history, newest first, each with the size of its layer.
 
     `sizes` are the sizes of the layers, oldest first.

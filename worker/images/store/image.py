@@ -9,7 +9,7 @@ from common.errors import Invalid
 from common.model.base import ZERO_TIME
 from common.model.image import ImageConfig
 from worker.images.store import manifest as manifests
-from worker.images.store.index import Record
+from worker.images.store.index import ImageRecord
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
         return manifests.Platform(os=self.os, architecture=self.architecture, variant=self.variant)
 
 
-class Details(msgspec.Struct, frozen=True, kw_only=True):
+class ParsedImageConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of an image's configuration."""
 
     config: ImageConfig
@@ -44,7 +44,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True):
     raw: bytes
 
 
-def details(raw: bytes, what: str) -> Details:
+def parse_image_config(raw: bytes, what: str) -> ParsedImageConfig:
     """Parse an image's configuration. Raises Invalid.
 
     `what` is the image's name for error messages.
@@ -54,12 +54,14 @@ def details(raw: bytes, what: str) -> Details:
         config = go_json_reader.convert(parsed.config or {}, ImageConfig)
     except msgspec.ValidationError as error:
         raise Invalid(f"the configuration of {what} is damaged: {error}") from error
-    return Details(
+    return ParsedImageConfig(
         config=config, platform=parsed.platform, created=_moment(parsed.created), raw=raw
     )
 
 
-def image(record: Record, found: Details, tags: list[str], digests: list[str]) -> Image:
+def assemble_image(
+    record: ImageRecord, found: ParsedImageConfig, tags: list[str], digests: list[str]
+) -> Image:
     """Combine an image's record, configuration and names."""
     return Image(
         id=record.id,

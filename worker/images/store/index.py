@@ -12,7 +12,7 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
     media_type: str = ""
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class ImageRecord(msgspec.Struct, frozen=True, kw_only=True):
     """An image in the index."""
 
     id: str
@@ -31,18 +31,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     # logins its registry has accepted. None: the image is open to all.
     users: tuple[str, ...] | None = None
 
-    def is_open_to(self, *users: str) -> bool:
+    def is_accessible_to(self, *users: str) -> bool:
         """Whether one of `users` may use the image without asking its registry."""
         return self.users is None or any(user in self.users for user in users)
 
 
-class Index(msgspec.Struct, frozen=True, kw_only=True):
+class StoreIndex(msgspec.Struct, frozen=True, kw_only=True):
     """All images and their names.
 
-    `tags` and `digests` map a name (`Reference.key`) to an image id.
+    `tags` and `digests` map a name (`Reference.full_name`) to an image id.
     """
 
-    images: dict[str, Record] = {}
+    images: dict[str, ImageRecord] = {}
     tags: dict[str, str] = {}
     digests: dict[str, str] = {}
     # Tag -> digest of the index that its build wrote, or "" if that was for one platform. Two
@@ -50,7 +50,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     built: dict[str, str] = {}
 
     @property
-    def blobs(self) -> set[str]:
+    def referenced_blobs(self) -> set[str]:
         """The digests of all blobs that images need."""
         found = set(self.images)
         for record in self.images.values():
@@ -59,6 +59,6 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
     @property
-    def layers(self) -> set[str]:
+    def referenced_layers(self) -> set[str]:
         """The diff ids of all layers that images need."""
         return {layer.diff_id for record in self.images.values() for layer in record.layers}

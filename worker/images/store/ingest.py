@@ -6,56 +6,56 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from worker.images.store import archives, manifest
-from worker.images.store.content_store import Store, digest_of, full_disk
-from worker.images.store.index import Layer, Record
-from worker.images.store.layer_store import Layers
+from worker.images.store import archive_formats, manifest
+from worker.images.store.content_store import ContentStore, file_digest, translate_disk_full
+from worker.images.store.index import ImageRecord, Layer
+from worker.images.store.layer_store import LayerStore
 
 
 class ImageIngest:
     """Adds layers and configurations to the store.
 
-    Call all methods except `tidy` within `keeping_files`.
+    Call all methods except `collect_garbage` within `pause_gc`.
     """
 
-    def __init__(self, store: Store, layers: Layers) -> None:
+    def __init__(self, store: ContentStore, layers: LayerStore) -> None:
         self._store = store
         self._layers = layers
 
     @contextlib.asynccontextmanager
-    async def keeping_files(self) -> AsyncIterator[None]:
+    async def pause_gc(self) -> AsyncIterator[None]:
         """Keep all files of the store while a new image is being added.
 
-        At the end of the last such context, `tidy` deletes unneeded files.
+        At the end of the last such context, `collect_garbage` deletes unneeded files.
         """
         try:
-            with self._store.busy():
+            with self._store.pause_gc():
                 yield
         finally:
-            await self.tidy()
+            await self.collect_garbage()
 
-    async def tidy(self) -> None:
+    async def collect_garbage(self) -> None:
         """Delete files in the image store that no image and no build step needs.
 
         While an image is being added, all of them are kept.
         """
-        # `collect` runs on the event loop, so nobody can begin to use a file while it is removed.
-        self._store.collect()
+        # `collect_garbage` runs on the event loop, so no file gets a user while it is removed.
+        self._store.collect_garbage()
         await run_in_thread_shielded(self._store.empty_trash)
 
     @contextlib.contextmanager
-    def temporary(self, count: int) -> Iterator[tuple[Path, ...]]:
+    def temporary_paths(self, count: int) -> Iterator[tuple[Path, ...]]:
         """Yield paths for temporary files, which are deleted at the end."""
-        paths = tuple(self._store.temporary() for _ in range(count))
+        paths = tuple(self._store.temporary_path() for _ in range(count))
         try:
             yield paths
         finally:
             for path in paths:
                 path.unlink(missing_ok=True)
 
-    async def receive(self, stream: AsyncIterator[bytes], path: Path) -> None:
+    async def stream_to_file(self, stream: AsyncIterator[bytes], path: Path) -> None:
         """Write a stream to a file. Raises Unavailable if the disk is full."""
-        with full_disk(self._store.directory):
+        with translate_disk_full(self._store.directory):
             opened = contextlib.ExitStack()
             try:
                 out = await run_in_thread_shielded(lambda: opened.enter_context(path.open("wb")))
@@ -65,12 +65,12 @@ class ImageIngest:
                 await run_in_thread_shielded(opened.close)
 
     @contextlib.asynccontextmanager
-    async def directory(self) -> AsyncIterator[Path]:
+    async def staging_directory(self) -> AsyncIterator[Path]:
         """Yield a directory that `add_unpacked_layer` can move into the store.
 
         If the directory was not moved, it is deleted at the end.
         """
-        path = self._store.temporary("layers")
+        path = self._store.temporary_path("layers")
         try:
             await run_in_thread_shielded(path.mkdir)
             yield path
@@ -82,14 +82,14 @@ class ImageIngest:
 
         The unpacked files are in `directory`/fs, and have `size` bytes in total.
         """
-        digest = await read_in_thread(digest_of, packed)
+        digest = await read_in_thread(file_digest, packed)
         length = (await read_in_thread(packed.stat)).st_size
 
         def move_to_store() -> None:
-            self._store.adopt(packed, digest)
-            self._store.adopt_layer(directory, digest, size)
+            self._store.commit_blob(packed, digest)
+            self._store.commit_layer(directory, digest, size)
 
-        with full_disk(self._store.directory):
+        with translate_disk_full(self._store.directory):
             await run_in_thread_shielded(move_to_store)
         return Layer(blob=digest, diff_id=digest, blob_size=length, media_type=manifest.OCI_LAYER)
 
@@ -101,24 +101,24 @@ class ImageIngest:
         """
         kind = await read_in_thread(manifest.layer_media_type, path)
         if not kind:  # the file has a compression that layers must not have
-            with self.temporary(1) as (plain,):
-                with full_disk(self._store.directory):
-                    await run_in_thread_shielded(archives.expand, path, plain)
+            with self.temporary_paths(1) as (plain,):
+                with translate_disk_full(self._store.directory):
+                    await run_in_thread_shielded(archive_formats.decompress_archive, path, plain)
                 return await self.add_layer(plain, diff_id)
-        digest = await read_in_thread(digest_of, path)
+        digest = await read_in_thread(file_digest, path)
         size = (await read_in_thread(path.stat)).st_size
-        await run_in_thread_shielded(self._store.adopt, path, digest)
-        blob = self._store.blob(digest)
+        await run_in_thread_shielded(self._store.commit_blob, path, digest)
+        blob = self._store.blob_path(digest)
         if not diff_id and kind == manifest.OCI_LAYER:
             diff_id = digest  # the file is not compressed, so both digests are equal
         if diff_id:
-            await self._layers.ensure(blob, diff_id, lambda _: None)
+            await self._layers.ensure_unpacked(blob, diff_id, lambda _: None)
         else:
             diff_id = (await self._layers.unpack(blob)).diff_id
         return Layer(blob=digest, diff_id=diff_id, blob_size=size, media_type=kind)
 
-    async def add_config(self, raw: bytes, layers: Sequence[Layer]) -> Record:
+    async def add_config(self, raw: bytes, layers: Sequence[Layer]) -> ImageRecord:
         """Store an image's configuration `raw` as a blob, and return the image's record."""
         image_id = await run_in_thread_shielded(self._store.put_blob, raw)
         sizes = [self._store.layer_size(layer.diff_id) for layer in layers]
-        return Record(id=image_id, layers=tuple(layers), size=sum(sizes))
+        return ImageRecord(id=image_id, layers=tuple(layers), size=sum(sizes))

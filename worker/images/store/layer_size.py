@@ -37,7 +37,7 @@ def decode(text: str) -> int:
     raise ValueError("it has no size" if text else "it is empty")
 
 
-def size_of(layer: str) -> int:
+def read_layer_size(layer: str) -> int:
     """Return the total size of a layer's files, from its file named `size`.
 
     If this file cannot be read, the layer is measured. A corrupt or missing file is written again.

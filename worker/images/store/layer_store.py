@@ -9,10 +9,10 @@ from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Invalid, Unavailable
-from worker.images.store.content_store import Store, full_disk
+from worker.images.store.content_store import ContentStore, translate_disk_full
 from worker.images.store.singleflight import Report, SingleFlight
-from worker.images.tar.tar_reader import most_bytes
-from worker.images.tar.unpack import TooLarge, Unpacked, unpack
+from worker.images.tar.tar_reader import max_unpacked_bytes
+from worker.images.tar.unpack import LayerTooLarge, UnpackResult, unpack
 
 # Layers above these limits are unpacked by a separate process. It takes 0.1 s to start, but does
 # not block the daemon's event loop through Python's global lock.
@@ -23,10 +23,10 @@ _RECENT = 256
 _AT_ONCE = min(4, max(2, os.cpu_count() or 1))
 
 
-class Layers:
+class LayerStore:
     """Unpacks blobs of the store into layers."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: ContentStore) -> None:
         self._store = store
         self._flights: SingleFlight[None] = SingleFlight()
         self._slots = asyncio.Semaphore(_AT_ONCE)
@@ -42,7 +42,7 @@ class Layers:
             or any(one.blob == blob and one.diff_id == diff_id for one in indexed)
         )
 
-    async def ensure(self, blob: Path, diff_id: str, report: Report) -> None:
+    async def ensure_unpacked(self, blob: Path, diff_id: str, report: Report) -> None:
         """Unpack a blob if the layer `diff_id` is missing, or has come from another blob.
 
         Raises the same errors as `unpack`.
@@ -60,16 +60,16 @@ class Layers:
         if not self.is_unpacked(digest, diff_id):
             await self._flights.run(f"{digest} {diff_id}", work, report)
 
-    async def unpack(self, blob: Path, expected: str = "") -> Unpacked:
+    async def unpack(self, blob: Path, expected: str = "") -> UnpackResult:
         """Unpack a blob, and store its files as a layer.
 
         The layer's name is the resulting diff id. Raises Unavailable. Raises Invalid if the layer
         is corrupt, or if its diff id is not `expected`.
         """
-        temporary = self._store.temporary("layers")
+        temporary = self._store.temporary_path("layers")
         files = temporary / "fs"
         try:
-            with full_disk(self._store.directory):
+            with translate_disk_full(self._store.directory):
                 async with self._slots:
                     await run_in_thread_shielded(_fresh, files)
                     done = await self._run(blob, files)
@@ -79,7 +79,7 @@ class Layers:
                         f"{expected}: the image is damaged or forged"
                     )
                 await run_in_thread_shielded(
-                    self._store.adopt_layer, temporary, done.diff_id, done.size
+                    self._store.commit_layer, temporary, done.diff_id, done.size
                 )
         except OSError as error:
             raise Unavailable(
@@ -92,17 +92,17 @@ class Layers:
     async def close(self) -> None:
         await self._flights.close()
 
-    async def _run(self, blob: Path, files: Path) -> Unpacked:
+    async def _run(self, blob: Path, files: Path) -> UnpackResult:
         size = (await read_in_thread(blob.stat)).st_size
-        limit = most_bytes(size)
+        limit = max_unpacked_bytes(size)
         if size <= _THREAD_LIMIT:
             try:
                 return await run_in_thread_shielded(unpack, blob, files, _THREAD_MOST)
-            except TooLarge:
+            except LayerTooLarge:
                 await run_in_thread_shielded(_fresh, files)
         return await self._run_program(blob, files, limit)
 
-    async def _run_program(self, blob: Path, files: Path, limit: int) -> Unpacked:
+    async def _run_program(self, blob: Path, files: Path, limit: int) -> UnpackResult:
         argv = [sys.executable, "-m", "worker.images.tar.unpack", str(blob), str(files), str(limit)]
         program = await asyncio.create_subprocess_exec(
             *argv,
@@ -120,12 +120,12 @@ class Layers:
         return _outcome(program.returncode, out.decode(), complaint.decode(errors="replace"))
 
 
-def _outcome(code: int | None, out: str, complaint: str) -> Unpacked:
+def _outcome(code: int | None, out: str, complaint: str) -> UnpackResult:
     """Return the result of `python -m worker.images.tar.unpack`. Raises Invalid, OSError."""
     last = complaint.strip().splitlines()[-1] if complaint.strip() else f"exit code {code}"
     if code == 0:
         diff_id, size = out.split()
-        return Unpacked(diff_id, int(size))
+        return UnpackResult(diff_id, int(size))
     if code == 3:
         raise Invalid(last)
     number, _, text = last.partition(" ")

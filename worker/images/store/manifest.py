@@ -10,7 +10,7 @@ from common.docker import go_json_reader
 from common.docker.image_reference import is_digest
 from common.errors import Invalid, NotFound
 from worker.images.store import platforms
-from worker.images.tar.tar_reader import MAGIC_SIZE, compression
+from worker.images.tar.tar_reader import MAGIC_SIZE, detect_compression
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -53,26 +53,26 @@ class Platform(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         return "/".join(part for part in (self.os, self.architecture, self.variant) if part)
 
-    def suits(self, wanted: "Platform") -> bool:
+    def matches(self, wanted: "Platform") -> bool:
         """Whether an image for this platform matches the request for `wanted`."""
-        own, variant = platforms.normalized(self.architecture, self.variant)
-        architecture, asked = platforms.normalized(wanted.architecture, wanted.variant)
+        own, variant = platforms.normalize_architecture(self.architecture, self.variant)
+        architecture, asked = platforms.normalize_architecture(wanted.architecture, wanted.variant)
         same = (self.os, own) == (wanted.os, architecture)
         return same and (not asked or variant in ("", asked))
 
-    def rank(self, wanted: "Platform") -> int | None:
+    def match_rank(self, wanted: "Platform") -> int | None:
         """Return how well a machine of the platform `wanted` runs images for this platform.
 
         0 is best; None means that the machine cannot run them.
         """
-        own = platforms.normalized(self.architecture, self.variant)
-        found = platforms.runs(wanted.architecture, wanted.variant)
+        own = platforms.normalize_architecture(self.architecture, self.variant)
+        found = platforms.compatible_architectures(wanted.architecture, wanted.variant)
         if self.os != wanted.os:
             return None
         if own in found:
             return found.index(own)
         # A CPU that is only called amd64 can perhaps run images for amd64/v3, too.
-        return len(found) if self.suits(wanted) else None
+        return len(found) if self.matches(wanted) else None
 
 
 class Descriptor(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -101,7 +101,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     layers: list[Descriptor] = []  # JSON null if the image has no files
 
 
-class Index(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+class ManifestIndex(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """An index: the manifests of one image for several platforms, or the contents of an archive."""
 
     schema_version: int
@@ -119,7 +119,7 @@ class RootFS(msgspec.Struct, frozen=True, kw_only=True):
         return self.named or []
 
 
-class Line(msgspec.Struct, frozen=True, kw_only=True):
+class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True):
     """An entry of an image's history."""
 
     created: str | None = None
@@ -129,7 +129,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     empty_layer: bool | None = None
 
 
-class Config(msgspec.Struct, frozen=True, kw_only=True):
+class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The fields of an image's configuration that Shoal uses."""
 
     rootfs: RootFS
@@ -139,14 +139,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     created: str | None = None
     config: dict[str, Any] | None = None
     author: str | None = None
-    history: list[Line] | None = None
+    history: list[HistoryEntry] | None = None
 
     @property
     def platform(self) -> Platform:
         return Platform(os=self.os, architecture=self.architecture, variant=self.variant)
 
 
-def parse(data: bytes, what: str) -> Manifest | Index:
+def parse(data: bytes, what: str) -> Manifest | ManifestIndex:
     """Parse a manifest or an index. Raises Invalid.
 
     The contents decide which of the two it is, because the media type is often wrong. `what` is the
@@ -162,7 +162,7 @@ def parse(data: bytes, what: str) -> Manifest | Index:
                 "again with a newer client, which makes schema 2"
             )
         if "manifests" in head:
-            index = go_json_reader.convert(head, Index)
+            index = go_json_reader.convert(head, ManifestIndex)
             if len(index.manifests) > MAX_MANIFESTS:
                 raise Invalid(
                     f"{what} has {len(index.manifests)} manifests; at most {MAX_MANIFESTS} are "
@@ -179,7 +179,7 @@ def parse(data: bytes, what: str) -> Manifest | Index:
     return manifest
 
 
-def parse_config(data: bytes, layers: int | None, what: str) -> Config:
+def parse_config(data: bytes, layers: int | None, what: str) -> ImageConfig:
     """Parse an image's configuration.
 
     Raises Invalid if it is corrupt, or if its number of layers is not `layers`. With None, the
@@ -188,7 +188,7 @@ def parse_config(data: bytes, layers: int | None, what: str) -> Config:
     if len(data) > MAX_CONFIG:
         raise Invalid(f"the configuration of {what} is larger than {MAX_CONFIG} bytes")
     try:
-        config = go_json_reader.decode(data, Config)
+        config = go_json_reader.decode(data, ImageConfig)
     except (msgspec.DecodeError, RecursionError) as error:
         raise Invalid(f"the configuration of {what} is damaged: {error}") from error
     ids = config.rootfs.diff_ids
@@ -200,7 +200,7 @@ def parse_config(data: bytes, layers: int | None, what: str) -> Config:
     return config
 
 
-def choose(index: Index, wanted: Platform, what: str) -> Descriptor:
+def select_manifest(index: ManifestIndex, wanted: Platform, what: str) -> Descriptor:
     """Return the manifest for the best matching platform.
 
     Raises NotFound, which lists the available platforms.
@@ -208,7 +208,7 @@ def choose(index: Index, wanted: Platform, what: str) -> Descriptor:
     found: list[tuple[int, Descriptor]] = []
     for descriptor in index.manifests:
         platform = descriptor.platform
-        rank = platform.rank(wanted) if platform is not None else _UNKNOWN
+        rank = platform.match_rank(wanted) if platform is not None else _UNKNOWN
         if descriptor.media_type not in INDEXES and rank is not None:
             found.append((rank, descriptor))
     if found:
@@ -220,20 +220,20 @@ def choose(index: Index, wanted: Platform, what: str) -> Descriptor:
     )
 
 
-def platform(text: str = "") -> Platform:
+def parse_platform(text: str = "") -> Platform:
     """Return the platform in a text such as linux/arm64/v8, linux or arm64.
 
     An empty text stands for this machine's platform. Raises Invalid.
     """
     if not text:
-        architecture, variant = platforms.normalized(os.uname().machine)
+        architecture, variant = platforms.normalize_architecture(os.uname().machine)
         return Platform(os="linux", architecture=architecture, variant=variant)
     parts = text.lower().split("/")
     if len(parts) == 1:
         if parts[0] in _SYSTEMS:
-            own = platform()
+            own = parse_platform()
             return Platform(os=parts[0], architecture=own.architecture, variant=own.variant)
-        if platforms.normalized(parts[0])[0] not in _ARCHITECTURES:
+        if platforms.normalize_architecture(parts[0])[0] not in _ARCHITECTURES:
             raise Invalid(
                 f"platform {text[:80]!r}: unknown operating system or architecture; write "
                 "os/architecture, for example linux/amd64"
@@ -241,7 +241,7 @@ def platform(text: str = "") -> Platform:
         parts = ["linux", *parts]
     if len(parts) > 3 or not all(parts):
         raise Invalid(f"platform {text!r}: write os/architecture, for example linux/amd64")
-    architecture, variant = platforms.normalized(parts[1], "".join(parts[2:]))
+    architecture, variant = platforms.normalize_architecture(parts[1], "".join(parts[2:]))
     system = "darwin" if parts[0] == "macos" else parts[0]
     return Platform(os=system, architecture=architecture, variant=variant)
 
@@ -252,7 +252,7 @@ def layer_media_type(path: Path) -> str:
     Returns "" if the file has a compression that layers must not have.
     """
     with path.open("rb") as source:
-        kind = compression(source.read(MAGIC_SIZE))
+        kind = detect_compression(source.read(MAGIC_SIZE))
     if kind in ("gzip", "zstd"):
         return f"{OCI_LAYER}+{kind}"
     return "" if kind else OCI_LAYER

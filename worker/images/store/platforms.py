@@ -27,7 +27,7 @@ _FIRST = {"amd64": "v1", "arm64": "v8"}  # default variants, which are usually n
 _ARM_DEFAULT = "v7"
 
 
-def normalized(architecture: str, variant: str = "") -> tuple[str, str]:
+def normalize_architecture(architecture: str, variant: str = "") -> tuple[str, str]:
     """Return an architecture and its variant, with the names that images use.
 
     `v1` of amd64 and `v8` of arm64 become "", because most images do not name these variants.
@@ -40,9 +40,9 @@ def normalized(architecture: str, variant: str = "") -> tuple[str, str]:
     return architecture, "" if variant == _FIRST.get(architecture) else variant
 
 
-def runs(architecture: str, variant: str = "") -> list[tuple[str, str]]:
+def compatible_architectures(architecture: str, variant: str = "") -> list[tuple[str, str]]:
     """Return the normalized architectures and variants that a CPU can run, best first."""
-    architecture, variant = normalized(architecture, variant)
+    architecture, variant = normalize_architecture(architecture, variant)
     if architecture == "arm":
         number = _number(variant or _ARM_DEFAULT)
         found = [("arm", f"v{each}") for each in range(number, 4, -1)] or [("arm", variant)]
@@ -55,7 +55,7 @@ def runs(architecture: str, variant: str = "") -> list[tuple[str, str]]:
         return [*(("amd64", f"v{each}") for each in numbers), ("amd64", ""), ("386", "")]
     if architecture == "arm64":
         own = [("arm64", variant)] if variant else []
-        return [*own, ("arm64", ""), *runs("arm", "v8")]
+        return [*own, ("arm64", ""), *compatible_architectures("arm", "v8")]
     return list(dict.fromkeys([(architecture, variant), (architecture, "")]))
 
 

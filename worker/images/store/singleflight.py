@@ -68,13 +68,13 @@ class SingleFlight(Generic[T]):
                 flight.task.cancel()
                 await asyncio.gather(flight.task, return_exceptions=True)
 
-    async def begun(self, key: str) -> None:
+    async def wait_until_started(self, key: str) -> None:
         """Wait until an operation for this key is running."""
         while key not in self._flights:
             await self._news.wait()
 
     @contextlib.contextmanager
-    def watched(self, key: str, tell: Callable[[], None]) -> Iterator["asyncio.Task[T] | None"]:
+    def watch(self, key: str, tell: Callable[[], None]) -> Iterator["asyncio.Task[T] | None"]:
         """Yield the running operation for this key, or None.
 
         `tell` is called after each report of the operation, and at its end. The operation is still

@@ -7,45 +7,45 @@ import msgspec
 from common.docker.image_reference import Reference, parse, with_tag
 from common.errors import Conflict, Invalid, NotFound
 from common.reasons import Reason
-from worker.images.store.index import Index, Record
+from worker.images.store.index import ImageRecord, StoreIndex
 
 _SHORTEST_PREFIX = 2
 _SHORT_ID = 12
 _HEX = frozenset("0123456789abcdef")
 
 
-class Found(msgspec.Struct, frozen=True):
+class ImageMatch(msgspec.Struct, frozen=True):
     """An image, and the key of the name by which it was found; "" if it was found by its id."""
 
-    record: Record
+    record: ImageRecord
     key: str = ""
 
 
-class Removal(msgspec.Struct, frozen=True):
+class UntagResult(msgspec.Struct, frozen=True):
     """The result of removing an image's name.
 
     It has the new index, the removed names, and whether the image itself is removed.
     """
 
-    index: Index
+    index: StoreIndex
     untagged: list[str]
     deleted: bool
 
 
-def find(index: Index, text: str) -> Found:
+def find_image(index: StoreIndex, text: str) -> ImageMatch:
     """Return an image by its name, digest, id or a unique beginning of its id.
 
     The digest of a manifest or index counts as an id, too: it is the id in a Docker with the
     containerd image store. Raises NotFound, Invalid.
     """
     if text in index.images:
-        return Found(index.images[text])
+        return ImageMatch(index.images[text])
     reference = _reference(text)
     if reference is not None:
         table = index.digests if reference.digest else index.tags
-        image = table.get(reference.key)
+        image = table.get(reference.full_name)
         if image is not None:
-            return Found(index.images[image], reference.key)
+            return ImageMatch(index.images[image], reference.full_name)
     prefix = text.removeprefix("sha256:")
     if len(prefix) >= _SHORTEST_PREFIX and _HEX.issuperset(prefix):
         fits = [key for key in index.images if key.startswith(f"sha256:{prefix}")]
@@ -58,13 +58,14 @@ def find(index: Index, text: str) -> Found:
         if len(fits) > 1:
             raise Invalid(f"image id {text} is ambiguous: {len(fits)} images begin so; give more")
         if fits:
-            return Found(index.images[fits[0]])
+            return ImageMatch(index.images[fits[0]])
     raise NotFound(
-        f"No such image: {reference.familiar if reference else text}", reason=Reason.IMAGE_MISSING
+        f"No such image: {reference.familiar_name if reference else text}",
+        reason=Reason.IMAGE_MISSING,
     )
 
 
-def saved(index: Index, text: str) -> list[Found]:
+def images_to_save(index: StoreIndex, text: str) -> list[ImageMatch]:
     """Return the images that `docker save` writes for a name.
 
     A repository without a tag stands for all its tags. Raises NotFound, Invalid.
@@ -73,25 +74,25 @@ def saved(index: Index, text: str) -> list[Found]:
     if reference is not None and ":" not in text.rpartition("/")[2]:
         keys = sorted(key for key in index.tags if parse(key).repository == reference.repository)
         if keys:
-            return [Found(index.images[index.tags[key]], key) for key in keys]
-    return [find(index, text)]
+            return [ImageMatch(index.images[index.tags[key]], key) for key in keys]
+    return [find_image(index, text)]
 
 
-def names_of(table: dict[str, str], image: str) -> list[str]:
+def image_names(table: dict[str, str], image: str) -> list[str]:
     """Return an image's names in `table`, in their short form.
 
     `table`: `index.tags` or `index.digests`.
     """
-    return [parse(key).familiar for key, value in table.items() if value == image]
+    return [parse(key).familiar_name for key, value in table.items() if value == image]
 
 
-def digests_of(index: Index, image: str, name: Reference) -> list[Reference]:
+def repo_digests(index: StoreIndex, image: str, name: Reference) -> list[Reference]:
     """Return an image's names of the form NAME@DIGEST in the repository of `name`."""
     found = [parse(key) for key, value in index.digests.items() if value == image]
     return [one for one in found if one.repository == name.repository]
 
 
-def pushed(index: Index, repository: str, tag: str) -> list[Reference]:
+def tags_to_push(index: StoreIndex, repository: str, tag: str) -> list[Reference]:
     """Return the tags to push: only the given one or, without one, all tags of the repository.
 
     `repository` can also contain the tag. Raises NotFound, Invalid.
@@ -103,23 +104,23 @@ def pushed(index: Index, repository: str, tag: str) -> list[Reference]:
     if given:
         found = [one for one in found if one.tag == reference.tag]
     if not found:
-        name = reference.familiar if given else reference.familiar_repository
+        name = reference.familiar_name if given else reference.familiar_repository
         raise NotFound(f"An image does not exist locally with the tag: {name}")
     return found
 
 
-def gives_new_tag(index: Index, record: Record, names: Sequence[Reference]) -> bool:
+def adds_new_tag(index: StoreIndex, record: ImageRecord, names: Sequence[Reference]) -> bool:
     """Whether one of `names` is a tag that the image of `record` does not have yet."""
-    return any(not name.digest and index.tags.get(name.key) != record.id for name in names)
+    return any(not name.digest and index.tags.get(name.full_name) != record.id for name in names)
 
 
-def added(
-    index: Index, record: Record, names: Sequence[Reference], built: str | None = None
-) -> Index:
+def add_image(
+    index: StoreIndex, record: ImageRecord, names: Sequence[Reference], built: str | None = None
+) -> StoreIndex:
     """Return `index` with an image and `names` for it added.
 
     If another image has one of these tags, the tag moves to the added image. `built` is what
-    `Index.built` gets for these tags.
+    `StoreIndex.built` gets for these tags.
     """
     old = index.images.get(record.id)
     if old is not None:
@@ -136,10 +137,10 @@ def added(
             parent=record.parent or old.parent,
             users=_together(old.users, record.users),
         )
-    tags = {name.key: record.id for name in names if not name.digest}
-    digests = {name.key: record.id for name in names if name.digest}
+    tags = {name.full_name: record.id for name in names if not name.digest}
+    digests = {name.full_name: record.id for name in names if name.digest}
     others = {key: value for key, value in index.built.items() if key not in tags}
-    return Index(
+    return StoreIndex(
         images={**index.images, record.id: record},
         tags={**index.tags, **tags},
         digests={**index.digests, **digests},
@@ -151,9 +152,9 @@ def _together(old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> tuple
     return None if old is None or new is None else tuple(dict.fromkeys((*old, *new)))
 
 
-def removed(
-    index: Index, found: Found, users: Sequence[str], force: bool, running: bool = True
-) -> Removal:
+def untag_image(
+    index: StoreIndex, found: ImageMatch, users: Sequence[str], force: bool, running: bool = True
+) -> UntagResult:
     """Return the result of removing the name by which an image was found.
 
     If the image was found by its id, all its names are removed. The image itself is removed with
@@ -173,7 +174,8 @@ def removed(
             return _without(index, image, [found.key, *digests], delete=False)
         if users and not force:
             raise Conflict(
-                f'conflict: unable to remove repository reference "{parse(found.key).familiar}" '
+                "conflict: unable to remove repository reference "
+                f'"{parse(found.key).familiar_name}" '
                 f"(must force) - container {users[0][:12]} is using its referenced image {short}"
             )
         return _without(index, image, names, delete=not users)
@@ -204,15 +206,15 @@ def _left_over(names: Sequence[str], tags: Sequence[str], gone: str) -> list[str
     return [key for key in names if "@" in key and parse(key).repository == repository]
 
 
-def _without(index: Index, image: str, keys: Sequence[str], *, delete: bool) -> Removal:
+def _without(index: StoreIndex, image: str, keys: Sequence[str], *, delete: bool) -> UntagResult:
     gone = frozenset(keys)
-    after = Index(
+    after = StoreIndex(
         images={key: value for key, value in index.images.items() if key != image or not delete},
         tags={key: value for key, value in index.tags.items() if key not in gone},
         digests={key: value for key, value in index.digests.items() if key not in gone},
         built={key: value for key, value in index.built.items() if key not in gone},
     )
-    return Removal(after, [parse(key).familiar for key in keys], delete)
+    return UntagResult(after, [parse(key).familiar_name for key in keys], delete)
 
 
 def _reference(text: str) -> Reference | None:

@@ -15,7 +15,7 @@ _GZIP = zlib.MAX_WBITS | 16
 _LEVEL = 3  # the best compression that ISA-L offers
 
 
-class Source(Protocol):
+class ByteReader(Protocol):
     def read(self, size: int, /) -> bytes: ...
 
 
@@ -24,7 +24,7 @@ def compressor() -> Any:
     return _engine().compressobj(_LEVEL, wbits=_GZIP)
 
 
-def gunzip(source: Source) -> Iterator[bytes]:
+def gunzip(source: ByteReader) -> Iterator[bytes]:
     """Yield the contents of a gzip file, in pieces of at most 256 KiB. Raises Invalid."""
     engine = _engine()
     data = source.read(_CHUNK)

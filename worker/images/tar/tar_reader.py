@@ -185,22 +185,22 @@ class _Headers:
         return data
 
 
-def most_bytes(size: int) -> int:
+def max_unpacked_bytes(size: int) -> int:
     """Return how many bytes an archive of `size` bytes may unpack to."""
     return max(_MIN_LIMIT, size * _RATIO)
 
 
-def tar_of(source: IO[bytes]) -> tarfile.TarFile:
+def open_tar(source: IO[bytes]) -> tarfile.TarFile:
     """Open an archive, which can be read only once.
 
     The archive can be uncompressed, or have any compression that Docker supports.
 
     Raises Invalid and tarfile's errors, now or while the archive is read.
     """
-    return plain_tar(ChunkReader(decompressed(source)))
+    return open_uncompressed_tar(ChunkReader(decompress_stream(source)))
 
 
-def plain_tar(pieces: ChunkReader) -> tarfile.TarFile:
+def open_uncompressed_tar(pieces: ChunkReader) -> tarfile.TarFile:
     """Open an uncompressed archive, which can be read only once."""
     tar: tarfile.TarFile = tarfile.open(  # noqa: SIM115
         fileobj=pieces,  # type: ignore[call-overload]
@@ -212,7 +212,7 @@ def plain_tar(pieces: ChunkReader) -> tarfile.TarFile:
     return tar
 
 
-def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+def iter_members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
     """Yield the members of an archive.
 
     Use each member before requesting the next one. Raises Invalid if there are too many.
@@ -261,7 +261,7 @@ def _next_simple(tar: Any) -> tarfile.TarInfo | None:
     return member
 
 
-def contents(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
+def read_member(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
     """Yield the data of a regular file. Raises tarfile's errors."""
     source: Any = tar.fileobj
     if member.issparse() or source.tell() != member.offset_data:
@@ -274,14 +274,14 @@ def contents(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[bytes]:
         yield data
 
 
-def compression(head: bytes) -> str:
+def detect_compression(head: bytes) -> str:
     """Return the compression of a file that begins with `head`, or "" if it has none."""
     if head[:1] and head[0] >> 4 == _SKIPPABLE[0] and head[1:4] == _SKIPPABLE[1]:
         return "zstd"
     return next((kind for magic, kind in _MAGIC.items() if head.startswith(magic)), "")
 
 
-def decompressed(source: IO[bytes]) -> Iterator[bytes]:
+def decompress_stream(source: IO[bytes]) -> Iterator[bytes]:
     """Yield the decompressed contents of a file, in pieces of at most 256 KiB. Raises Invalid.
 
     The first bytes show how the file is compressed.
@@ -289,8 +289,8 @@ def decompressed(source: IO[bytes]) -> Iterator[bytes]:
     head = b""
     while len(head) < MAGIC_SIZE and (more := source.read(MAGIC_SIZE - len(head))):
         head += more
-    whole = _Rejoined(head, source)
-    match compression(head):
+    whole = _PrefixedReader(head, source)
+    match detect_compression(head):
         case "gzip":
             return gunzip(whole)
         case "zstd":
@@ -308,7 +308,7 @@ def decompressed(source: IO[bytes]) -> Iterator[bytes]:
     return iter(lambda: whole.read(_CHUNK), b"")
 
 
-class _Rejoined:
+class _PrefixedReader:
     """A stream whose beginning `head` was already read. Returns `head` first, and then `rest`."""
 
     def __init__(self, head: bytes, rest: IO[bytes]) -> None:
@@ -323,7 +323,7 @@ class _Rejoined:
         return data + self._rest.read(size - len(data)) if len(data) < size else data
 
 
-def _unzstd(source: _Rejoined) -> Iterator[bytes]:
+def _unzstd(source: _PrefixedReader) -> Iterator[bytes]:
     import zstandard  # imported on first use, because it takes 2 MB of memory
 
     engine = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW)
@@ -363,7 +363,7 @@ class _Decompressor(Protocol):
 
 
 def _inflated(
-    source: _Rejoined, begin: Callable[[], _Decompressor], damage: type[Exception]
+    source: _PrefixedReader, begin: Callable[[], _Decompressor], damage: type[Exception]
 ) -> Iterator[bytes]:
     """Yield the contents of all streams in a compressed file.
 

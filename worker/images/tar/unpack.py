@@ -22,8 +22,14 @@ from pathlib import Path
 import msgspec
 
 from common.errors import Invalid, ShoalError
-from worker.images.tar import implied_directories
-from worker.images.tar.tar_reader import ChunkReader, contents, decompressed, members, plain_tar
+from worker.images.tar import implicit_parent_dirs
+from worker.images.tar.tar_reader import (
+    ChunkReader,
+    decompress_stream,
+    iter_members,
+    open_uncompressed_tar,
+    read_member,
+)
 from worker.runtime.syscalls import RESOLVE_IN_ROOT, RESOLVE_NO_MAGICLINKS, openat2
 
 _RESOLVE = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
@@ -48,21 +54,21 @@ _XATTR = "SCHILY.xattr."
 _ROOTS_XATTRS = ("security.capability", "system.posix_acl_access", "system.posix_acl_default")
 
 
-class TooLarge(Invalid):
+class LayerTooLarge(Invalid):
     """A layer unpacks to more than `limit` bytes."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(f"a layer unpacks to more than {limit} bytes")
 
 
-class Unpacked(msgspec.Struct, frozen=True):
+class UnpackResult(msgspec.Struct, frozen=True):
     """The result of unpacking a layer."""
 
     diff_id: str  # digest of the uncompressed tar
     size: int  # total size of the layer's files, in bytes
 
 
-class _Plain(ChunkReader):
+class _HashingReader(ChunkReader):
     """The uncompressed bytes of a layer, with their digest and a limit for their number."""
 
     def __init__(self, chunks: Iterator[bytes], limit: int) -> None:
@@ -74,7 +80,7 @@ class _Plain(ChunkReader):
         for chunk in chunks:
             left -= len(chunk)
             if left < 0:
-                raise TooLarge(limit)
+                raise LayerTooLarge(limit)
             self.hash.update(chunk)
             yield chunk
 
@@ -84,7 +90,7 @@ class _Plain(ChunkReader):
             pass
 
 
-class Tree:
+class TarExtractor:
     """A directory into which a tar is unpacked. Nothing is written outside this directory."""
 
     def __init__(self, root: int, owner: bool) -> None:
@@ -100,7 +106,7 @@ class Tree:
         self._forget_parent()
         os.close(self._root)
 
-    def add(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
+    def extract_member(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         name = _clean(member.name)
         if not name:
             if member.isdir():
@@ -111,7 +117,7 @@ class Tree:
         if not self._convert_mark(parent, base):
             self._make(parent, base, name, member, tar)
 
-    def finish(self) -> None:
+    def set_directory_times(self) -> None:
         """Set the times of all directories, because creating files has changed these times."""
         for name, moment in self._times:
             with contextlib.suppress(OSError):
@@ -177,7 +183,7 @@ class Tree:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         descriptor = os.open(base, flags, 0o600, dir_fd=parent)
         try:
-            for chunk in contents(tar, member):
+            for chunk in read_member(tar, member):
                 written = 0
                 while written < len(chunk):
                     written += os.write(descriptor, chunk[written:])
@@ -295,7 +301,7 @@ def _set_time(parent: int, base: str, member: tarfile.TarInfo) -> None:
     os.utime(base, (member.mtime, member.mtime), dir_fd=parent, follow_symlinks=False)
 
 
-class _Layer(Tree):
+class _LayerExtractor(TarExtractor):
     """A layer of an image. Marks for deleted files are converted to marks of overlayfs."""
 
     def __init__(self, root: int, owner: bool, max_bytes: int) -> None:
@@ -307,14 +313,14 @@ class _Layer(Tree):
         self.implied.discard(name)
         super()._finish_directory(descriptor, name, member)
 
-    def add(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
-        """Add a member of the tar. Raises TooLarge if the layer is larger than `max_bytes`.
+    def extract_member(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
+        """Add a member of the tar. Raises LayerTooLarge if the layer is larger than `max_bytes`.
 
         The holes of sparse files count, too, because they take space when written.
         """
         if self.size + member.size > self._max_bytes:
-            raise TooLarge(self._max_bytes)
-        super().add(member, tar)
+            raise LayerTooLarge(self._max_bytes)
+        super().extract_member(member, tar)
 
     def _convert_mark(self, parent: int, base: str) -> bool:
         if base.startswith(WHITEOUT):
@@ -362,7 +368,7 @@ class _Layer(Tree):
             self._replace(parent, base, there)
         else:
             self.implied.add(name)
-        os.chmod(base, implied_directories.MODE, dir_fd=parent)  # whatever the umask is
+        os.chmod(base, implicit_parent_dirs.MODE, dir_fd=parent)  # whatever the umask is
 
 
 def _is_whiteout(there: os.stat_result) -> bool:
@@ -378,19 +384,19 @@ def _hide_below(parent: int, base: str) -> None:
         os.close(descriptor)
 
 
-def unpack(archive: Path, directory: Path, max_bytes: int) -> Unpacked:
+def unpack(archive: Path, directory: Path, max_bytes: int) -> UnpackResult:
     """Unpack a layer into the empty `directory`. The layer is a tar, which can be compressed.
 
-    Raises TooLarge, Invalid, OSError.
+    Raises LayerTooLarge, Invalid, OSError.
     """
     with archive.open("rb") as source:
-        plain = _Plain(decompressed(source), max_bytes)
-        layer = _Layer(os.open(directory, _DIRECTORY), os.geteuid() == 0, max_bytes)
+        plain = _HashingReader(decompress_stream(source), max_bytes)
+        layer = _LayerExtractor(os.open(directory, _DIRECTORY), os.geteuid() == 0, max_bytes)
         try:
             _add_all(layer, plain)
             plain.drain()
-            layer.finish()
-            implied_directories.save(directory, layer.implied)
+            layer.set_directory_times()
+            implicit_parent_dirs.save_paths(directory, layer.implied)
         except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
             raise Invalid(f"a layer is damaged: {error}") from error
         except OSError as error:
@@ -399,19 +405,19 @@ def unpack(archive: Path, directory: Path, max_bytes: int) -> Unpacked:
             raise Invalid(f"a layer cannot be unpacked: {error}") from error
         finally:
             layer.close()
-    return Unpacked(f"sha256:{plain.hash.hexdigest()}", layer.size)
+    return UnpackResult(f"sha256:{plain.hash.hexdigest()}", layer.size)
 
 
-def _add_all(layer: _Layer, plain: _Plain) -> None:
+def _add_all(layer: _LayerExtractor, plain: _HashingReader) -> None:
     try:
-        tar = plain_tar(plain)
+        tar = open_uncompressed_tar(plain)
     except tarfile.ReadError:
         if plain.hash.digest() == hashlib.sha256().digest():
             return  # for Go, no bytes at all are an archive without members
         raise
     with tar:
-        for member in members(tar):
-            layer.add(member, tar)
+        for member in iter_members(tar):
+            layer.extract_member(member, tar)
 
 
 def _clean(name: str) -> str:

@@ -15,7 +15,7 @@ import errno
 
 from worker.network import netns
 from worker.network.netlink import rtnl
-from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.netlink.connection import NetlinkError, NetlinkSocket
 from worker.network.sandbox.sandbox import Endpoint
 
 # The kernel's errors if another link has the same MAC address or interface number. Linux 6.1 also
@@ -33,7 +33,7 @@ class MacvlanParent:
     to the parent.
     """
 
-    def __init__(self, home: Channel, machine: int, name: str) -> None:
+    def __init__(self, home: NetlinkSocket, machine: int, name: str) -> None:
         self._home = home
         self._machine = machine
         self._name = name
@@ -41,7 +41,7 @@ class MacvlanParent:
         self._mtu = 0  # MTU of the parent link; 0: not known yet
         self._has_macvlan = True  # whether the kernel supports macvlan; assumed until it refuses
 
-    def make(self, bridge: str) -> bool:
+    def create(self, bridge: str) -> bool:
         """Create the parent link, and the node's interface to its sandboxes.
 
         If the kernel does not support macvlan, remove the parent link again, and return False.
@@ -50,14 +50,14 @@ class MacvlanParent:
         know this MAC as that of their gateway. The bridge gets another MAC.
         """
         trunk, port = f"{self._name}-trunk", f"{self._name}-port"
-        lan = rtnl.parse_link(self._home.ask(rtnl.get_link(bridge)))
+        lan = rtnl.parse_link(self._home.query(rtnl.get_link(bridge)))
         own, other = f"02{lan.mac[2:]}", f"06{lan.mac[2:]}"
         pair = rtnl.add_veth(trunk, 0, port, mac=other, mtu=lan.mtu, namespace=self._machine)
         self._home.send([pair], {errno.EEXIST})
-        netns.try_sysctl(f"net.ipv6.conf.{trunk}.disable_ipv6", "1")
-        self._index = rtnl.parse_link(self._home.ask(rtnl.get_link(trunk))).index
-        self._home.send([rtnl.set_mac(self._index, other), rtnl.without_arp(self._index)])
-        last = [rtnl.without_ipv6(port), rtnl.enslave(port, lan.index)]
+        netns.try_write_sysctl(f"net.ipv6.conf.{trunk}.disable_ipv6", "1")
+        self._index = rtnl.parse_link(self._home.query(rtnl.get_link(trunk))).index
+        self._home.send([rtnl.set_mac(self._index, other), rtnl.disable_arp(self._index)])
+        last = [rtnl.disable_ipv6_addrgen(port), rtnl.enslave(port, lan.index)]
         self._home.send(last, {errno.EAFNOSUPPORT})
         self._mtu = 0
         try:
@@ -70,7 +70,7 @@ class MacvlanParent:
             # nothing needs the parent now, and packets could enter the node through it
             self._home.send([rtnl.del_link(trunk)])
             return False
-        self._home.send([rtnl.set_mac(lan.index, other), rtnl.without_arp(lan.index)])
+        self._home.send([rtnl.set_mac(lan.index, other), rtnl.disable_arp(lan.index)])
         return True
 
     def create_link(self, endpoint: Endpoint, namespace: int, mtu: int) -> bool:
@@ -86,12 +86,12 @@ class MacvlanParent:
         if not self._has_macvlan:
             return False
         if mtu != self._mtu:
-            self.resize(mtu)
+            self.set_mtu(mtu)
         child = rtnl.add_macvlan(
             endpoint.name,
             self._index,
             "bridge",
-            index=endpoint.index,
+            index=endpoint.ifindex,
             mac=endpoint.mac,
             namespace=namespace,
         )
@@ -103,12 +103,12 @@ class MacvlanParent:
             return False
         return True
 
-    def resize(self, mtu: int) -> None:
+    def set_mtu(self, mtu: int) -> None:
         """Set the MTU of the parent link, of its port on the bridge, and of the node's interface.
 
         If needed, the kernel also lowers the MTU of the sandboxes' interfaces.
         """
         for name in (f"{self._name}-port", f"{self._name}-trunk", self._name):
-            link = rtnl.parse_link(self._home.ask(rtnl.get_link(name)))
+            link = rtnl.parse_link(self._home.query(rtnl.get_link(name)))
             self._home.send([rtnl.set_mtu(link.index, mtu)])
         self._mtu = mtu

@@ -15,11 +15,11 @@ from common.errors import Unavailable
 from worker.network import netns
 from worker.network.bridge.macvlan import MacvlanParent
 from worker.network.drift import KernelFact
-from worker.network.host_settings import HostSettings
+from worker.network.host_sysctls import HostSysctls
 from worker.network.ipam import gateway
 from worker.network.netlink import rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import GONE, Channel, NetlinkError
+from worker.network.netlink.connection import GONE, NetlinkError, NetlinkSocket
 from worker.network.sandbox.sandbox import Endpoint
 
 _ATTEMPTS = 64
@@ -31,17 +31,17 @@ class NodeBridge:
 
     Their names begin with `shoal0`, or with `shoal1` … if several daemons share the network
     namespace. `machine` is a descriptor of this namespace. Use this class only on the thread of
-    `NamespaceHelper`.
+    `NetnsThread`.
     """
 
     def __init__(
         self,
         *,
-        home: Channel,
+        home: NetlinkSocket,
         machine: int,
         owner: str,
         name: str,
-        settings: HostSettings,
+        settings: HostSysctls,
     ) -> None:
         self._home = home
         self._owner = owner
@@ -53,7 +53,9 @@ class NodeBridge:
         self._connect()
 
     @classmethod
-    def open(cls, home: Channel, machine: int, owner: str, settings: HostSettings) -> "NodeBridge":
+    def open(
+        cls, home: NetlinkSocket, machine: int, owner: str, settings: HostSysctls
+    ) -> "NodeBridge":
         """Return the bridge of the daemon with the state directory `owner`.
 
         Create missing interfaces.
@@ -77,12 +79,12 @@ class NodeBridge:
         return cls(home=home, machine=machine, owner=owner, name=name, settings=settings)
 
     @property
-    def number(self) -> int:
+    def name_suffix(self) -> int:
         """Return the number in the interface's name: 0 for `shoal0`."""
         return int(self.name.removeprefix("shoal"))
 
     @property
-    def closed(self) -> tuple[str, ...]:
+    def blocked_links(self) -> tuple[str, ...]:
         """Return the network interfaces from which the node must accept no packets.
 
         These are the bridge and the parent of the macvlan links. If the node accepted packets from
@@ -97,38 +99,38 @@ class NodeBridge:
         links = list(map(rtnl.parse_link, self._home.dump(rtnl.get_links())))
         if self.bridge not in {link.name for link in links}:
             _make(self._home, self._owner, self.bridge)
-        self.link = self.name if self._trunk.make(self.bridge) else self.bridge
+        self.link = self.name if self._trunk.create(self.bridge) else self.bridge
         self._index, self._bridge = map(self._number_of, (self.link, self.bridge))
-        self.mac = rtnl.parse_link(self._home.ask(rtnl.get_link(self.link))).mac
+        self.mac = rtnl.parse_link(self._home.query(rtnl.get_link(self.link))).mac
         # If another program removes the bridge, the next start finds this interface by its alias.
         self._home.send([rtnl.set_alias(self._index, self._owner)])
         # An existing interface may serve published ports by IPv6, and would lose its addresses.
         in_use = {link.name for link in links if link.index == self._index}
         for name in {self.link, self.bridge} - in_use:
-            self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
+            self._settings.enforce(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         self._tune()
 
     def _tune(self) -> None:
-        keep = self._settings.keep
+        keep = self._settings.enforce
         keep("net/ipv4/ip_forward", "1")
         if Path("/proc/sys/net/ipv4/ip_forward").read_text().strip() != "1":
             raise Unavailable("net.ipv4.ip_forward is 0 and cannot be set: containers need it")
         # `route_localnet` lets 127.0.0.1:PORT of the machine reach containers. `accept_local` saves
-        # the kernel a look-up of the source address of each packet. Rules in `ingress/guards.py`
-        # prevent abuse of both settings.
+        # the kernel a look-up of the source address of each packet. Rules in
+        # `ingress/filter_rules.py` prevent abuse of both settings.
         for name in ("route_localnet", "accept_local"):
             keep(f"net/ipv4/conf/{self.link}/{name}", "1")
         # These interfaces forward no packets. `ingress/nat_table.py` drops packets from them to the
         # node.
-        for name in self.closed:
+        for name in self.blocked_links:
             keep(f"net/ipv4/conf/{name}/forwarding", "0")
         links = map(rtnl.parse_link, self._home.dump(rtnl.get_links()))
         others = (one for one in links if one.kind == "bridge" and one.name != self.bridge)
         # Other programs may need these sysctls for their bridges, and may start after this daemon.
         if all(one.alias.startswith(f"{self._owner}#") for one in others):
             for name in ("iptables", "ip6tables"):
-                netns.try_sysctl(f"net.bridge.bridge-nf-call-{name}", "0")
-        netns.try_sysctl("net.ipv4.neigh.default.gc_thresh3", "65536")
+                netns.try_write_sysctl(f"net.bridge.bridge-nf-call-{name}", "0")
+        netns.try_write_sysctl("net.ipv4.neigh.default.gc_thresh3", "65536")
 
     def set_subnets(self, subnets: tuple[IPv4Network, ...]) -> None:
         """Give the node the gateway addresses of exactly these subnets. Raises NetlinkError."""
@@ -141,38 +143,38 @@ class NodeBridge:
         self.subnets = subnets
 
     @property
-    def indexes(self) -> set[int]:
+    def ifindexes(self) -> set[int]:
         """Return the interface numbers of the bridge and the node's interface to its sandboxes."""
         return {self._index, self._bridge}
 
-    def wanted(self) -> set[KernelFact]:
+    def desired_state(self) -> set[KernelFact]:
         """Return the network interfaces that must be up, and their addresses.
 
         They are compared with the kernel's state.
         """
         gateways = (f"{gateway(subnet)}/{subnet.prefixlen}" for subnet in self.subnets)
         # While the other end of their parent is down, macvlan links have no carrier.
-        port = (f"{self.name}-port",) if self.closed else ()
+        port = (f"{self.name}-port",) if self.blocked_links else ()
         return {
-            *(("up", name) for name in {self.link, self.bridge, *self.closed, *port}),
+            *(("up", name) for name in {self.link, self.bridge, *self.blocked_links, *port}),
             *(("address", self.link, address) for address in gateways),
         }
 
-    def restore(self) -> None:
+    def repair(self) -> None:
         """Create missing interfaces of the node's network, switch all on, and set the addresses."""
         self._connect()
-        names = {self.link, self.bridge, *self.closed}
-        self._home.send([rtnl.set_up(self._number_of(name)) for name in sorted(names)])
+        names = {self.link, self.bridge, *self.blocked_links}
+        self._home.send([rtnl.set_link_up(self._number_of(name)) for name in sorted(names)])
         self.set_subnets(self.subnets)
 
     def _number_of(self, name: str) -> int:
-        return rtnl.parse_link(self._home.ask(rtnl.get_link(name))).index
+        return rtnl.parse_link(self._home.query(rtnl.get_link(name))).index
 
-    def create_link(self, endpoint: Endpoint, namespace: int, mtu: int) -> bool:
+    def create_macvlan(self, endpoint: Endpoint, namespace: int, mtu: int) -> bool:
         """Create the macvlan link of `endpoint` in `namespace` (a descriptor).
 
-        Return False if the sandbox needs a veth pair instead. Then use `attach` for the outer end
-        of this pair.
+        Return False if the sandbox needs a veth pair instead. Then use `attach_port` for the outer
+        end of this pair.
         """
         try:
             made = self._trunk.create_link(endpoint, namespace, mtu)
@@ -187,14 +189,14 @@ class NodeBridge:
     @property
     def mtu(self) -> int:
         """Return the MTU of the node's interface to its sandboxes. It is read from the kernel."""
-        return rtnl.parse_link(self._home.ask(rtnl.get_link(self.link))).mtu
+        return rtnl.parse_link(self._home.query(rtnl.get_link(self.link))).mtu
 
-    def resize(self, mtu: int, ports: Collection[str]) -> None:
+    def set_mtu(self, mtu: int, ports: Collection[str]) -> None:
         """Set the MTU of the node's network, and of `ports`, the outer ends of veth pairs."""
         links = map(rtnl.parse_link, self._home.dump(rtnl.get_links()))
         self._home.send(rtnl.set_mtus((one for one in links if one.name in ports), mtu), GONE)
         if self.link != self.bridge:
-            self._trunk.resize(mtu)
+            self._trunk.set_mtu(mtu)
 
     def add_neighbour(self, endpoint: Endpoint, *, delete: bool = False) -> None:
         """Tell the kernel the MAC address of `endpoint` permanently, or make it forget this.
@@ -203,17 +205,19 @@ class NodeBridge:
         could answer, and so get the requests to another one's published ports.
         """
         addresses = (cidr.partition("/")[0] for cidr in (endpoint.address, endpoint.address6))
-        entries = [rtnl.neighbour(self._index, at, endpoint.mac, delete) for at in addresses if at]
+        entries = [
+            rtnl.neighbour_message(self._index, at, endpoint.mac, delete) for at in addresses if at
+        ]
         with suppress(OSError):  # without an entry, the kernel asks
             self._home.send(entries)
 
-    def attach(self, port: str) -> None:
+    def attach_port(self, port: str) -> None:
         """Connect the network interface `port` to the bridge, and give it no IPv6 address.
 
         With an IPv6 address, the kernel would send useless packets: duplicate address detection and
         multicast reports.
         """
-        requests = [rtnl.without_ipv6(port), rtnl.enslave(port, self._bridge)]
+        requests = [rtnl.disable_ipv6_addrgen(port), rtnl.enslave(port, self._bridge)]
         self._home.send(requests, {errno.EAFNOSUPPORT})
 
     def destroy(self) -> None:
@@ -221,7 +225,7 @@ class NodeBridge:
         self._home.send([rtnl.del_link(name) for name in names], {errno.ENODEV})
 
 
-def _make(home: Channel, owner: str, name: str) -> None:
+def _make(home: NetlinkSocket, owner: str, name: str) -> None:
     """Create the daemon's bridge with a temporary name, and rename it to `name`.
 
     The temporary name is derived from `owner`, the daemon's state directory. So if the daemon is
@@ -233,12 +237,12 @@ def _make(home: Channel, owner: str, name: str) -> None:
     first = _first_name(owner)
     mac = f"02:53:{_digest(owner)[:4].hex(':')}"
     home.send([rtnl.add_bridge(first, mac=mac)], {errno.EEXIST})
-    index = rtnl.parse_link(home.ask(rtnl.get_link(first))).index
+    index = rtnl.parse_link(home.query(rtnl.get_link(first))).index
     home.send([rtnl.set_alias(index, owner), *_rename(index, name)])
 
 
 def _rename(index: int, name: str) -> list[Message]:
-    return [rtnl.set_up(index, False), rtnl.set_name(index, name), rtnl.set_up(index)]
+    return [rtnl.set_link_up(index, False), rtnl.set_name(index, name), rtnl.set_link_up(index)]
 
 
 def _first_name(owner: str) -> str:
@@ -252,7 +256,7 @@ def _digest(owner: str) -> bytes:
 _MTU_MAX = 65535
 
 
-def default_route_mtu(home: Channel) -> int:
+def default_route_mtu(home: NetlinkSocket) -> int:
     """Return the smallest MTU of the interfaces with a default route, or else that of Ethernet."""
     routes = map(rtnl.parse_route, home.dump(rtnl.get_routes()))
     # Other tables than the main one have the default routes through Shoal's own VXLAN device.
@@ -261,7 +265,7 @@ def default_route_mtu(home: Channel) -> int:
     return min((min(link.mtu, _MTU_MAX) for link in links if link.index in used), default=1500)
 
 
-def underlay_mtu(home: Channel, address: str) -> int:
+def underlay_mtu(home: NetlinkSocket, address: str) -> int:
     """Return the MTU of the interface that has `address`, but at most 65535.
 
     Raises Unavailable if there is no such interface.

@@ -2,7 +2,7 @@
 
 Each bridge has an alias with the daemon's state directory and the network's id. So after a crash,
 the daemon finds its bridges, and removes those of networks that no longer exist on disk. Use
-`Bridges` only on the thread of `NamespaceHelper`.
+`UserBridges` only on the thread of `NetnsThread`.
 """
 
 import errno
@@ -13,14 +13,14 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from worker.network import ipv6_forwarding, netns
-from worker.network.bridge.rules import BridgeRule, ruleset
-from worker.network.drift import Drift, KernelFact, compare
-from worker.network.host_settings import HostSettings
+from worker.network.bridge.firewall_rules import BridgeFirewallSpec, ruleset
+from worker.network.drift import Drift, KernelFact, diff_state
+from worker.network.host_sysctls import HostSysctls
 from worker.network.loadbalancer import nft_maps
 from worker.network.local.spec import BRIDGE, MACVLAN, LocalNetwork
 from worker.network.netlink import nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import GONE, Channel, NetlinkError
+from worker.network.netlink.connection import GONE, NetlinkError, NetlinkSocket
 from worker.network.sandbox.sandbox import Endpoint
 
 log = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ _PROBE = "shoal-probe"
 _VLANS = 4095
 
 
-class Bridges:
+class UserBridges:
     """The bridges and parent links of all networks of one daemon.
 
     `own`: names of the interfaces that belong to no user's network. `mtu` returns the current MTU
@@ -39,11 +39,11 @@ class Bridges:
     def __init__(
         self,
         *,
-        home: Channel,
-        filter_: Channel,
+        home: NetlinkSocket,
+        filter_: NetlinkSocket,
         owner: str,
         own: Sequence[str],
-        settings: HostSettings,
+        settings: HostSysctls,
         mtu: Callable[[], int],
         admit: Callable[[], None],
     ) -> None:
@@ -53,7 +53,7 @@ class Bridges:
         self._owner = owner
         self._own = tuple(own)
         self._settings = settings
-        self._tables = (f"{own[0]}-nets", nft.Ip6(f"{own[0]}-nets"))
+        self._tables = (f"{own[0]}-nets", nft.Ip6TableName(f"{own[0]}-nets"))
         self._mtu = mtu
         self._networks: dict[str, LocalNetwork] = {}
         # network id -> interface number of its bridge or parent link
@@ -77,18 +77,22 @@ class Bridges:
     def links(self) -> set[str]:
         return {net.link for net in self._bridged}
 
-    def open_links(self, family: int) -> dict[str, bool]:
+    def external_access_by_link(self, family: int) -> dict[str, bool]:
         """Return the name of each bridge, and whether it is open to other machines.
 
         Only bridges that have IPv4 (`family` 0) or IPv6 (`family` 1) are returned.
         """
-        return {net.link: net.is_open(family) for net in self._bridged if net.families[family]}
+        return {
+            net.link: net.exposes_all_ports(family)
+            for net in self._bridged
+            if net.subnets_by_family[family]
+        }
 
     def start(self, networks: Iterable[LocalNetwork], kept: Collection[str] = ()) -> None:
         """Create the bridges of `networks`, and remove the bridges of all other networks.
 
-        Call `load` afterwards. `kept`: ids of networks whose records cannot be read. The interfaces
-        of these networks stay.
+        Call `load_rules` afterwards. `kept`: ids of networks whose records cannot be read. The
+        interfaces of these networks stay.
         """
         wanted = self._networks = {network.id: network for network in networks}
         self._remove_probe()
@@ -132,10 +136,10 @@ class Bridges:
         """Remove the interfaces that Shoal created for `network`.
 
         Interfaces of other programs stay, even if they have the same names. A VLAN link that
-        another network uses stays, too. If the kernel refuses, `load` tries again.
+        another network uses stays, too. If the kernel refuses, `load_rules` tries again.
         """
         if network.driver == BRIDGE:
-            self._settings.forget(network.link)
+            self._settings.untrack_link(network.link)
             self._macs.pop(network.id, None)
             self.problems.pop(network.id, None)
         self._gone.append(network)
@@ -181,11 +185,11 @@ class Bridges:
             self._load()
 
     @property
-    def indexes(self) -> set[int]:
+    def ifindexes(self) -> set[int]:
         """Return the interface numbers of all bridges and parent links."""
         return set(self._indexes.values())
 
-    def wanted(self) -> set[KernelFact]:
+    def desired_state(self) -> set[KernelFact]:
         """Return the bridges that must be up, and their addresses.
 
         They are compared with the kernel's state. A bridge is left out while its name is taken.
@@ -201,14 +205,14 @@ class Bridges:
         link = None if network.id in self._indexes else self._find(network.link)
         return link is not None and not self._is_of(network, link)
 
-    def restore(self, missing: Collection[KernelFact]) -> None:
+    def repair(self, missing: Collection[KernelFact]) -> None:
         """Restore the bridges that occur in the facts `missing`, with settings and addresses."""
         links = {link for _, link, *_ in missing}
         for network in self._networks.values():
             if network.driver == BRIDGE and network.link in links:
                 self._try_to_make(network)
 
-    def load(self) -> None:
+    def load_rules(self) -> None:
         """Replace the bridges' nftables tables in the kernel by new ones.
 
         Also remove the interfaces of removed networks, if the kernel refused that before.
@@ -224,43 +228,43 @@ class Bridges:
         for network_id in list(self._networks):
             self._discard(self._networks.pop(network_id))
         for table in self._tables:
-            nft.remove_table(self._filter, table)
+            nft.delete_table_if_exists(self._filter, table)
 
-    def differences(self) -> list[Drift]:
+    def find_drift(self) -> list[Drift]:
         """Return the bridges' nftables tables that lack rules or have too many."""
         differences = []
         for family, table in enumerate(self._tables):
             rules = self._ruleset(family)
             if family and not rules:
                 continue
-            wanted: set[KernelFact] = {("rules", nft_maps.rules(rules))}
-            found = nft_maps.facts(self._filter, table, maps=False)
-            differences += compare("bridges", "", wanted, found or {("rules", 0)})
+            wanted: set[KernelFact] = {("rules", nft_maps.count_rules(rules))}
+            found = nft_maps.read_table_state(self._filter, table, maps=False)
+            differences += diff_state("bridges", "", wanted, found or {("rules", 0)})
         return differences
 
     def _ruleset(self, family: int) -> list[Message]:
         """Return the firewall rules for IPv4 (`family` 0) or IPv6 (1); [] if none are needed."""
         rules = [
-            BridgeRule(
+            BridgeFirewallSpec(
                 net.link,
                 subnet.network if subnet else None,
                 internal=net.internal or not subnet,
-                talk=net.talk,
-                masquerade=net.masquerade,
-                is_open=bool(subnet) and net.is_open(family),
+                talk=net.is_icc_enabled,
+                masquerade=net.has_masquerade,
+                is_open=bool(subnet) and net.exposes_all_ports(family),
             )
             for net in sorted(self._bridged, key=lambda net: net.link)
             # Unlike IPv6, IPv4 cannot be switched off for a link, so every bridge needs its rules.
-            if (subnet := net.families[family]) or family == 0
+            if (subnet := net.subnets_by_family[family]) or family == 0
         ]
         return ruleset(self._tables[family], rules, self._own) if rules else []
 
     def _load(self) -> None:
         for family, table in enumerate(self._tables):
             if rules := self._ruleset(family):
-                nft_reload.load(self._filter, table, rules)
+                nft_reload.reload_table(self._filter, table, rules)
             else:
-                nft.remove_table(self._filter, table)
+                nft.delete_table_if_exists(self._filter, table)
         self._admit()
 
     def _make(self, network: LocalNetwork) -> None:
@@ -279,7 +283,7 @@ class Bridges:
         link = self._find(network.link)
         if link is not None and not self._is_of(network, link):
             self._indexes.pop(network.id, None)
-            self._settings.forget(network.link)
+            self._settings.untrack_link(network.link)
             raise Conflict(
                 f"interface {network.link} exists already and belongs to something else: "
                 "choose another com.docker.network.bridge.name"
@@ -289,7 +293,7 @@ class Bridges:
         else:
             index = self._add_bridge(network, alias)
         self._indexes[network.id] = index
-        self._home.send([rtnl.set_up(index)])
+        self._home.send([rtnl.set_link_up(index)])
         self._tune(network, index)
         self.problems.pop(network.id, None)
 
@@ -303,15 +307,15 @@ class Bridges:
         mac = self._macs.setdefault(network.id, f"02:42:{os.urandom(4).hex(':')}")
         mtu = network.mtu or self._mtu()
         self._home.send([rtnl.add_bridge(name, mtu=mtu, mac=mac)], {errno.EEXIST})
-        index = rtnl.parse_link(self._home.ask(rtnl.get_link(name))).index
+        index = rtnl.parse_link(self._home.query(rtnl.get_link(name))).index
         self._home.send([rtnl.set_alias(index, alias)])
         if network.link != name:
-            self._home.send([rtnl.set_up(index, False), rtnl.set_name(index, network.link)])
+            self._home.send([rtnl.set_link_up(index, False), rtnl.set_name(index, network.link)])
         return index
 
     def _find(self, name: str) -> rtnl.Link | None:
         try:
-            return rtnl.parse_link(self._home.ask(rtnl.get_link(name)))
+            return rtnl.parse_link(self._home.query(rtnl.get_link(name)))
         except NetlinkError as error:
             if error.errno != errno.ENODEV:
                 raise
@@ -322,18 +326,18 @@ class Bridges:
 
         Raises NetlinkError, or Unavailable if the bridge needs IPv6 and the kernel has none.
         """
-        self._settings.keep(f"net/ipv4/conf/{network.link}/route_localnet", "1")
+        self._settings.enforce(f"net/ipv4/conf/{network.link}/route_localnet", "1")
         if network.subnet6 is not None:
             try:
-                if ipv6_forwarding.enable6(network.link):
+                if ipv6_forwarding.enable_ipv6(network.link):
                     self._settings.began_forwarding.add(6)
             except Unavailable as error:
                 raise Unavailable(f"{error}; leave out --ipv6") from error
-            self._settings.keep("net/ipv6/conf/all/forwarding", "1")
-            self._settings.keep(f"net/ipv6/conf/{network.link}/disable_ipv6", "0")
-            self._home.send([rtnl.loopback6(index)])
+            self._settings.enforce("net/ipv6/conf/all/forwarding", "1")
+            self._settings.enforce(f"net/ipv6/conf/{network.link}/disable_ipv6", "0")
+            self._home.send([rtnl.ipv6_loopback_route(index)])
         else:
-            self._settings.keep(f"net/ipv6/conf/{network.link}/disable_ipv6", "1")
+            self._settings.enforce(f"net/ipv6/conf/{network.link}/disable_ipv6", "1")
         self._home.send([rtnl.add_address(index, address) for address in _addresses(network)])
 
     def _probe(self, network: LocalNetwork) -> None:
@@ -371,7 +375,7 @@ class Bridges:
                 f"the kernel of this machine cannot create VLAN {network.link} (module 8021q): "
                 f"{error.strerror}"
             ) from error
-        made = rtnl.parse_link(self._home.ask(rtnl.get_link(network.link)))
+        made = rtnl.parse_link(self._home.query(rtnl.get_link(network.link)))
         self._home.send([rtnl.set_alias(made.index, self._alias(network))])
         return made
 
@@ -386,9 +390,9 @@ class Bridges:
         mac: str = "",
     ) -> Message:
         kind = rtnl.add_macvlan if network.driver == MACVLAN else rtnl.add_ipvlan
-        return kind(name, parent, network.mode, index=index, mac=mac, namespace=namespace)
+        return kind(name, parent, network.driver_mode, index=index, mac=mac, namespace=namespace)
 
-    def ensure(self, network_id: str) -> bool:
+    def ensure_link(self, network_id: str) -> bool:
         """Create the network's bridge or VLAN link if it is missing.
 
         Return whether that was necessary; a new bridge has no ports yet. Raises the errors of
@@ -407,21 +411,23 @@ class Bridges:
         network = self._networks.get(network_id)
         return (network.mtu if network is not None else 0) or self._mtu()
 
-    def attach(self, network_id: str, port: str) -> None:
+    def attach_port(self, network_id: str, port: str) -> None:
         """Connect `port`, the outer end of a sandbox's veth pair, to the bridge, if that exists."""
         if (index := self._indexes.get(network_id)) is None:
             return
-        self._home.send([rtnl.without_ipv6(port), rtnl.enslave(port, index)], {errno.EAFNOSUPPORT})
-        if not self._networks[network_id].talk:
-            near = rtnl.parse_link(self._home.ask(rtnl.get_link(port))).index
+        self._home.send(
+            [rtnl.disable_ipv6_addrgen(port), rtnl.enslave(port, index)], {errno.EAFNOSUPPORT}
+        )
+        if not self._networks[network_id].is_icc_enabled:
+            near = rtnl.parse_link(self._home.query(rtnl.get_link(port))).index
             self._home.send([rtnl.set_isolated(near, True)])
         elif netns.read_sysctl("net/bridge/bridge-nf-call-iptables") == "1":
             # Requests to the container's own published ports are now bridged instead of routed.
             # Without need, the mode stays off, because it also returns the container's broadcasts.
-            near = rtnl.parse_link(self._home.ask(rtnl.get_link(port))).index
+            near = rtnl.parse_link(self._home.query(rtnl.get_link(port))).index
             self._home.send([rtnl.set_hairpin(near, True)])
 
-    def create_link(self, endpoint: Endpoint, namespace: int) -> None:
+    def create_endpoint_link(self, endpoint: Endpoint, namespace: int) -> None:
         """Create the macvlan or ipvlan link of `endpoint` in `namespace`, a descriptor.
 
         Raises Unavailable.
@@ -432,7 +438,7 @@ class Bridges:
             network,
             parent,
             endpoint.name,
-            index=endpoint.index,
+            index=endpoint.ifindex,
             namespace=namespace,
             mac=endpoint.mac,
         )
@@ -449,8 +455,8 @@ def _addresses(network: LocalNetwork) -> list[IPv4Interface | IPv6Interface]:
     """Return the addresses of the network's bridge."""
     return [
         ip_interface(f"{subnet.gateway}/{subnet.network.prefixlen}")
-        for family, subnet in enumerate(network.families)
-        if subnet is not None and not network.isolated(family)
+        for family, subnet in enumerate(network.subnets_by_family)
+        if subnet is not None and not network.is_isolated_from_host(family)
     ]
 
 

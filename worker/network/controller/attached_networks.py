@@ -1,7 +1,7 @@
 """Connects sandboxes to the node's bridge, to overlays, and to users' networks.
 
 `SandboxManager` uses `AttachedNetworks` to create or connect the outer end of each endpoint. Use
-this class only on the thread of `NamespaceHelper`.
+this class only on the thread of `NetnsThread`.
 """
 
 from collections.abc import Sequence
@@ -14,27 +14,27 @@ from msgspec.structs import replace
 from common.errors import Unavailable
 from common.protocol.endpoint_table import OverlayNetwork
 from worker.network.bridge.node_bridge import NodeBridge
-from worker.network.bridge.user_bridges import Bridges
-from worker.network.controller.mtu import resize_sandboxes
-from worker.network.controller.vips import Vips
-from worker.network.endpoint_table import Remote, Table, TableChanges
+from worker.network.bridge.user_bridges import UserBridges
+from worker.network.conntrack_cleanup import ConntrackSweepQueue
+from worker.network.controller.mtu import set_sandbox_mtus
+from worker.network.controller.vips import VipManager
+from worker.network.endpoint_table import EndpointTable, RemoteEndpoint, TableChanges
 from worker.network.ingress.nat_table import NatTable
 from worker.network.ipam import tunnel_address
-from worker.network.netlink.connection import Channel
-from worker.network.netns import NamespaceHelper
+from worker.network.netlink.connection import NetlinkSocket
+from worker.network.netns import NetnsThread
 from worker.network.overlay.encryption import OVERHEAD as TUNNEL_OVERHEAD
-from worker.network.overlay.encryption import End, Tunnel, ends
+from worker.network.overlay.encryption import TunnelPeer, WireGuardTunnel, tunnel_peers
 from worker.network.overlay.overlay import Overlay, OverlayRecord
-from worker.network.sandbox.present import PresentSandboxes
-from worker.network.sandbox.sandbox import Endpoint, EndpointLink, Namespace
-from worker.network.stale_flows import StaleFlows
-from worker.network.state_files import Journal
+from worker.network.sandbox.sandbox import Endpoint, EndpointLink, SandboxNamespace
+from worker.network.sandbox.sandbox_table import SandboxTable
+from worker.network.state_files import RecordStore
 
 VXLAN_OVERHEAD = 50  # bytes that VXLAN adds to a packet: Ethernet 14, IPv4 20, UDP 8, VXLAN 8
 MTU6 = 1280  # smallest MTU that IPv6 allows (RFC 8200), in bytes
 
 
-class Membership(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterMembership(msgspec.Struct, frozen=True, kw_only=True):
     """The identity of this node in its cluster."""
 
     node_id: str
@@ -46,7 +46,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     behind_nat: bool = False  # whether `address` belongs to a router in front of this machine
 
     @property
-    def source(self) -> str:
+    def tunnel_source(self) -> str:
         """The address at which tunnels start. Behind NAT, the kernel takes that of the route."""
         return "0.0.0.0" if self.behind_nat else self.address
 
@@ -62,16 +62,16 @@ class AttachedNetworks:
     def __init__(
         self,
         *,
-        helper: NamespaceHelper,
-        journal: Journal,
+        helper: NetnsThread,
+        journal: RecordStore,
         directory: Path,
-        present: PresentSandboxes,
-        flows: StaleFlows,
+        present: SandboxTable,
+        flows: ConntrackSweepQueue,
         underlay_mtu: int,
-        home: Channel,
-        tunnel: Tunnel,
+        home: NetlinkSocket,
+        tunnel: WireGuardTunnel,
         bridge: NodeBridge,
-        bridges: Bridges,
+        bridges: UserBridges,
         rules: NatTable,
     ) -> None:
         self._helper = helper
@@ -79,9 +79,9 @@ class AttachedNetworks:
         self._directory = directory
         self._present = present
         self.underlay_mtu = underlay_mtu
-        self.member: Membership | None = None
+        self.member: ClusterMembership | None = None
         self.overlays: dict[str, Overlay] = {}
-        self.vips = Vips(self.overlays, present, flows)
+        self.vips = VipManager(self.overlays, present, flows)
         self._home = home
         self._tunnel = tunnel
         self._bridge = bridge
@@ -93,9 +93,9 @@ class AttachedNetworks:
         for overlay in self.overlays.values():
             overlay.close()
 
-    def prepare(self, endpoint: Endpoint, table: Table) -> None:
+    def ensure_network(self, endpoint: Endpoint, table: EndpointTable) -> None:
         if endpoint.network_id in self._bridges:
-            if self._bridges.ensure(endpoint.network_id):
+            if self._bridges.ensure_link(endpoint.network_id):
                 self._attach_all(endpoint.network_id)
         elif endpoint.network_id:
             self._ensure(endpoint.network_id, table)
@@ -105,23 +105,25 @@ class AttachedNetworks:
             overlay = self.overlays[endpoint.network_id]
             return EndpointLink(endpoint, overlay.descriptor, overlay.record.mtu)
         if not endpoint.near:
-            self._bridges.create_link(endpoint, namespace)
+            self._bridges.create_endpoint_link(endpoint, namespace)
             return EndpointLink(endpoint, -1, 0)
         if endpoint.network_id:
-            return EndpointLink(endpoint, self._helper.home, self._bridges.mtu(endpoint.network_id))
+            return EndpointLink(
+                endpoint, self._helper.host_netns, self._bridges.mtu(endpoint.network_id)
+            )
         # Packets of published ports can go through a VXLAN, so leave room for its headers.
         mtu = self.underlay_mtu - VXLAN_OVERHEAD
-        if self._bridge.create_link(endpoint, namespace, mtu):
+        if self._bridge.create_macvlan(endpoint, namespace, mtu):
             return EndpointLink(endpoint, -1, 0)
-        return EndpointLink(endpoint, self._helper.home, mtu)
+        return EndpointLink(endpoint, self._helper.host_netns, mtu)
 
     def attach(self, endpoint: Endpoint) -> None:
         if endpoint.network_id in self.overlays:
-            self.overlays[endpoint.network_id].attach(endpoint.near, endpoint.mac)
+            self.overlays[endpoint.network_id].attach_port(endpoint.near, endpoint.mac)
         elif endpoint.network_id in self._bridges:
-            self._bridges.attach(endpoint.network_id, endpoint.near)
+            self._bridges.attach_port(endpoint.network_id, endpoint.near)
         elif not endpoint.network_id:
-            self._bridge.attach(endpoint.near)
+            self._bridge.attach_port(endpoint.near)
 
     def _attach_all(self, network_id: str) -> None:
         """Connect all running containers of a network to its new bridge."""
@@ -132,14 +134,16 @@ class AttachedNetworks:
                     with suppress(OSError):
                         self.attach(endpoint)
 
-    def balance(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
-        self.vips.admit(namespace, endpoints)
+    def load_vips(self, namespace: SandboxNamespace, endpoints: Sequence[Endpoint]) -> None:
+        self.vips.add_sandbox(namespace, endpoints)
 
-    def dismiss(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
+    def unregister_endpoints(
+        self, namespace: SandboxNamespace, endpoints: Sequence[Endpoint]
+    ) -> None:
         for endpoint in endpoints:
             if not endpoint.network_id:
                 self._bridge.add_neighbour(endpoint, delete=True)
-        self.vips.dismiss(namespace, endpoints)
+        self.vips.remove_sandbox(namespace, endpoints)
 
     def remove_unused(self) -> None:
         """Remove the overlays that no sandbox uses.
@@ -148,10 +152,12 @@ class AttachedNetworks:
         ports, because these sandboxes may use them.
         """
         for network_id, overlay in list(self.overlays.items()):
-            if not self._present.on(network_id) and not (self._present.lost and overlay.ports()):
+            if not self._present.containers_on_network(network_id) and not (
+                self._present.lost and overlay.bridge_ports()
+            ):
                 self._destroy(overlay)
 
-    def _ensure(self, network_id: str, table: Table) -> None:
+    def _ensure(self, network_id: str, table: EndpointTable) -> None:
         """Create the overlay on this node if it does not exist.
 
         Raises Unavailable, OSError.
@@ -161,16 +167,16 @@ class AttachedNetworks:
         # The VIPs are missing if the overlay is new, or if the kernel refused to configure it
         # before.
         if network_id not in self.vips:
-            self.fill(network_id, table)
-            self.vips.announce(network_id)
+            self.sync_overlay(network_id, table)
+            self.vips.add_network(network_id)
 
-    def _create(self, network_id: str, table: Table) -> None:
+    def _create(self, network_id: str, table: EndpointTable) -> None:
         record = self._record(network_id, table)
         carrier = self._home
         if record.encrypted:
-            carrier = self._tunnel.carrier
-            self._tunnel.program(self.ends(table))
-        self._rules.guard_overlay(record.vni, True)
+            carrier = self._tunnel.netlink_socket
+            self._tunnel.set_peers(self.tunnel_peers(table))
+        self._rules.set_vni_filter(record.vni, True)
         self._journal.put("overlays", network_id, record)
         try:
             overlay = Overlay.create(self._helper, carrier, record)
@@ -179,46 +185,47 @@ class AttachedNetworks:
             raise
         self.overlays[network_id] = overlay
 
-    def adopt(self, table: Table) -> set[str]:
+    def adopt_overlays(self, table: EndpointTable) -> set[str]:
         """Restore the overlays of an earlier daemon.
 
         Return the ids of overlays that may exist, but whose record cannot be read.
         """
-        found = self._journal.load("overlays", OverlayRecord)
-        for network_id in self._journal.lost("overlays", found):
+        found = self._journal.load_all("overlays", OverlayRecord)
+        for network_id in self._journal.unreadable_ids("overlays", found):
             # Unavailable: the managers have not sent the definition of this network yet.
             # OSError: for example, the disk is full.
             with suppress(Unavailable, OSError):
                 found[network_id] = self._record(network_id, table)
                 self._journal.put("overlays", network_id, found[network_id])
-        lost = self._journal.lost("overlays", found)
+        lost = self._journal.unreadable_ids("overlays", found)
         for record in found.values():
             overlay = Overlay.adopt(self._helper, record)
             if overlay is None:
-                self._journal.discard("overlays", record.network_id)
+                self._journal.try_remove("overlays", record.network_id)
                 continue
             self.overlays[record.network_id] = overlay
-            self._rules.guard_overlay(record.vni, True)
-            self.fill(record.network_id, table)
+            self._rules.set_vni_filter(record.vni, True)
+            self.sync_overlay(record.network_id, table)
         return lost
 
-    def rewire(self, member: Membership, table: Table) -> None:
+    def reconfigure_overlays(self, member: ClusterMembership, table: EndpointTable) -> None:
         """Make the overlays use the address, number and VXLAN port of `member`.
 
-        They keep their MTU until `resize`, because existing containers use it.
+        They keep their MTU until `update_mtu`, because existing containers use it.
         """
         for network_id, overlay in list(self.overlays.items()):
             encrypted = overlay.record.encrypted
             try:
-                carrier = self._tunnel.carrier if encrypted else self._home
-            except Unavailable:  # `Tunnel.join` has logged why; all other networks still work
+                carrier = self._tunnel.netlink_socket if encrypted else self._home
+            except Unavailable:
+                # `WireGuardTunnel.configure` has logged why; all other networks still work.
                 continue
             local = _vxlan_address(member, encrypted)
-            overlay.rewire(carrier, replace(overlay.record, local=local, port=member.port))
+            overlay.recreate_vxlan(carrier, replace(overlay.record, local=local, port=member.port))
             self._journal.put("overlays", network_id, overlay.record)
             self._program(network_id, table)
 
-    def resize(self, table: Table) -> None:
+    def update_mtu(self, table: EndpointTable) -> None:
         """Make the overlays, the node's own network and their containers fit `underlay_mtu`.
 
         Networks that have the right MTU are left alone, so containers keep one that they have set.
@@ -229,22 +236,22 @@ class AttachedNetworks:
                 continue
             mtu = max(self._mtu_of(network), MTU6 if record.ipv6 else 0)
             if mtu != record.mtu:
-                resize_sandboxes(self._present, network_id, mtu)
-                overlay.resize(mtu)
+                set_sandbox_mtus(self._present, network_id, mtu)
+                overlay.set_mtu(mtu)
                 overlay.record = replace(record, mtu=mtu)
                 self._journal.put("overlays", network_id, overlay.record)
         mtu = self.underlay_mtu - VXLAN_OVERHEAD
         if self._bridge.mtu != mtu:
             records = self._present.records.values()
             # This comes first, because a macvlan link cannot have a larger MTU than its parent.
-            self._bridge.resize(mtu, {leg.near for one in records for leg in one.endpoints_on("")})
-            resize_sandboxes(self._present, "", mtu)
+            self._bridge.set_mtu(mtu, {leg.near for one in records for leg in one.endpoints_on("")})
+            set_sandbox_mtus(self._present, "", mtu)
 
     def _mtu_of(self, network: OverlayNetwork) -> int:
         room = self.underlay_mtu - VXLAN_OVERHEAD
         return network.mtu or room - (TUNNEL_OVERHEAD if network.encrypted else 0)
 
-    def _record(self, network_id: str, table: Table) -> OverlayRecord:
+    def _record(self, network_id: str, table: EndpointTable) -> OverlayRecord:
         network = table.network(network_id)
         if self.member is None or network is None:
             raise Unavailable(f"network {network_id} is not known on this node")
@@ -260,21 +267,21 @@ class AttachedNetworks:
             local=_vxlan_address(self.member, network.encrypted),
             port=self.member.port,
             mtu=mtu,
-            netns=self.path_of(network_id),
+            netns=self.netns_path(network_id),
             ipv6=ipv6,
             encrypted=network.encrypted,
         )
 
-    def path_of(self, network_id: str) -> str:
+    def netns_path(self, network_id: str) -> str:
         """Return the path at which the namespace of an overlay is mounted."""
         return str(self._directory / f"overlay-{network_id}")
 
-    def fill(self, network_id: str, table: Table) -> None:
+    def sync_overlay(self, network_id: str, table: EndpointTable) -> None:
         """Set an overlay's remote endpoints, and read its virtual IPs, from `table`."""
         self._program(network_id, table)
-        self.vips.read(network_id, table)
+        self.vips.read_from_table(network_id, table)
 
-    def follow(self, touched: TableChanges, table: Table) -> None:
+    def apply_changes(self, touched: TableChanges, table: EndpointTable) -> None:
         """Update the overlays' remote endpoints after a change of the table."""
         for network_id in self.overlays.keys() if touched.peers else touched.networks:
             overlay = self.overlays.get(network_id)
@@ -284,14 +291,16 @@ class AttachedNetworks:
             if (
                 touched.peers
                 or network_id in touched.redefined
-                or not overlay.program_some(among, table.remotes(network_id, *self._own, among))
+                or not overlay.update_remote_endpoints(
+                    among, table.remote_endpoints(network_id, *self._own, among)
+                )
             ):
-                overlay.program(self.remotes(network_id, table))
+                overlay.set_remote_endpoints(self.remote_endpoints(network_id, table))
 
-    def _program(self, network_id: str, table: Table) -> None:
-        remotes = self.remotes(network_id, table)
-        self.overlays[network_id].program(remotes)
-        self.vips.note(network_id, remotes)
+    def _program(self, network_id: str, table: EndpointTable) -> None:
+        remotes = self.remote_endpoints(network_id, table)
+        self.overlays[network_id].set_remote_endpoints(remotes)
+        self.vips.record_remote_macs(network_id, remotes)
 
     def destroy_all(self) -> None:
         for overlay in list(self.overlays.values()):
@@ -300,13 +309,13 @@ class AttachedNetworks:
     def _destroy(self, overlay: Overlay) -> None:
         network_id = overlay.record.network_id
         overlay.destroy()
-        self._journal.discard("overlays", network_id)
+        self._journal.try_remove("overlays", network_id)
         del self.overlays[network_id]
-        self.vips.drop(network_id, overlay.record.vni)
-        self._rules.guard_overlay(overlay.record.vni, False)
+        self.vips.remove_network(network_id, overlay.record.vni)
+        self._rules.set_vni_filter(overlay.record.vni, False)
 
     @property
-    def encrypts(self) -> bool:
+    def uses_encryption(self) -> bool:
         return any(overlay.record.encrypted for overlay in self.overlays.values())
 
     @property
@@ -318,11 +327,11 @@ class AttachedNetworks:
         """
         return (self.member.node_id, self.member.address) if self.member else ("", "")
 
-    def remotes(self, network_id: str, table: Table) -> dict[str, Remote]:
+    def remote_endpoints(self, network_id: str, table: EndpointTable) -> dict[str, RemoteEndpoint]:
         """Return the endpoints of a network that are on other machines, by IP address."""
-        return table.remotes(network_id, *self._own)
+        return table.remote_endpoints(network_id, *self._own)
 
-    def peers(self, table: Table) -> dict[int, str]:
+    def peer_addresses(self, table: EndpointTable) -> dict[int, str]:
         """Return the cluster's other machines: node index -> address."""
         node_id, own = self._own
         return {
@@ -331,10 +340,10 @@ class AttachedNetworks:
             if peer.node_id != node_id and peer.address != own
         }
 
-    def ends(self, table: Table) -> dict[int, End]:
-        return ends(table.peers(), self.peers(table))
+    def tunnel_peers(self, table: EndpointTable) -> dict[int, TunnelPeer]:
+        return tunnel_peers(table.peers(), self.peer_addresses(table))
 
 
-def _vxlan_address(member: Membership, encrypted: bool) -> str:
+def _vxlan_address(member: ClusterMembership, encrypted: bool) -> str:
     """Return the address from which this node sends the packets of an overlay."""
-    return str(tunnel_address(member.index)) if encrypted else member.source
+    return str(tunnel_address(member.index)) if encrypted else member.tunnel_source

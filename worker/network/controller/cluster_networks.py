@@ -7,19 +7,19 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Unavailable
-from common.host import port_holder
+from common.host import port_owners
 from common.protocol.endpoint_table import NetworkChange
-from worker.network.controller.attached_networks import Membership
+from worker.network.controller.attached_networks import ClusterMembership
 from worker.network.controller.dataplane import DataPlane
-from worker.network.controller.endpoint_planner import Planner
-from worker.network.controller.host_watch import HostWatch
-from worker.network.controller.operations import Operations, refused
-from worker.network.controller.own_networks import OwnNetworks
-from worker.network.drift import Counts
-from worker.network.endpoint_table import Table
+from worker.network.controller.endpoint_planner import EndpointPlanner
+from worker.network.controller.host_network_watcher import HostNetworkWatcher
+from worker.network.controller.local_network_operations import LocalNetworkOperations
+from worker.network.controller.operation_queue import OperationQueue, operation_error
+from worker.network.drift import DriftCounters
+from worker.network.endpoint_table import EndpointTable
 from worker.network.ipam import node_subnet
-from worker.network.netns import NamespaceHelper
-from worker.network.state_files import Journal
+from worker.network.netns import NetnsThread
+from worker.network.state_files import RecordStore
 
 _SAVE_AFTER_S = 2.0
 # A large table is written less often, because it is written whole. But after a crash, the kernel
@@ -31,20 +31,20 @@ log = logging.getLogger(__name__)
 
 
 class ClusterNetworks:
-    """This node's part of the cluster's networks. Call its methods through `Operations`."""
+    """This node's part of the cluster's networks. Call its methods through `OperationQueue`."""
 
     def __init__(
         self,
         *,
-        helper: NamespaceHelper,
+        helper: NetnsThread,
         machine: DataPlane,
-        table: Table,
-        journal: Journal,
-        planner: Planner,
-        counts: Counts,
-        operations: Operations,
-        watch: HostWatch,
-        own: OwnNetworks,
+        table: EndpointTable,
+        journal: RecordStore,
+        planner: EndpointPlanner,
+        counts: DriftCounters,
+        operations: OperationQueue,
+        watch: HostNetworkWatcher,
+        own: LocalNetworkOperations,
     ) -> None:
         self._helper = helper
         self._machine = machine
@@ -55,15 +55,15 @@ class ClusterNetworks:
         self._operations = operations
         self._watch = watch
         self._own = own
-        self._wanted = machine.member  # if the kernel refuses it, each repair tries again
+        self._wanted = machine.membership  # if the kernel refuses it, each repair tries again
         self.warnings: tuple[str, ...] = ()  # why the last repair has failed
 
     @property
-    def member(self) -> Membership | None:
+    def membership(self) -> ClusterMembership | None:
         """Return the node's membership; None as soon as it has begun to leave."""
-        return self._machine.member if self._wanted else None
+        return self._machine.membership if self._wanted else None
 
-    async def join(self, member: Membership) -> None:
+    async def join(self, member: ClusterMembership) -> None:
         node_subnet(member.pool, member.index)  # raises Invalid
         if self._wanted is None:
             if not self._machine.is_set_up_for(None):
@@ -79,12 +79,13 @@ class ClusterNetworks:
         if self._table.items() or not self._machine.is_set_up_for(None):
             self._table.apply(NetworkChange(complete=True))
             await self._converge("leave the cluster's network")
-            await self._own.tidy()
+            await self._own.remove_unused_copies()
 
     async def repair(self) -> None:
         """Make the kernel's state right again, if it is damaged."""
         if self._machine.damaged:
-            self._table.index()  # not on the helper thread, or DNS would read a half-filled table
+            # not on the helper thread, or DNS would read a half-filled table
+            self._table.rebuild_indexes()
             try:
                 await self._converge("configure the cluster's networks on this node", repair=True)
             except Unavailable as error:
@@ -106,60 +107,60 @@ class ClusterNetworks:
                 await run_in_thread_shielded(self._journal.remove, "state", "member")
                 await run_in_thread_shielded(self._journal.remove, "state", "table")
             await self._helper.run(machine.converge, member, repair=repair)
-            await self._helper.run(machine.sandboxes.forget_flows, machine.leftovers)
+            await self._helper.run(machine.sandboxes.flush_conntrack, machine.leftovers)
         except OSError as error:
             machine.damaged = True
             if member is not None and error.errno == errno.EADDRINUSE:
-                program = await self._helper.run(port_holder.by_program, "udp", member.port)
+                program = await self._helper.run(port_owners.describe_owner, "udp", member.port)
                 raise Unavailable(
                     f"UDP port {member.port} of the overlay networks is in use{program}; stop "
                     "this program, or create the cluster with another port: "
                     "swarm init --data-path-port"
                 ) from error
-            raise refused(what, error) from error
+            raise operation_error(what, error) from error
         finally:
             if is_new:
-                self._planner.node = machine.addresses()
+                self._planner.node = machine.build_ipam()
         if is_new and member is not None:
             await self._save("member", member)
         if repair:
-            self._planner.give_back(machine.leftovers)
+            self._planner.release_addresses(machine.leftovers)
             machine.damaged, machine.leftovers = False, []
-        self._watch.note_ports()
+        self._watch.handle_port_conflicts()
 
-    async def apply(self, change: NetworkChange) -> None:
+    async def apply_table_change(self, change: NetworkChange) -> None:
         if change == _NO_CHANGE and not self._machine.damaged:
-            await self._own.tidy()
+            await self._own.remove_unused_copies()
             return
         touched = self._table.apply(change)
         await self.repair()
         try:
-            await self._helper.run(self._machine.apply, touched)
+            await self._helper.run(self._machine.apply_table_changes, touched)
         except OSError as error:
             # A part of the kernel's state is now older than the endpoint table, but it is not known
             # which part. So repair everything.
             log.warning("repairing the network of this node after: %s", error)
             self._machine.damaged = True
             await self.repair()
-        self._watch.note_ports()
-        await self._own.tidy()
+        self._watch.handle_port_conflicts()
+        await self._own.remove_unused_copies()
         wait_s = max(len(self._table.items()) * _SAVE_EACH_ITEM_S, _SAVE_AFTER_S)
-        self._operations.run_later(min(wait_s, _SAVE_AFTER_MAX_S), self.save_table)
+        self._operations.run_later(min(wait_s, _SAVE_AFTER_MAX_S), self.save_endpoint_table)
 
-    async def follow_mtu(self, mtu: int) -> None:
+    async def update_mtu(self, mtu: int) -> None:
         """Use the cluster's smallest MTU; 0: the last known one. Raises OSError, Unavailable."""
         if self._wanted is None or not self._machine.is_set_up_for(self._wanted):
             raise Unavailable("the cluster's networks are not set up on this node")
         if mtu not in (0, self._wanted.mtu):
             self._wanted = replace(self._wanted, mtu=mtu)
             await self._save("member", self._wanted)
-        await self._helper.run(self._machine.follow_mtu, self._wanted)
+        await self._helper.run(self._machine.update_mtu, self._wanted)
 
-    async def save_table(self) -> None:
+    async def save_endpoint_table(self) -> None:
         await self._save("table", NetworkChange(complete=True, puts=tuple(self._table.items())))
 
-    async def _save(self, name: str, value: Membership | NetworkChange) -> None:
-        if self.member is not None:
+    async def _save(self, name: str, value: ClusterMembership | NetworkChange) -> None:
+        if self.membership is not None:
             try:
                 await run_in_thread_shielded(self._journal.put, "state", name, value)
             except OSError as error:  # the managers send it again after the next start

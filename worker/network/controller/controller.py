@@ -2,9 +2,9 @@
 
 The engine, the agent and the API all change the same addresses, ports and kernel objects, and any
 of them may be cancelled halfway. So `NetworkController`, on the event loop, hands each change to
-`Operations`, which runs one after the other, and each to its end. The steps of a change are in
-`SandboxOperations`, `OwnNetworks` and `ClusterNetworks`. `DataPlane` then changes the kernel on the
-thread of `NamespaceHelper`.
+`OperationQueue`, which runs one after the other, and each to its end. The steps of a change are in
+`SandboxOperations`, `LocalNetworkOperations` and `ClusterNetworks`. `DataPlane` then changes the
+kernel on the thread of `NetnsThread`.
 """
 
 import asyncio
@@ -23,35 +23,39 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
+from common.protocol.data_path_checks import PathCheck, PathReport
 from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, OverlayNetwork
-from common.protocol.path_checks import PathCheck, PathReport
-from common.waiting import wait_set
-from worker.network.controller.attachable import Attachments, Lost
-from worker.network.controller.attached_networks import Membership
-from worker.network.controller.auditor import Auditor
+from common.waiting import wait_for_event
+from worker.network.controller.attached_networks import ClusterMembership
 from worker.network.controller.cluster_networks import ClusterNetworks
+from worker.network.controller.connectivity_checker import ConnectivityChecker
+from worker.network.controller.conntrack_sweeper import ConntrackSweeper
 from worker.network.controller.dataplane import DataPlane
-from worker.network.controller.endpoint_planner import Planner, check, link_sysctls_on_loopback
-from worker.network.controller.flow_sweeper import FlowSweeper
-from worker.network.controller.host_watch import HostWatch
-from worker.network.controller.operations import Operations, refused
-from worker.network.controller.own_networks import OwnNetworks
-from worker.network.controller.path_checker import PathChecker
-from worker.network.controller.resolvers import Resolvers
+from worker.network.controller.dns_resolvers import SandboxResolvers
+from worker.network.controller.drift_auditor import DriftAuditor
+from worker.network.controller.endpoint_planner import (
+    EndpointPlanner,
+    check_sandbox_spec,
+    dry_run_link_sysctls,
+)
+from worker.network.controller.host_network_watcher import HostNetworkWatcher
+from worker.network.controller.local_network_operations import LocalNetworkOperations
+from worker.network.controller.operation_queue import OperationQueue, operation_error
 from worker.network.controller.sandbox_operations import SandboxOperations
-from worker.network.dns.resolv_conf import MachineSettings
+from worker.network.controller.standalone_attachments import Lost, StandaloneAttachments
+from worker.network.dns.resolv_conf import HostResolvConf
 from worker.network.dns.upstream import Upstream
-from worker.network.drift import Counts, Drift
-from worker.network.endpoint_table import Table
-from worker.network.host_networks import HostNetworks
-from worker.network.local import api_view
-from worker.network.local.config_only import Configs
-from worker.network.local.networks import LocalNetworks
-from worker.network.local.service import NodeNetworks, Tell
+from worker.network.drift import Drift, DriftCounters
+from worker.network.endpoint_table import EndpointTable
+from worker.network.host_subnets import HostSubnets
+from worker.network.local import api_json
+from worker.network.local.config_only import ConfigOnlyNetworks
+from worker.network.local.network_planner import LocalNetworkPlanner, Tell
+from worker.network.local.network_store import LocalNetworkStore
 from worker.network.model import Attachment, Sandbox, SandboxSpec
-from worker.network.netns import NamespaceHelper
+from worker.network.netns import NetnsThread
 from worker.network.sandbox.sandbox import SandboxRecord, network_sysctls
-from worker.network.state_files import Journal
+from worker.network.state_files import RecordStore
 
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -80,19 +84,19 @@ class NetworkController:
         """Create the controller. `open` starts it.
 
         `machine`: descriptor of the machine's network namespace; None for the namespace of this
-        process. `tell` sends Docker's events. `lost`: see `Attachments`.
+        process. `tell` sends Docker's events. `lost`: see `StandaloneAttachments`.
         """
         self._namespace = machine
         self._config = config
         self._clock = clock
         self._rng = rng
-        self._journal = Journal(config.state_dir / "network")
-        self._table = Table()
-        self.local = LocalNetworks(self._journal)
-        self.configs = Configs(self._journal)
-        self.counts = Counts()
-        self._settings = MachineSettings(resolv_conf, config.dns)
-        self._node_networks = NodeNetworks(
+        self._journal = RecordStore(config.state_dir / "network")
+        self._table = EndpointTable()
+        self.local = LocalNetworkStore(self._journal)
+        self.configs = ConfigOnlyNetworks(self._journal)
+        self.counts = DriftCounters()
+        self._settings = HostResolvConf(resolv_conf, config.dns)
+        self._node_networks = LocalNetworkPlanner(
             owner=str(config.state_dir),
             created=clock.now(),
             here=self.local,
@@ -101,21 +105,21 @@ class NetworkController:
             tell=tell,
             dns_servers=lambda: self._settings.servers,
         )
-        self._resolvers = Resolvers(
+        self._resolvers = SandboxResolvers(
             table=self._table,
             here=self.local,
             upstream=Upstream(lambda: self._settings.servers, rng),
             bridge=self._node_networks.bridge_id,
             rng=rng,
         )
-        self.attachments = Attachments(
+        self.attachments = StandaloneAttachments(
             table=self._table,
             specs=lambda: (record.spec for record in self._records().values()),
             node_id=lambda: member.node_id if (member := self._member) else "",
             rng=rng,
             lost=lost,
         )
-        self._operations = Operations(after_each=lambda: self._sweeper.wake())
+        self._operations = OperationQueue(after_each=lambda: self._sweeper.wake())
 
     # Start and stop
 
@@ -124,20 +128,20 @@ class NetworkController:
 
         Raises Unavailable if the kernel refuses, or if the disk cannot be read.
         """
-        helper = self._helper = NamespaceHelper(self._namespace)
+        helper = self._helper = NetnsThread(self._namespace)
         machine = self._machine = await self._take_over(helper)
         table, operations, state_dir = self._table, self._operations, self._config.state_dir
-        self._planner = Planner(
+        self._planner = EndpointPlanner(
             table=table,
             here=self.local,
             owner=str(state_dir),
-            node=machine.addresses(),
+            node=machine.build_ipam(),
             # Names are not reused, because the link of a removed sandbox exists a moment longer.
             near_name=lambda: f"sh{self._rng.getrandbits(48):012x}",
         )
-        self._paths = PathChecker(helper, machine, self._rng)
-        self._watch = HostWatch(helper=helper, machine=machine, operations=operations)
-        self._own = OwnNetworks(
+        self._paths = ConnectivityChecker(helper, machine, self._rng)
+        self._watch = HostNetworkWatcher(helper=helper, machine=machine, operations=operations)
+        self._own = LocalNetworkOperations(
             helper=helper,
             machine=machine,
             table=table,
@@ -172,56 +176,58 @@ class NetworkController:
             own=self._own,
             state_dir=state_dir,
         )
-        self._auditor = Auditor(
+        self._auditor = DriftAuditor(
             helper=helper,
             machine=machine,
             counts=self.counts,
             operations=operations,
             repair=self._cluster.repair,
         )
-        searcher = NamespaceHelper(self._namespace)
-        self._sweeper = FlowSweeper(helper, searcher, machine.flows, lambda: len(table.peers()))
+        searcher = NetnsThread(self._namespace)
+        self._sweeper = ConntrackSweeper(
+            helper, searcher, machine.flows, lambda: len(table.peers())
+        )
         operations.opened = True
         await self._watch.watch_host_networks()
-        self._watch.note_ports()
+        self._watch.handle_port_conflicts()
         for name, record in machine.records.items():
-            self._resolvers.serve(record, machine.sandboxes.namespaces.get(name))
+            self._resolvers.start_resolver(record, machine.sandboxes.namespaces.get(name))
         if self._resolvers.served:
-            self._resolvers.listed.note_missed(asyncio.get_running_loop().time())
+            self._resolvers.listed.mark_incomplete(asyncio.get_running_loop().time())
 
-    async def _take_over(self, helper: NamespaceHelper) -> DataPlane:
+    async def _take_over(self, helper: NetnsThread) -> DataPlane:
         """Read what an earlier daemon has saved, and return a data plane that matches it."""
         config, journal, table = self._config, self._journal, self._table
         try:
-            member = journal.get("state", "member", Membership)
+            member = journal.get("state", "member", ClusterMembership)
             saved = journal.get("state", "table", NetworkChange)
         except OSError as error:
             what = f"read {error.filename or 'the state of the network'}; check the disk"
-            raise refused(what, error) from error
+            raise operation_error(what, error) from error
         if saved is not None and member is not None:
             table.apply(saved)
         try:
             machine = await helper.run(
                 DataPlane, config=config, helper=helper, journal=journal, table=table, rng=self._rng
             )
-            records = journal.load("sandboxes", SandboxRecord).values()
+            records = journal.load_all("sandboxes", SandboxRecord).values()
             self.configs.load()
             await helper.run(machine.start, member, records, self.local.load(records))
         except OSError as error:
-            raise refused("open the node's network", error) from error
+            raise operation_error("open the node's network", error) from error
         for record in records:
             if record.spec.id not in machine.records:  # the container ended, as by a reboot
-                self.local.give_back(record.legs)
+                self.local.release_addresses(record.legs)
         for address in machine.taken:
-            self.local.note(address)
+            self.local.mark_address_used(address)
         return machine
 
     @property
-    def _member(self) -> Membership | None:
-        return self._cluster.member if self._operations.opened else None
+    def _member(self) -> ClusterMembership | None:
+        return self._cluster.membership if self._operations.opened else None
 
     @property
-    def pool(self) -> str:
+    def address_pool(self) -> str:
         """Return the address range of all nodes' own subnets."""
         return member.pool if (member := self._member) else self._config.node_pool
 
@@ -235,7 +241,7 @@ class NetworkController:
             return
         self._auditor.close()
         await self._operations.close()
-        await self._cluster.save_table()
+        await self._cluster.save_endpoint_table()
         await self._resolvers.close()
         await self._sweeper.close()
         await self._paths.close()
@@ -249,12 +255,12 @@ class NetworkController:
 
         Call this before the cluster needs the device's public key.
         """
-        await self._operations.run_in_turn(lambda: self._helper.run(self._machine.tunnel.open))
+        await self._operations.run_serialized(lambda: self._helper.run(self._machine.tunnel.open))
 
     @property
     def tunnel_key(self) -> str:
         """Return the public key for encrypted networks; "" if this node cannot encrypt."""
-        return self._machine.tunnel.key
+        return self._machine.tunnel.public_key
 
     async def join(
         self,
@@ -272,7 +278,7 @@ class NetworkController:
         sandboxes keep their addresses. Safe to repeat. Raises Unavailable, or Invalid if
         `node_pool` has no such subnet.
         """
-        member = Membership(
+        member = ClusterMembership(
             node_id=node_id,
             index=node_index,
             pool=node_pool,
@@ -280,44 +286,50 @@ class NetworkController:
             port=data_path_port or self._config.data_path_port,
             behind_nat=behind_nat,
         )
-        await self._operations.run_in_turn(lambda: self._cluster.join(member))
+        await self._operations.run_serialized(lambda: self._cluster.join(member))
 
     async def leave(self) -> None:
         """Remove all networks, published ports and data of the cluster from this node.
 
         Safe to repeat. Raises Unavailable if the kernel or the disk refuses.
         """
-        await self._operations.run_in_turn(lambda: self._cluster.leave())
+        await self._operations.run_serialized(lambda: self._cluster.leave())
 
     async def apply(self, change: NetworkChange) -> None:
         """Apply a change of the endpoint table to the kernel, the load balancers and DNS."""
-        await self._operations.run_in_turn(lambda: self._cluster.apply(change))
+        await self._operations.run_serialized(lambda: self._cluster.apply_table_change(change))
 
-    def listed(self) -> tuple[str, ...] | None:
+    def dns_listed_services(self) -> tuple[str, ...] | None:
         """Return the ids of the services whose tasks DNS has listed lately; None if unknown."""
-        return self._resolvers.listed.recent(asyncio.get_running_loop().time())
+        return self._resolvers.listed.service_ids(asyncio.get_running_loop().time())
 
     async def check_paths(self, check: PathCheck) -> PathReport:
         """Use the cluster's MTU, try the paths to some nodes, and return the results."""
         began = self._clock.now().timestamp()
 
         async def prepare() -> PathReport:
-            await self._cluster.follow_mtu(check.mtu)
-            return await self._paths.prepare(check, began)
+            await self._cluster.update_mtu(check.mtu)
+            return await self._paths.prepare_report(check, began)
 
         try:
-            report = await self._operations.run_in_turn(prepare)
+            report = await self._operations.run_serialized(prepare)
         except (OSError, ShoalError) as error:
             log.info("cannot check the paths to other nodes: %s", error)
             return PathReport(number=check.number, began=began, ended=began)
-        lost = await self._paths.lost(check)
-        dropped = await self._paths.count_dropped([at for at in check.peers if at not in lost])
+        lost = await self._paths.find_unreachable(check)
+        dropped = await self._paths.measure_packet_loss(
+            [at for at in check.peers if at not in lost]
+        )
         ended = self._clock.now().timestamp()
         return replace(
-            report, lost=lost, dropped=dropped, heard=self._paths.heard(lost), ended=ended
+            report,
+            lost=lost,
+            dropped=dropped,
+            heard=self._paths.recently_seen_peers(lost),
+            ended=ended,
         )
 
-    async def forget_stale_flows(self) -> None:
+    async def flush_stale_flows(self) -> None:
         """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""
         await self._sweeper.sweep()
 
@@ -326,10 +338,13 @@ class NetworkController:
         """Return a warning for each feature that does not work on this node as users may expect."""
         known = (*self._cluster.warnings, *self._watch.warnings, *self._machine.warnings)
         own = [(one.network, net.name) for net in self.local.all() for one in net.subnets]
-        return (*known, *self._machine.nodes.warnings(own, self._watch.around.networks))
+        return (
+            *known,
+            *self._machine.node_address_pool.overlap_warnings(own, self._watch.around.networks),
+        )
 
     @property
-    def around(self) -> HostNetworks:
+    def host_networks(self) -> HostSubnets:
         """Return the networks that this machine is in or has a route to.
 
         For networks of other programs, the answer may be up to a minute old.
@@ -342,27 +357,27 @@ class NetworkController:
         Changes since the end of the last call count, too. Return after `timeout_s` seconds at the
         latest.
         """
-        if await wait_set(self._watch.moved, timeout_s):
+        if await wait_for_event(self._watch.moved, timeout_s):
             self._watch.moved.clear()
 
     # Comparison with the kernel
 
-    async def refused_packets(self) -> int:
+    async def dropped_packet_count(self) -> int:
         """Return the number of overlay packets that were dropped, because no node sent them."""
         return (
-            (await self._helper.run(self._machine.refused)).packets
+            (await self._helper.run(self._machine.dropped_packets)).packets
             if self._operations.opened
             else 0
         )
 
-    async def audit(self) -> list[Drift]:
+    async def repair_drift(self) -> list[Drift]:
         """Compare the kernel with the endpoint table, and repair the kernel's state if needed."""
         return await self._auditor.audit()
 
     @property
-    def balances_sockets(self) -> bool:
+    def uses_ebpf_balancer(self) -> bool:
         """Whether an eBPF program balances TCP connections to virtual IPs, instead of nftables."""
-        return self._operations.opened and self._machine.vips.sockets.is_on
+        return self._operations.opened and self._machine.vips.sockets.is_enabled
 
     def digest(self) -> str:
         """Return the digest of the endpoint table, for comparison with the dispatcher's digest."""
@@ -372,9 +387,9 @@ class NetworkController:
         """Whether the cluster's published ports lead to the task, or did until it had to stop."""
         return self._table.is_backend(task_id)
 
-    def node_at(self, network_id: str, address: str) -> str:
+    def node_id_by_address(self, network_id: str, address: str) -> str:
         """Return the id of the node whose container has `address` on a network, or ""."""
-        found = self._table.at(network_id, address)
+        found = self._table.find_by_address(network_id, address)
         return next((one.node_id for one in found if isinstance(one, OverlayEndpoint)), "")
 
     # Sandboxes
@@ -387,29 +402,31 @@ class NetworkController:
         `early` is awaited as soon as the sandbox's namespace exists, before it has networks.
 
         Raises Invalid, PortTaken, Unavailable (a network is not known on this node, no address is
-        free, or the kernel refuses), and the errors of `Attachments.held` and `create`. After an
-        error, nothing of the sandbox remains.
+        free, or the kernel refuses), and the errors of `StandaloneAttachments.reserve_addresses`
+        and `create`. After an error, nothing of the sandbox remains.
         """
-        async with self.attachments.held(spec) as ready:
-            return await self._operations.run_in_turn(
+        async with self.attachments.reserve_addresses(spec) as ready:
+            return await self._operations.run_serialized(
                 lambda: self._sandboxes.open_sandbox(ready, early)
             )
 
-    async def try_sandbox(self, spec: SandboxSpec) -> None:
+    async def dry_run_sandbox(self, spec: SandboxSpec) -> None:
         """Raise Invalid or PortTaken if `open_sandbox` would. Nothing of the sandbox remains."""
-        check(spec)
+        check_sandbox_spec(spec)
         sandboxes = self._machine.sandboxes
-        if sysctls := network_sysctls(spec.sysctls) | link_sysctls_on_loopback(spec):
-            await self._helper.run(lambda: sandboxes.create_empty(sysctls).remove())
+        if sysctls := network_sysctls(spec.sysctls) | dry_run_link_sysctls(spec):
+            await self._helper.run(lambda: sandboxes.create_empty_netns(sysctls).remove())
         # The node may get a network only at the start.
         with contextlib.suppress(NotFound, Unavailable):
-            if spec.host_ports and self._planner.leads_in(spec):
-                await self._helper.run(sandboxes.try_ports, spec.id, *self._planner.ports(spec))
+            if spec.host_ports and self._planner.can_publish_ports(spec):
+                await self._helper.run(
+                    sandboxes.check_ports_free, spec.id, *self._planner.host_ports(spec)
+                )
 
     async def close_sandbox(self, sandbox_id: str) -> None:
         """Remove a sandbox whose processes have ended. It is no error if it does not exist."""
-        await self._operations.run_in_turn(lambda: self._sandboxes.close_sandbox(sandbox_id))
-        self.attachments.sandboxes_changed()
+        await self._operations.run_serialized(lambda: self._sandboxes.close_sandbox(sandbox_id))
+        self.attachments.on_sandbox_change()
 
     def _records(self) -> dict[str, SandboxRecord]:
         """Return a copy, because the helper thread adds and removes records at any time."""
@@ -419,7 +436,9 @@ class NetworkController:
         """Return all sandboxes by container id."""
         return {name: record.sandbox for name, record in self._records().items()}
 
-    async def reconnect(self, sandbox_id: str, attachments: tuple[Attachment, ...]) -> Sandbox:
+    async def set_attachments(
+        self, sandbox_id: str, attachments: tuple[Attachment, ...]
+    ) -> Sandbox:
         """Replace the networks of a running sandbox by `attachments`.
 
         Existing interfaces on these networks are not changed. If new interfaces cannot be created,
@@ -430,48 +449,54 @@ class NetworkController:
         old = self._machine.records.get(sandbox_id)
         if old is None:
             raise NotFound(f"container {sandbox_id[:12]} has no network here")
-        async with self.attachments.held(replace(old.spec, attachments=attachments)) as ready:
-            return await self._operations.run_in_turn(
-                lambda: self._sandboxes.reconnect(sandbox_id, ready.attachments)
+        async with self.attachments.reserve_addresses(
+            replace(old.spec, attachments=attachments)
+        ) as ready:
+            return await self._operations.run_serialized(
+                lambda: self._sandboxes.set_attachments(sandbox_id, ready.attachments)
             )
 
-    async def rename(self, sandbox_id: str, name: str) -> None:
+    async def rename_sandbox(self, sandbox_id: str, name: str) -> None:
         """Change the name of a container in DNS. Nothing happens if the container does not run.
 
         Raises Unavailable if the disk refuses.
         """
-        await self._operations.run_in_turn(lambda: self._sandboxes.rename(sandbox_id, name))
-        self.attachments.sandboxes_changed()
+        await self._operations.run_serialized(
+            lambda: self._sandboxes.rename_sandbox(sandbox_id, name)
+        )
+        self.attachments.on_sandbox_change()
 
     async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
         """Call `write(old, new)` in a thread if a sandbox's resolv.conf should have another text.
 
         Raises Unavailable if the disk refuses, and the errors of `write`.
         """
-        await self._operations.run_in_turn(
+        await self._operations.run_serialized(
             lambda: self._sandboxes.renew_resolv_conf(sandbox_id, write)
         )
 
-    async def share(self, sandbox_id: str) -> None:
+    async def mark_sandbox_shared(self, sandbox_id: str) -> None:
         """Record that another container will use this sandbox.
 
         When the sandbox is closed, its network interfaces are then removed at once. Otherwise, the
         other container would keep them and their addresses. Raises Unavailable if the disk refuses.
         """
-        await self._operations.run_in_turn(lambda: self._sandboxes.share(sandbox_id))
+        await self._operations.run_serialized(
+            lambda: self._sandboxes.mark_sandbox_shared(sandbox_id)
+        )
 
     # Networks of this node, for the API
 
     def list(self) -> list[dict[str, Any]]:
         """Return the node's own networks in Docker's JSON."""
-        return [row | {"Containers": self.containers(row["Id"])} for row in self._own.rows()]
+        return [row | {"Containers": self.containers(row["Id"])} for row in self._own.list_json()]
 
     def inspect(self, ref: str) -> dict[str, Any]:
         """Return a network by name, id or beginning of an id, in Docker's JSON.
 
         Its field `Containers` is empty. Raises NotFound.
         """
-        return api_view.find(self._own.rows(), ref)
+        return api_json.find_network(self._own.list_json(), ref)
 
     def overlays(self) -> builtins.list[OverlayNetwork]:
         """Return the cluster's overlay networks that containers of this node use."""
@@ -479,7 +504,7 @@ class NetworkController:
 
     def containers(self, network_id: str) -> dict[str, Any]:
         """Return the field `Containers` of a network, with the containers of this node."""
-        return api_view.containers(network_id, self._records().values())
+        return api_json.containers_json(network_id, self._records().values())
 
     @property
     def in_cluster(self) -> bool:
@@ -500,7 +525,7 @@ class NetworkController:
         or configuration network, or Unavailable if the kernel or the disk refuses. After an error,
         the network does not exist.
         """
-        await self._operations.run_in_turn(lambda: self._own.create(spec, network_id))
+        await self._operations.run_serialized(lambda: self._own.create(spec, network_id))
 
     async def remove(self, ref: str) -> None:
         """Remove a network of this node.
@@ -508,4 +533,4 @@ class NetworkController:
         Raises NotFound, Forbidden if the network is predefined or in use, or Unavailable if the
         kernel or the disk refuses.
         """
-        await self._operations.run_in_turn(lambda: self._own.remove(ref))
+        await self._operations.run_serialized(lambda: self._own.remove(ref))

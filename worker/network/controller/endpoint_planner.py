@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from worker.network.dns import resolv_conf
-from worker.network.endpoint_table import Table
-from worker.network.ipam import Address, Ipam, derived_mac
-from worker.network.local import api_view
-from worker.network.local.networks import LocalNetworks
+from worker.network.endpoint_table import EndpointTable
+from worker.network.ipam import Address, Ipam, mac_from_ip
+from worker.network.local import api_json
+from worker.network.local.network_store import LocalNetworkStore
 from worker.network.local.spec import BRIDGE, HOST_ADDRESS, IPVLAN
 from worker.network.model import (
     Attachment,
@@ -35,14 +35,14 @@ _ID = re.compile(r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,127}\Z")
 _MODES = ("private", "none", "host")
 
 
-class Settings(NamedTuple):
+class HostDnsFiles(NamedTuple):
     """DNS settings and the hosts file of this machine."""
 
     resolv_conf: str
     hosts: str
 
 
-def check(spec: SandboxSpec) -> None:
+def check_sandbox_spec(spec: SandboxSpec) -> None:
     """Check a request for a sandbox. Raises Invalid."""
     if not _ID.match(spec.id):
         raise Invalid(f"{spec.id!r} cannot name a sandbox: use letters, digits and _.-")
@@ -56,10 +56,10 @@ def check(spec: SandboxSpec) -> None:
         raise Invalid(
             "network mode host allows no net.* sysctls, because they would change the machine"
         )
-    check_dns(spec.dns_servers, (*spec.dns_search, *spec.dns_options, spec.whole_name))
+    check_dns_settings(spec.dns_servers, (*spec.dns_search, *spec.dns_options, spec.fqdn))
 
 
-def check_dns(servers: tuple[str, ...], words: tuple[str, ...]) -> None:
+def check_dns_settings(servers: tuple[str, ...], words: tuple[str, ...]) -> None:
     """Check DNS servers, and names and options for resolv.conf and hosts. Raises Invalid."""
     for server in servers:
         try:
@@ -71,7 +71,7 @@ def check_dns(servers: tuple[str, ...], words: tuple[str, ...]) -> None:
             raise Invalid(f"{word!r} is not valid as a host name or DNS option: use no spaces")
 
 
-class Planner:
+class EndpointPlanner:
     """Plans endpoints, and reserves their addresses.
 
     `near_name` returns a new name for the outer end of a veth pair at each call.
@@ -80,20 +80,20 @@ class Planner:
     def __init__(
         self,
         *,
-        table: Table,
-        here: LocalNetworks,
+        table: EndpointTable,
+        here: LocalNetworkStore,
         owner: str,
         node: Ipam,
         near_name: Callable[[], str],
     ) -> None:
         self._table = table
         self._here = here
-        self._bridge_id = api_view.network_id(owner, api_view.BRIDGE)
+        self._bridge_id = api_json.predefined_network_id(owner, api_json.BRIDGE)
         self._near_name = near_name
         self.node = node  # free and used addresses of the node's bridge
 
-    def open(
-        self, spec: SandboxSpec, ports: tuple[HostPort, ...], machine: Settings
+    def plan_sandbox(
+        self, spec: SandboxSpec, ports: tuple[HostPort, ...], machine: HostDnsFiles
     ) -> SandboxRecord:
         """Return the record of a new sandbox, with all its endpoints.
 
@@ -101,25 +101,25 @@ class Planner:
         """
         text = self.resolv_conf(spec, machine.resolv_conf)
         if spec.mode != "private":
-            hosts = machine.hosts if spec.mode == "host" else sandbox.hosts(spec.whole_name, ())
+            hosts = machine.hosts if spec.mode == "host" else sandbox.render_hosts(spec.fqdn, ())
             gateway = "" if spec.mode == "host" else str(self.node.gateway)
             made = Sandbox(
                 id=spec.id, netns="", resolv_conf=text, hosts=hosts, node_gateway=gateway
             )
             return SandboxRecord(spec=spec, sandbox=made)
         empty = Sandbox(id=spec.id, netns="", host_ports=ports, resolv_conf=text)
-        return self.connected(SandboxRecord(spec=spec, sandbox=empty), spec)
+        return self.plan_attachments(SandboxRecord(spec=spec, sandbox=empty), spec)
 
     def resolv_conf(self, spec: SandboxSpec, machine: str) -> str:
         """Return a sandbox's resolv.conf. `machine`: the text of the machine's file."""
-        has_names = any(item.links or not self.is_bridge(item) for item in spec.attachments)
-        return resolv_conf.for_sandbox(spec, machine, has_names=has_names)
+        has_names = any(item.links or not self.is_node_bridge(item) for item in spec.attachments)
+        return resolv_conf.render_for_sandbox(spec, machine, has_names=has_names)
 
-    def connected(self, record: SandboxRecord, spec: SandboxSpec) -> SandboxRecord:
+    def plan_attachments(self, record: SandboxRecord, spec: SandboxSpec) -> SandboxRecord:
         """Return `record` with the networks of `spec`.
 
         Existing endpoints on these networks stay. The caller must release the addresses of all
-        other endpoints in `record`. Raises the errors of `open`.
+        other endpoints in `record`. Raises the errors of `plan_sandbox`.
         """
         wanted = self._networks(spec)
         kept = {
@@ -139,21 +139,21 @@ class Planner:
             ordered = [endpoints[network_id] for network_id in wanted]
             return self._record(record, spec, self._with_way_out(spec, ordered))
         except ShoalError:
-            self.give_back(made)
+            self.release_addresses(made)
             raise
 
-    def give_back(self, endpoints: Sequence[Endpoint]) -> None:
+    def release_addresses(self, endpoints: Sequence[Endpoint]) -> None:
         """Release the addresses of endpoints on this node's own networks."""
         for endpoint in endpoints:
             if not endpoint.network_id:
-                self.node.give_back(IPv4Address(endpoint.address.split("/")[0]))
-        self._here.give_back(endpoints)
+                self.node.release(IPv4Address(endpoint.address.split("/")[0]))
+        self._here.release_addresses(endpoints)
 
-    def leads_in(self, spec: SandboxSpec) -> bool:
+    def can_publish_ports(self, spec: SandboxSpec) -> bool:
         """Whether the sandbox can publish ports. It cannot if all its networks are internal."""
         return any(self._gateway(id) or self._gateway6(id) for id in self._networks(spec))
 
-    def ports(self, spec: SandboxSpec) -> tuple[tuple[HostPort, ...], bool]:
+    def host_ports(self, spec: SandboxSpec) -> tuple[tuple[HostPort, ...], bool]:
         """Return the host ports of `spec`, and whether "" as host address includes IPv6 addresses.
 
         Ports without a host address get the default one, which can be "" for all addresses. If the
@@ -191,9 +191,11 @@ class Planner:
         networks.
         """
         items = spec.attachments
-        overlays = [item for item in items if not self.is_bridge(item) and not self._is_local(item)]
+        overlays = [
+            item for item in items if not self.is_node_bridge(item) and not self._is_local(item)
+        ]
         locals_ = [item for item in items if self._is_local(item)]
-        bridged = next((item for item in items if self.is_bridge(item)), None)
+        bridged = next((item for item in items if self.is_node_bridge(item)), None)
         wanted: dict[str, Attachment | None] = {
             item.network_id: item for item in (*overlays, *locals_)
         }
@@ -203,14 +205,14 @@ class Planner:
             wanted[""] = bridged
         return wanted
 
-    def is_bridge(self, item: Attachment) -> bool:
+    def is_node_bridge(self, item: Attachment) -> bool:
         """Whether `item` is the node's own bridge."""
-        return item.network_id in (api_view.BRIDGE, self._bridge_id) or (
-            item.network_name == api_view.BRIDGE
+        return item.network_id in (api_json.BRIDGE, self._bridge_id) or (
+            item.network_name == api_json.BRIDGE
         )
 
     def _is_local(self, item: Attachment) -> bool:
-        return not self.is_bridge(item) and item.network_id in self._here
+        return not self.is_node_bridge(item) and item.network_id in self._here
 
     def _isolated(self, spec: SandboxSpec, overlays: Sequence[Attachment]) -> bool:
         """Whether the sandbox needs no connection to the outside.
@@ -227,7 +229,7 @@ class Planner:
             if network is None or not network.internal:
                 return False
             address, _, _ = _given(item)
-            for found in self._table.at(item.network_id, address.split("/")[0]):
+            for found in self._table.find_by_address(item.network_id, address.split("/")[0]):
                 service = self._table.service(getattr(found, "service_id", ""))
                 if service is not None and service.ports:
                     return False
@@ -264,7 +266,7 @@ class Planner:
         if last := self._table.backend_address(task_id):
             with suppress(Invalid, Forbidden):
                 return self.node.claim(IPv4Address(last))
-        return self.node.take()
+        return self.node.allocate()
 
     def _new_endpoint(
         self, spec: SandboxSpec, name: str, network_id: str, item: Attachment | None
@@ -275,7 +277,7 @@ class Planner:
             return Endpoint(
                 name=name,
                 near=self._near_name(),
-                mac=mac or derived_mac(str(address)),
+                mac=mac or mac_from_ip(str(address)),
                 address=f"{address}/{self.node.subnet.prefixlen}",
                 sysctls=_sysctls(name, item),
                 away=True,
@@ -283,8 +285,8 @@ class Planner:
         assert item is not None
         if network_id in self._here:
             network, mac = self._here.get(network_id), _wanted_mac(item)
-            cidr, cidr6 = self._here.take(network_id, item.address, item.address6)
-            mac = mac or derived_mac((cidr or cidr6).partition("/")[0])
+            cidr, cidr6 = self._here.allocate_addresses(network_id, item.address, item.address6)
+            mac = mac or mac_from_ip((cidr or cidr6).partition("/")[0])
             return Endpoint(
                 name=name,
                 near=self._near_name() if network.driver == BRIDGE else "",
@@ -299,7 +301,7 @@ class Planner:
 
     def _overlay_endpoint(self, name: str, item: Attachment) -> Endpoint:
         shown = item.network_name or item.network_id
-        if len(item.network_id) == api_view.ID_LENGTH:
+        if len(item.network_id) == api_json.ID_LENGTH:
             # The id belongs to a removed network of this node.
             raise NotFound(f"network {item.network_id} not found")
         network = self._table.network(item.network_id)
@@ -334,7 +336,7 @@ class Planner:
         unless the user asked for it.
         """
         items = {item.network_id: item for item in spec.attachments}
-        bridged = next((item for item in spec.attachments if self.is_bridge(item)), None)
+        bridged = next((item for item in spec.attachments if self.is_node_bridge(item)), None)
 
         def rank(endpoint: Endpoint) -> tuple[bool, int, str]:
             item = items.get(endpoint.network_id) if endpoint.network_id else bridged
@@ -370,7 +372,7 @@ class Planner:
             attachments=spec.attachments,
             node_address=node,
             node_gateway=str(self.node.gateway),
-            hosts=sandbox.hosts(spec.whole_name, addresses),
+            hosts=sandbox.render_hosts(spec.fqdn, addresses),
         )
         return replace(record, spec=spec, sandbox=made, legs=tuple(endpoints))
 
@@ -381,7 +383,7 @@ class Planner:
         """
         names: Mapping[str, str] = {item.network_id: item.network_name for item in spec.attachments}
         shown = [endpoint for endpoint in endpoints if endpoint.network_id]
-        bridged = any(self.is_bridge(item) for item in spec.attachments)
+        bridged = any(self.is_node_bridge(item) for item in spec.attachments)
         if bridged or not shown:
             shown = list(endpoints)
         return [
@@ -390,7 +392,7 @@ class Planner:
                 network_id=endpoint.network_id or self._bridge_id,
                 network_name=names.get(endpoint.network_id, "")
                 if endpoint.network_id
-                else api_view.BRIDGE,
+                else api_json.BRIDGE,
                 address=endpoint.address,
                 gateway=self._gateway_of(endpoint),
                 mac=endpoint.mac,
@@ -433,7 +435,7 @@ def _wanted_mac(item: Attachment | None) -> str:
     return item.mac
 
 
-def link_sysctls_on_loopback(spec: SandboxSpec) -> dict[str, str]:
+def dry_run_link_sysctls(spec: SandboxSpec) -> dict[str, str]:
     """Return the sysctls of a sandbox's links, to be tried in a namespace without these links."""
     return {k: v for item in spec.attachments for k, v in _sysctls("lo", item).items()}
 

@@ -1,8 +1,8 @@
 """Publishes the cluster's ports at the nodes' IPv6 addresses.
 
 This works as for IPv4 (see `ingress/nat_table.py`), and uses the same network interfaces. Each IPv4
-address in a node's own subnet has a corresponding IPv6 address (`inner`). So no other addresses
-have to be assigned or sent to other nodes.
+address in a node's own subnet has a corresponding IPv6 address (`to_internal_ipv6`). So no other
+addresses have to be assigned or sent to other nodes.
 
 A sandbox gets its IPv6 address when it becomes a backend of a published port, or when it publishes
 a port only on this node. IPv6 is switched on when a port is published, and a node has a global IPv6
@@ -18,17 +18,17 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, IPv6
 
 from common.errors import Unavailable
 from worker.network import ipv6_forwarding
-from worker.network.drift import Drift, KernelFact, compare
-from worker.network.endpoint_table import Table
-from worker.network.host_settings import HostSettings
-from worker.network.ingress.guards import Names
+from worker.network.drift import Drift, KernelFact, diff_state
+from worker.network.endpoint_table import EndpointTable
+from worker.network.host_sysctls import HostSysctls
+from worker.network.ingress.filter_rules import RulesetNames
 from worker.network.ingress.nat_table import NatTable
-from worker.network.ingress.port_publisher import Backends, PortPublisher, all_ports
+from worker.network.ingress.port_publisher import Backends, PortPublisher, published_port_backends
 from worker.network.ipam import gateway, node_subnet
 from worker.network.netlink import rtnl
-from worker.network.netlink.connection import GONE, PASSING, Channel
+from worker.network.netlink.connection import GONE, PASSING, NetlinkSocket
 from worker.network.overlay.node_routes import NodeRoute, NodeRoutes
-from worker.network.sandbox.sandboxes import SandboxManager
+from worker.network.sandbox.sandbox_manager import SandboxManager
 
 # private range; packets to other networks get the node's own address as source
 _INNER = IPv6Network("fd53:686f:616c::/96")
@@ -38,31 +38,31 @@ _GONE = GONE | {errno.EADDRNOTAVAIL}
 log = logging.getLogger(__name__)
 
 
-def inner(address: IPv4Address) -> IPv6Address:
+def to_internal_ipv6(address: IPv4Address) -> IPv6Address:
     """Return the IPv6 address that corresponds to an IPv4 address in a node's own subnet."""
     return _INNER.network_address + int(address)
 
 
-def inner_subnet(subnet: IPv4Network) -> IPv6Network:
-    return IPv6Network((inner(subnet.network_address), 96 + subnet.prefixlen))
+def to_internal_ipv6_subnet(subnet: IPv4Network) -> IPv6Network:
+    return IPv6Network((to_internal_ipv6(subnet.network_address), 96 + subnet.prefixlen))
 
 
 class IngressIPv6:
     """Switches published ports at IPv6 addresses on and off, and keeps them up to date.
 
     In this class, "IPv6 is off" means that no ports are published at IPv6 addresses. Use the class
-    only on the thread of `NamespaceHelper`, except `unanswered`.
+    only on the thread of `NetnsThread`, except `port_errors`.
     """
 
     def __init__(
         self,
         *,
-        home: Channel,
-        names: Names,
+        home: NetlinkSocket,
+        names: RulesetNames,
         table: NatTable,
         published: PortPublisher,
         sandboxes: SandboxManager,
-        settings: HostSettings,
+        settings: HostSysctls,
     ) -> None:
         self._home = home
         self._settings = settings
@@ -83,15 +83,15 @@ class IngressIPv6:
         self.warnings: tuple[str, ...] = ()
 
     @property
-    def links(self) -> set[str]:
+    def link_names(self) -> set[str]:
         """Return a set with the name of the node's interface to its sandboxes.
 
         The set is empty while IPv6 for published ports is off.
         """
         return {self._names.bridge} if self._subnet is not None else set()
 
-    def follow(
-        self, table: Table, others: Iterable[int], pool: str, index: int, writes_nodes: bool
+    def reconcile(
+        self, table: EndpointTable, others: Iterable[int], pool: str, index: int, writes_nodes: bool
     ) -> bool:
         """Switch IPv6 for published ports on or off, as needed. Return whether that changed.
 
@@ -140,13 +140,13 @@ class IngressIPv6:
 
     def _start(self, peers: Mapping[int, tuple[str, ...]], pool: str, index: int) -> None:
         subnet = node_subnet(pool, index)
-        whole = inner_subnet(subnet)
+        whole = to_internal_ipv6_subnet(subnet)
         self._equip_links(subnet)
         self._clean(self._links[0], _addresses(subnet)[0])
         self._subnet, self._pool, self._peers = subnet, pool, dict(peers)
         self._sandboxes.subnet6 = whole
-        self._table.load([whole], self._sandboxes.host_targets(1), pool=_INNER)
-        self.refresh()
+        self._table.load_ruleset([whole], self._sandboxes.host_port_mappings(1), pool=_INNER)
+        self.sync_routes()
 
     def _equip_links(self, subnet: IPv4Network) -> None:
         """Set the IPv6 addresses of two interfaces, and switch IPv6 on for them.
@@ -155,18 +155,18 @@ class IngressIPv6:
         """
         names = (self._names.bridge, self._names.mesh)
         for name in names:
-            if ipv6_forwarding.enable6(name):
+            if ipv6_forwarding.enable_ipv6(name):
                 self._settings.began_forwarding.add(6)
-            self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "0")
-        self._settings.keep("net/ipv6/conf/all/forwarding", "1")
+            self._settings.enforce(f"net/ipv6/conf/{name}/disable_ipv6", "0")
+        self._settings.enforce("net/ipv6/conf/all/forwarding", "1")
         bridge, mesh = (
-            rtnl.parse_link(self._home.ask(rtnl.get_link(name))).index for name in names
+            rtnl.parse_link(self._home.query(rtnl.get_link(name))).index for name in names
         )
         self._links = bridge, mesh
         for link, address in zip(self._links, _addresses(subnet), strict=True):
-            self._home.send([rtnl.loopback6(link), rtnl.add_address(link, address)])
+            self._home.send([rtnl.ipv6_loopback_route(link), rtnl.add_address(link, address)])
 
-    def wanted(self) -> set[KernelFact]:
+    def desired_state(self) -> set[KernelFact]:
         """Return the IPv6 addresses that `_equip_links` sets.
 
         They are compared with the addresses in the kernel.
@@ -177,7 +177,7 @@ class IngressIPv6:
         pairs = zip(names, _addresses(self._subnet), strict=True)
         return {("address", name, str(address)) for name, address in pairs}
 
-    def restore(self) -> None:
+    def restore_addresses(self) -> None:
         """Set the IPv6 addresses of the node's interfaces again, unless IPv6 is off."""
         if self._subnet is not None:
             self._equip_links(self._subnet)
@@ -193,7 +193,7 @@ class IngressIPv6:
         self._stopping, self._sandboxes.subnet6 = True, None
         self._published.close()
         self._program({})
-        self._table.load([], self._sandboxes.host_targets(1))
+        self._table.load_ruleset([], self._sandboxes.host_port_mappings(1))
         self._ways.replace(set())
         self._clean(self._links[0])
         self._subnet, self._stopping = None, False
@@ -207,36 +207,36 @@ class IngressIPv6:
         self._home.send(stale, _GONE)
 
     def _program(self, peers: Mapping[int, tuple[str, ...]]) -> None:
-        self._ways.remove(self._ways.to(self._peers.keys() - peers.keys()))
-        self._ways.add(self._ways.to(peers.keys() - self._peers.keys()))
-        self._table.set_nodes(peers)
+        self._ways.remove(self._ways.entries_for_peers(self._peers.keys() - peers.keys()))
+        self._ways.add(self._ways.entries_for_peers(peers.keys() - self._peers.keys()))
+        self._table.set_peer_nodes(peers)
         self._peers = dict(peers)
 
-    def refresh(self) -> None:
+    def sync_routes(self) -> None:
         """Correct the IPv6 routes to other nodes. Those that are right stay in use."""
         if self._subnet is not None:
-            self._ways.replace(self._ways.all(self._peers))
-            self._table.set_nodes(self._peers)
+            self._ways.replace(self._ways.desired_state(self._peers))
+            self._table.set_peer_nodes(self._peers)
 
     def disable_if_unused(self) -> None:
         """Switch off IPv6 on the interfaces of an earlier daemon, unless published ports use it."""
         if self._subnet is None:
             for name in (self._names.bridge, self._names.mesh):
-                self._settings.keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
+                self._settings.enforce(f"net/ipv6/conf/{name}/disable_ipv6", "1")
 
     @property
     def _ways(self) -> NodeRoutes:
         assert self._subnet is not None
-        own, bridge = inner(gateway(self._subnet)), self._names.bridge
+        own, bridge = to_internal_ipv6(gateway(self._subnet)), self._names.bridge
         return NodeRoutes(self._home, bridge, self._links[1], own, self._way, self._writes_nodes)
 
     def _way(self, index: int) -> NodeRoute:
         subnet = node_subnet(self._pool, index)
-        return NodeRoute(index, inner_subnet(subnet), inner(gateway(subnet)))
+        return NodeRoute(index, to_internal_ipv6_subnet(subnet), to_internal_ipv6(gateway(subnet)))
 
-    def publish(
+    def publish_ports(
         self,
-        table: Table,
+        table: EndpointTable,
         gone: Iterable[tuple[str, int]] = (),
         services: Iterable[str] | None = None,
     ) -> None:
@@ -246,11 +246,11 @@ class IngressIPv6:
         """
         if self._subnet is None:
             return
-        ports = all_ports(table, services)
+        ports = published_port_backends(table, services)
         backends = (address for backends in ports.values() for address, _ in backends)
         self._equip([*backends, *self._hosts()])
         if services is None:
-            self._published.renew(_translated(ports))
+            self._published.sync(_translated(ports))
         else:
             self._published.publish(gone, _translated(ports))
 
@@ -273,38 +273,52 @@ class IngressIPv6:
     def _equip(self, backends: Iterable[str]) -> None:
         """Give an IPv6 address to the sandboxes on this node that have these IPv4 addresses."""
         assert self._subnet is not None
-        way, prefix = str(inner(gateway(self._subnet))), inner_subnet(self._subnet).prefixlen
+        way, prefix = (
+            str(to_internal_ipv6(gateway(self._subnet))),
+            to_internal_ipv6_subnet(self._subnet).prefixlen,
+        )
         here = {record.sandbox.node_address for record in self._sandboxes.records.values()}
         own = {text: IPv4Address(text) for text in here.intersection(backends)}
-        wanted = {text: f"{inner(at)}/{prefix}" for text, at in own.items() if at in self._subnet}
+        wanted = {
+            text: f"{to_internal_ipv6(at)}/{prefix}"
+            for text, at in own.items()
+            if at in self._subnet
+        }
         if wanted:
-            self._sandboxes.give_ipv6(wanted, way)
+            self._sandboxes.assign_ipv6(wanted, way)
 
-    def retry(self, table: Table) -> None:
+    def retry_busy_ports(self, table: EndpointTable) -> None:
         """Publish ports that are free now, and give new sandboxes IPv6 addresses."""
         if self._subnet is not None:
-            self.publish(table, services=None if self._published.reserve_freed() else ())
+            self.publish_ports(
+                table, services=None if self._published.reserve_freed_ports() else ()
+            )
 
-    def addresses_of(self, backends: Iterable[str]) -> set[str]:
+    def backend_addresses(self, backends: Iterable[str]) -> set[str]:
         """Return the IPv6 addresses of the tasks with these IPv4 addresses; none if IPv6 is off."""
         if self._subnet is None:
             return set()
         return {_inner_text(address) for address in backends if address}
 
-    def unanswered(self) -> list[str]:
-        return self._published.unanswered()
+    def port_errors(self) -> list[str]:
+        return self._published.port_errors()
 
-    def differences(self, table: Table) -> list[Drift]:
-        hosts = self._sandboxes.host_targets(1)
+    def find_drift(self, table: EndpointTable) -> list[Drift]:
+        hosts = self._sandboxes.host_port_mappings(1)
         if self._subnet is None:
-            wanted = self._table.wanted({}, {}, hosts)
-            return compare("ports", "ipv6", wanted, self._table.facts()) if hosts else []
-        answered = self._published.answered(_translated(all_ports(table)))
-        found = compare(
-            "ports", "ipv6", self._table.wanted(answered, self._peers, hosts), self._table.facts()
+            wanted = self._table.desired_state({}, {}, hosts)
+            return diff_state("ports", "ipv6", wanted, self._table.actual_state()) if hosts else []
+        answered = self._published.filter_published(_translated(published_port_backends(table)))
+        found = diff_state(
+            "ports",
+            "ipv6",
+            self._table.desired_state(answered, self._peers, hosts),
+            self._table.actual_state(),
         )
         ways = self._ways
-        return found + compare("mesh", "ipv6", ways.all(self._peers), ways.found())
+        return found + diff_state(
+            "mesh", "ipv6", ways.desired_state(self._peers), ways.actual_state()
+        )
 
 
 def _addresses(subnet: IPv4Network) -> tuple[IPv6Interface, IPv6Interface]:
@@ -312,8 +326,10 @@ def _addresses(subnet: IPv4Network) -> tuple[IPv6Interface, IPv6Interface]:
 
     The first is for its interface to its sandboxes, the second for the VXLAN for published ports.
     """
-    own = inner(gateway(subnet))
-    return IPv6Interface((own, inner_subnet(subnet).prefixlen)), IPv6Interface((own, 128))
+    own = to_internal_ipv6(gateway(subnet))
+    return IPv6Interface((own, to_internal_ipv6_subnet(subnet).prefixlen)), IPv6Interface(
+        (own, 128)
+    )
 
 
 def _translated(ports: Backends) -> Backends:
@@ -325,5 +341,5 @@ def _translated(ports: Backends) -> Backends:
 
 
 def _inner_text(address: str) -> str:
-    """Like `inner`, without address objects: each change of a service translates all its tasks."""
+    """Like `to_internal_ipv6`, but faster: each change of a service translates all its tasks."""
     return socket.inet_ntop(socket.AF_INET6, _INNER_PREFIX + socket.inet_aton(address))

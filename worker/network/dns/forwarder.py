@@ -16,11 +16,11 @@ from pathlib import Path
 from common.asyncio_tasks import run_in_thread_shielded
 from worker.network import netns
 from worker.network.dns.upstream import OpenSocket, Upstream
-from worker.network.netns import NamespaceHelper
-from worker.network.sandbox.rules import RESOLVER
+from worker.network.netns import NetnsThread
+from worker.network.sandbox.nft_rules import RESOLVER
 
 
-class Forwarder:
+class DnsForwarder:
     """Forwards the queries of one sandbox.
 
     `gateway`: of its default route for IPv4, or "". `routed6`: whether it has one for IPv6.
@@ -28,19 +28,19 @@ class Forwarder:
 
     def __init__(self, node: Upstream, opener: OpenSocket, *, gateway: str, routed6: bool) -> None:
         self._node = node if gateway or routed6 else None
-        self._inside = node.through(opener, gateway)
+        self._inside = node.in_namespace(opener, gateway)
         self._routed6 = routed6
 
-    async def ask(
+    async def query(
         self, question: bytes, servers: Sequence[str] = (), *, stream: bool = False
     ) -> bytes | None:
         """Return the answer of one of `servers`, or of the node's servers if none is named."""
         named = [server for server in servers if server != RESOLVER]  # that would be a loop
         if not named:
-            return await self._node.ask(question, stream=stream) if self._node else None
-        answer = await self._inside.ask(question, named, stream=stream)
+            return await self._node.query(question, stream=stream) if self._node else None
+        answer = await self._inside.query(question, named, stream=stream)
         if answer is None and self._node and (own := [*filter(self._may_be_nodes, named)]):
-            return await self._node.ask(question, own, stream=stream)
+            return await self._node.query(question, own, stream=stream)
         return answer
 
     def _may_be_nodes(self, server: str) -> bool:
@@ -58,11 +58,11 @@ class SandboxSockets:
     """
 
     def __init__(self) -> None:
-        self._helper: NamespaceHelper | None = None
+        self._helper: NetnsThread | None = None
 
     async def open(self, namespace: Path, family: int, kind: int) -> socket.socket:
         """Return a non-blocking socket in the namespace at this path. Raises OSError."""
-        self._helper = self._helper or NamespaceHelper()
+        self._helper = self._helper or NetnsThread()
         work = self._helper.run(_open, self._helper, namespace, family, kind)
         opening = asyncio.get_running_loop().create_task(work)
         try:
@@ -77,12 +77,12 @@ class SandboxSockets:
             await run_in_thread_shielded(helper.close)
 
 
-def _open(helper: NamespaceHelper, namespace: Path, family: int, kind: int) -> socket.socket:
-    descriptor = netns.reopen(namespace)
+def _open(helper: NetnsThread, namespace: Path, family: int, kind: int) -> socket.socket:
+    descriptor = netns.open_persisted(namespace)
     if descriptor is None:
         raise OSError(errno.ENETDOWN, "the sandbox is gone")
     try:
-        with helper.inside(descriptor):
+        with helper.enter(descriptor):
             return socket.socket(family, kind | socket.SOCK_NONBLOCK)
     finally:
         os.close(descriptor)

@@ -25,7 +25,7 @@ _MAX_NAME = 255
 _SELF = b"\xc0\x0c"  # compressed form of the question's name: a pointer to it
 
 
-class Malformed(ValueError):
+class MalformedMessage(ValueError):
     """A DNS message or name is not valid.
 
     `identity`: the id for the answer; None if the message gets no answer. `code`: the error code.
@@ -49,23 +49,23 @@ class Query(NamedTuple):
     edns: int = 0  # version of EDNS
 
 
-def parse(data: bytes) -> Query:
-    """Return the query in a DNS message. Raises Malformed."""
+def parse_query(data: bytes) -> Query:
+    """Return the query in a DNS message. Raises MalformedMessage."""
     if len(data) < 12:
-        raise Malformed("shorter than a header")
+        raise MalformedMessage("shorter than a header")
     identity, flags, questions, _, _, additional = _HEADER.unpack_from(data)
     if flags & _RESPONSE:
-        raise Malformed("an answer, not a question")
+        raise MalformedMessage("an answer, not a question")
     if flags & _OPCODE:
-        raise Malformed("not a standard query", identity, NOTIMP)
+        raise MalformedMessage("not a standard query", identity, NOTIMP)
     if questions != 1:
-        raise Malformed(f"{questions} questions", identity)
+        raise MalformedMessage(f"{questions} questions", identity)
     labels, end = _labels(data, 12, identity)
     if end + 4 > len(data):
-        raise Malformed("cut off in the question", identity)
+        raise MalformedMessage("cut off in the question", identity)
     kind, klass = struct.unpack_from("!HH", data, end)
     if klass != INTERNET:
-        raise Malformed(f"class {klass}", identity, NOTIMP)
+        raise MalformedMessage(f"class {klass}", identity, NOTIMP)
     name = ".".join(labels).lower()
     size, version = _edns(data, end + 4) if additional else (0, 0)
     return Query(
@@ -84,12 +84,12 @@ def _labels(data: bytes, offset: int, identity: int) -> tuple[list[str], int]:
     start = offset
     while True:
         if offset >= len(data):
-            raise Malformed("cut off in a name", identity)
+            raise MalformedMessage("cut off in a name", identity)
         length = data[offset]
         if length == 0:
             return labels, offset + 1
         if length > 63 or offset + 1 + length - start > _MAX_NAME:
-            raise Malformed("a name too long, or compressed", identity)
+            raise MalformedMessage("a name too long, or compressed", identity)
         labels.append(data[offset + 1 : offset + 1 + length].decode("latin-1"))
         offset += 1 + length
 
@@ -115,7 +115,7 @@ def _respond(query: Query, code: int, answers: Sequence[bytes], more: int = 0) -
     return head + query.question + b"".join(answers) + edns
 
 
-def answer(query: Query, records: Sequence[bytes], ttl: int, stream: bool = False) -> bytes:
+def build_response(query: Query, records: Sequence[bytes], ttl: int, stream: bool = False) -> bytes:
     """Return a DNS answer with these records. An answer that is too large is truncated.
 
     `stream`: whether the answer is sent by TCP, which allows 64 KiB.
@@ -133,19 +133,19 @@ def answer(query: Query, records: Sequence[bytes], ttl: int, stream: bool = Fals
     return _respond(query, NOERROR, packed[:count], _TRUNCATED)
 
 
-def refuse(query: Query, code: int) -> bytes:
+def build_error_response(query: Query, code: int) -> bytes:
     """Return a DNS answer with the error `code`, without records."""
     return _respond(query, code, [])
 
 
-def refuse_malformed(error: Malformed) -> bytes | None:
+def malformed_query_response(error: MalformedMessage) -> bytes | None:
     """Return the answer to a query that could not be read; None if there should be no answer."""
     if error.identity is None:
         return None
     return _HEADER.pack(error.identity, _RESPONSE | _AVAILABLE | error.code, 0, 0, 0, 0)
 
 
-def is_answer(data: bytes, question: bytes) -> bool:
+def is_response_to(data: bytes, question: bytes) -> bool:
     """Whether `data` answers the message `question`.
 
     It must have the same id and the same question. Only an error can lack the question.
@@ -164,21 +164,21 @@ def is_answer(data: bytes, question: bytes) -> bool:
 def encode_name(name: str) -> bytes:
     """Return `name` in the format of DNS messages.
 
-    Raises Malformed if a part is empty or too long, or if the whole name is too long.
+    Raises MalformedMessage if a part is empty or too long, or if the whole name is too long.
     """
     parts = []
     for label in name.split("."):
         octets = label.encode("utf-8")
         if not 1 <= len(octets) <= 63:
-            raise Malformed(f"{name!r} is not a DNS name")
+            raise MalformedMessage(f"{name!r} is not a DNS name")
         parts.append(bytes([len(octets)]) + octets)
     whole = b"".join(parts) + b"\0"
     if len(whole) > _MAX_NAME:
-        raise Malformed(f"{name!r} is too long for DNS")
+        raise MalformedMessage(f"{name!r} is too long for DNS")
     return whole
 
 
-def reverse_address(name: str) -> str:
+def parse_reverse_name(name: str) -> str:
     """Return the IP address in a name for reverse look-ups; "" if there is none.
 
     Such names are `d.c.b.a.in-addr.arpa`, or 32 digits and `ip6.arpa` (RFC 3596).

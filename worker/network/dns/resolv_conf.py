@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from worker.network.model import SandboxSpec
-from worker.network.sandbox.rules import RESOLVER
+from worker.network.sandbox.nft_rules import RESOLVER
 
 _NDOTS = re.compile(r"ndots:[0-9]+")
 
@@ -42,7 +42,7 @@ def parse_resolv_conf(text: str) -> ResolvConf:
     return ResolvConf(tuple(servers), tuple(search), tuple(options), tuple(others))
 
 
-def for_sandbox(spec: SandboxSpec, machine: str, *, has_names: bool) -> str:
+def render_for_sandbox(spec: SandboxSpec, machine: str, *, has_names: bool) -> str:
     """Return /etc/resolv.conf for a sandbox. `machine`: the text of the machine's file.
 
     `has_names`: whether the sandbox can resolve names of services or containers.
@@ -73,7 +73,7 @@ def _with_ndots(options: Sequence[str]) -> tuple[str, ...]:
     return tuple(kept) if any(map(_NDOTS.fullmatch, kept)) else (*kept, "ndots:0")
 
 
-class MachineSettings:
+class HostResolvConf:
     """The DNS settings of this machine, from its resolv.conf.
 
     The file is read again when it changes. `override`: servers to use instead of those in the file.

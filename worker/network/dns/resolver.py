@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from worker.background_tasks import BackgroundTasks
-from worker.network.dns import budget, message, names, tcp
-from worker.network.dns.forwarder import Forwarder
-from worker.network.dns.message import Malformed, Query
-from worker.network.dns.names import Directory, Scope
+from worker.network.dns import message, name_resolution, rate_limit, tcp
+from worker.network.dns.forwarder import DnsForwarder
+from worker.network.dns.message import MalformedMessage, Query
+from worker.network.dns.name_resolution import NameTable, NetworkScope
 
 # Seconds for which clients may cache an answer.
 _TTL_S = 2
@@ -37,9 +37,9 @@ class Resolver:
     def __init__(
         self,
         *,
-        table: Directory,
-        scopes: Sequence[Scope],
-        upstream: Forwarder,
+        table: NameTable,
+        scopes: Sequence[NetworkScope],
+        upstream: DnsForwarder,
         servers: Sequence[str],
         rng: random.Random,
     ) -> None:
@@ -50,7 +50,7 @@ class Resolver:
         self._rng = rng
         self._pending = BackgroundTasks()
         self._forwarding = asyncio.Semaphore(_MOST_PENDING)
-        self._budget = budget.Budget()
+        self._budget = rate_limit.QueryRateLimiter()
         self._turn = asyncio.Lock()  # of the TCP connections
         self._readers: dict[socket.socket, Callable[[socket.socket], None]] = {}
         self._paused: dict[socket.socket, asyncio.TimerHandle] = {}
@@ -92,11 +92,11 @@ class Resolver:
             self._serve_datagram(sock, data, asker)
 
     def _serve_datagram(self, sock: socket.socket, data: bytes, asker: tuple[str, int]) -> None:
-        self._budget.spend(1)
+        self._budget.consume_tokens(1)
         try:
-            query = message.parse(data)
-        except Malformed as error:
-            reply = message.refuse_malformed(error)
+            query = message.parse_query(data)
+        except MalformedMessage as error:
+            reply = message.malformed_query_response(error)
         else:
             reply = self._own(query, stream=False)
             if reply is None:
@@ -105,7 +105,7 @@ class Resolver:
                         self._forward_datagram(sock, query, data, asker), "DNS query"
                     )
                     return
-                reply = message.refuse(query, message.SERVFAIL)
+                reply = message.build_error_response(query, message.SERVFAIL)
         if reply is not None:
             _send(sock, reply, asker)
 
@@ -116,28 +116,32 @@ class Resolver:
 
     def _own(self, query: Query, stream: bool) -> bytes | None:
         if query.edns:
-            return message.refuse(query, message.BADVERS)
-        found = names.resolve(self._table, self._scopes, query.name, query.kind, self._rng)
+            return message.build_error_response(query, message.BADVERS)
+        found = name_resolution.resolve(
+            self._table, self._scopes, query.name, query.kind, self._rng
+        )
         if found is None:
             return None
-        self._budget.spend(len(found.records) // budget.RECORDS_PER_UNIT)
+        self._budget.consume_tokens(len(found.records) // rate_limit.RECORDS_PER_UNIT)
         if found.code != message.NOERROR:
-            return message.refuse(query, found.code)
+            return message.build_error_response(query, found.code)
         # A query of type ANY gets the IPv4 addresses.
         asked = query if query.kind != message.ANY else query._replace(kind=message.A)
-        return message.answer(asked, found.records, _TTL_S, stream)
+        return message.build_response(asked, found.records, _TTL_S, stream)
 
     async def _forward(self, query: Query, data: bytes, stream: bool) -> bytes:
-        self._budget.spend(budget.SOCKET)
+        self._budget.consume_tokens(rate_limit.SOCKET)
         answer = None
         with suppress(TimeoutError):
             async with asyncio.timeout(_QUEUED_S) as queued, self._forwarding:
                 queued.reschedule(None)
-                answer = await self._upstream.ask(data, self._servers, stream=stream)
-        return answer if answer is not None else message.refuse(query, message.SERVFAIL)
+                answer = await self._upstream.query(data, self._servers, stream=stream)
+        return (
+            answer if answer is not None else message.build_error_response(query, message.SERVFAIL)
+        )
 
     def _accept(self, listener: socket.socket) -> None:
-        self._budget.spend(budget.SOCKET)
+        self._budget.consume_tokens(rate_limit.SOCKET)
         try:
             connection, _ = listener.accept()
         except OSError:
@@ -159,13 +163,13 @@ class Resolver:
         async with asyncio.timeout(_TCP_IDLE_S):
             data = await tcp.receive(connection)
         async with self._turn:
-            self._budget.spend(1 + budget.STREAM + len(data) // _BYTES_PER_UNIT)
+            self._budget.consume_tokens(1 + rate_limit.STREAM + len(data) // _BYTES_PER_UNIT)
             # Also a sleep of 0 s gives way to the loop, which reading waiting data does not.
             await asyncio.sleep(self._budget.wait_s(asyncio.get_running_loop().time()))
         try:
-            query = message.parse(data)
-        except Malformed as error:
-            reply = message.refuse_malformed(error)
+            query = message.parse_query(data)
+        except MalformedMessage as error:
+            reply = message.malformed_query_response(error)
         else:
             reply = self._own(query, stream=True) or await self._forward(query, data, True)
         if reply is None:

@@ -52,7 +52,7 @@ class Upstream:
         self._gateway = ""
         self._node = self  # counts the unanswered queries of all namespaces
 
-    def through(self, opener: OpenSocket, gateway: str) -> "Upstream":
+    def in_namespace(self, opener: OpenSocket, gateway: str) -> "Upstream":
         """Return an Upstream for another namespace, in which `opener` opens sockets.
 
         Answers may also come from its IPv4 `gateway`: a simple server on the node that listens at
@@ -62,7 +62,7 @@ class Upstream:
         other._open, other._gateway, other._node = opener, gateway, self
         return other
 
-    async def ask(
+    async def query(
         self, question: bytes, servers: Sequence[str] = (), *, stream: bool = False
     ) -> bytes | None:
         """Return the answer of the first DNS server that has a good one, or else any answer.
@@ -78,7 +78,7 @@ class Upstream:
         finally:
             self._node._busy -= 1
 
-    def _patience_s(self, server: str) -> float | None:
+    def _server_timeout_s(self, server: str) -> float | None:
         """Return after how long the server after `server` is asked; None: when `server` fails."""
         if server not in self._silent:
             return None
@@ -94,7 +94,7 @@ class Upstream:
         try:
             for server in dict.fromkeys(servers):
                 asked.append(loop.create_task(self._ask_one(server, question, stream)))
-                async with at_most(self._patience_s(server)):
+                async with at_most(self._server_timeout_s(server)):
                     await _wait(asked, until=asked[-1:])
                 if good := _good(asked):
                     return good
@@ -134,7 +134,7 @@ class Upstream:
             for _ in range(_MOST_STRAYS):
                 answer, sender = await _receive(sock, lambda: sock.sendto(asked, address))
                 expected = family != socket.AF_INET or sender in senders
-                if expected and message.is_answer(answer, asked):
+                if expected and message.is_response_to(answer, asked):
                     return question[:2] + answer[2:]
         raise ConnectionError("not an answer to what was asked")
 
@@ -144,7 +144,7 @@ class Upstream:
             await asyncio.get_running_loop().sock_connect(sock, address)
             await tcp.send(sock, question)
             answer = await tcp.receive(sock)
-        if not message.is_answer(answer, question):
+        if not message.is_response_to(answer, question):
             raise ConnectionError("not an answer to what was asked")
         return answer
 

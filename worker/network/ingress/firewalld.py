@@ -2,8 +2,8 @@
 
 firewalld rejects forwarded packets of interfaces that it does not know. So Shoal asks firewalld by
 D-Bus to add Shoal's interfaces to the zone `trusted`, as other container engines do. When firewalld
-reloads or restarts, it forgets these interfaces. The next check by `controller/auditor.py` finds
-them in no zone, and Shoal asks again. Ports that are not published stay closed by Shoal's own
+reloads or restarts, it forgets these interfaces. The next check by `controller/drift_auditor.py`
+finds them in no zone, and Shoal asks again. Ports that are not published stay closed by Shoal's own
 chains.
 """
 
@@ -13,12 +13,12 @@ import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from time import monotonic
 
-from common import programs
+from common import subprocesses
 from common.errors import Unavailable
-from worker.lasting_failures import LastingFailures
+from worker.failure_warnings import PersistentFailures
 from worker.network.drift import KernelFact
 from worker.network.netlink import nft
-from worker.network.netlink.connection import Channel
+from worker.network.netlink.connection import NetlinkSocket
 
 TABLE = "firewalld"
 _ZONE = "trusted"
@@ -29,13 +29,13 @@ _DEADLINE_S = 10  # seconds to wait for an answer; firewalld gives none while it
 log = logging.getLogger(__name__)
 
 
-def zones_of(answer: str) -> dict[str, str]:
+def parse_active_zones(answer: str) -> dict[str, str]:
     """Return interface -> zone, from the answer of firewalld's `getActiveZones`."""
     (zones,) = json.loads(answer)["data"]
     return {link: name for name, zone in zones.items() for link in zone.get("interfaces", ())}
 
 
-def lets_in(answer: str) -> bool:
+def has_inbound_policy(answer: str) -> bool:
     """Whether firewalld has a policy for packets from anywhere to links in the trusted zone.
 
     `answer` is firewalld's answer to `getActivePolicies`.
@@ -47,7 +47,7 @@ def lets_in(answer: str) -> bool:
     )
 
 
-def without_zone(links: Iterable[str], zones: Iterable[str]) -> set[str]:
+def links_without_zone(links: Iterable[str], zones: Iterable[str]) -> set[str]:
     """Return the names in `links` that belong to no zone of firewalld.
 
     `zones` has the names of the links that belong to a zone. A name such as `shoal0+` matches all
@@ -61,11 +61,13 @@ class Firewalld:
     """Keeps Shoal's network interfaces (links) in firewalld's trusted zone.
 
     Links that an admin put into another zone stay there. Use it only on the thread of
-    `NamespaceHelper`.
+    `NetnsThread`.
     """
 
-    def __init__(self, channel: Channel, own: str, links: Callable[[], Mapping[str, bool]]) -> None:
-        """Create the object. firewalld is not asked before `admit`.
+    def __init__(
+        self, channel: NetlinkSocket, own: str, links: Callable[[], Mapping[str, bool]]
+    ) -> None:
+        """Create the object. firewalld is not asked before `sync_trusted_zone`.
 
         `own`: beginning of the names of this daemon's interfaces, such as shoal0. `links` returns
         the bridges of users, and whether each is open to other machines.
@@ -77,13 +79,13 @@ class Firewalld:
         self._refused: set[str] = set()  # links that firewalld did not accept
         self._error = ""  # error of the last request; the same error is not logged twice in a row
         self._blocked: tuple[str, ...] = ()  # warnings, according to firewalld's last answers
-        self._silence = LastingFailures(monotonic)
+        self._silence = PersistentFailures(monotonic)
 
     @property
     def warnings(self) -> tuple[str, ...]:
         return self._silence.warnings or self._blocked
 
-    def admit(self) -> None:
+    def sync_trusted_zone(self) -> None:
         """Add Shoal's links to firewalld's trusted zone, and remove those that are not needed.
 
         Set `warnings` if firewalld still blocks packets that it should accept. If firewalld does
@@ -99,7 +101,7 @@ class Firewalld:
             self._ask("zone", "removeInterface", "ss", _ZONE, link)
         self._trusted = {link for link in wanted if zones.get(link) == _ZONE}
         self._refused = set()
-        for link in sorted(without_zone(wanted, zones)):
+        for link in sorted(links_without_zone(wanted, zones)):
             if self._ask("zone", "addInterface", "ss", _ZONE, link) is None:
                 self._refused.add(link)
                 yield (
@@ -118,7 +120,9 @@ class Firewalld:
         Only a policy in firewalld's permanent configuration can open them.
         """
         is_open = [link for link, is_open in self._links().items() if is_open]
-        if is_open and not lets_in(self._ask("policy", "getActivePolicies") or '{"data": [{}]}'):
+        if is_open and not has_inbound_policy(
+            self._ask("policy", "getActivePolicies") or '{"data": [{}]}'
+        ):
             policy = "firewall-cmd --permanent --policy=containers"
             yield (
                 f"the firewall of this machine (firewalld) blocks access from outside to "
@@ -129,7 +133,7 @@ class Firewalld:
                 "firewall-cmd --reload"
             )
 
-    def missing(self) -> set[KernelFact]:
+    def missing_rules(self) -> set[KernelFact]:
         """Return Shoal's links that are in no zone of firewalld.
 
         firewalld rejects packets that are forwarded from or to such links. Links that firewalld
@@ -138,12 +142,12 @@ class Firewalld:
         was_silent = bool(self._silence.since)
         if (zones := self._zones()) is None:
             return set()
-        links = without_zone(self._wanted() - self._refused, zones)
+        links = links_without_zone(self._wanted() - self._refused, zones)
         if was_silent or self._blocked or self._refused:
             self._blocked = tuple(self._admit(zones))
         return {("zone", link) for link in links}
 
-    def withdraw(self) -> None:
+    def remove_rules(self) -> None:
         """Remove Shoal's links from firewalld's trusted zone."""
         if self._trusted and self._runs():
             for link in self._trusted:
@@ -168,19 +172,19 @@ class Firewalld:
             self._blocked = ()
             return None
         if (answer := self._ask("zone", "getActiveZones")) is None:
-            self._silence.failed(
+            self._silence.record_failure(
                 "the firewall of this machine (firewalld) may reject packets of containers",
                 Unavailable("it does not answer; run: systemctl restart firewalld"),
             )
             return None
         self._silence.clear()
-        return zones_of(answer)
+        return parse_active_zones(answer)
 
     def _ask(self, part: str, method: str, *arguments: str) -> str | None:
         """Call a method of firewalld, and return its answer in JSON; None after an error."""
         place = f"/{_NAME.replace('.', '/')}", f"{_NAME}.{part}"
         try:
-            done = programs.run_text((*_ASK, *place, method, *arguments), _DEADLINE_S)
+            done = subprocesses.run_text((*_ASK, *place, method, *arguments), _DEADLINE_S)
         except (OSError, subprocess.TimeoutExpired) as error:
             self._note(str(error))
             return None

@@ -24,14 +24,14 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from common import programs
+from common import subprocesses
 from common.host import forwarding_rules
 from worker.network import netns
 from worker.network.drift import KernelFact
-from worker.network.host_settings import FORWARDING
+from worker.network.host_sysctls import FORWARDING
 from worker.network.ingress import firewalld
 from worker.network.netlink import nft
-from worker.network.netlink.connection import PASSING, Channel
+from worker.network.netlink.connection import PASSING, NetlinkSocket
 
 _DEADLINE_S = 10
 _LOCKED = 4  # exit code of iptables if its lock stayed busy, but also if a kernel module is missing
@@ -65,7 +65,7 @@ class BlockingChain(NamedTuple):
         machines.
         """
         place = " ".join(self)
-        return _warning(place, forwarding_rules.commands(place, rules, bridges))
+        return _warning(place, forwarding_rules.nft_commands(place, rules, bridges))
 
 
 def _warning(place: str, commands: Sequence[str]) -> str:
@@ -101,7 +101,7 @@ def blocking_chains(
     ]
 
 
-class Pass(NamedTuple):
+class AcceptRule(NamedTuple):
     """An iptables rule of Shoal that accepts packets from a network interface, or to it."""
 
     direction: str  # -i (packets from the interface) or -o (packets to it)
@@ -109,7 +109,7 @@ class Pass(NamedTuple):
     # whether other machines can reach all ports of the containers behind the interface
     is_open: bool = False
 
-    def words(self, comment: str) -> list[str]:
+    def iptables_args(self, comment: str) -> list[str]:
         """Return the rule as arguments for iptables.
 
         If the interface is not open, the rule for packets to it accepts only replies, and packets
@@ -121,17 +121,19 @@ class Pass(NamedTuple):
         return [self.direction, self.link, *match, *said, "-j", "ACCEPT"]
 
 
-def passes(own: str, links: Mapping[str, bool]) -> set[Pass]:
+def needed_accept_rules(own: str, links: Mapping[str, bool]) -> set[AcceptRule]:
     """Return the firewall rules for this daemon's interfaces and for the bridges of users.
 
     `own`: beginning of the names of this daemon's interfaces, such as shoal0. `links`: the bridges
     of users, and whether each is open to other machines.
     """
     both = {f"{own}+": False, **links}
-    return {Pass("-i", link) for link in both} | {Pass("-o", *item) for item in both.items()}
+    return {AcceptRule("-i", link) for link in both} | {
+        AcceptRule("-o", *item) for item in both.items()
+    }
 
 
-def listed(text: str, comment: str) -> list[tuple[Pass, list[str]]]:
+def parse_own_rules(text: str, comment: str) -> list[tuple[AcceptRule, list[str]]]:
     """Return Shoal's rules in the output of iptables, with their arguments.
 
     They are recognized by their `comment`. A rule that was added twice occurs twice.
@@ -143,32 +145,32 @@ def listed(text: str, comment: str) -> list[tuple[Pass, list[str]]]:
         is_own = words[-4:] == ["--comment", comment, "-j", "ACCEPT"]
         if is_own and words[:2] == ["-A", "FORWARD"] and words[2] in ("-i", "-o"):
             is_open = words[2] == "-o" and "--ctstate" not in words
-            found.append((Pass(words[2], words[3], is_open), words[2:]))
+            found.append((AcceptRule(words[2], words[3], is_open), words[2:]))
     return found
 
 
-def refuses(text: str) -> bool:
+def has_drop_policy(text: str) -> bool:
     """Whether the chain in the output of iptables drops packets that no rule accepts."""
     lines = text.splitlines()
     return "-P FORWARD DROP" in lines or any(map(_REFUSAL.match, lines))
 
 
-class Firewall:
+class HostFirewall:
     """Adds, checks and removes Shoal's rules in the machine's iptables chains.
 
-    Use it only on the thread of `NamespaceHelper`. That thread is in the machine's network
+    Use it only on the thread of `NetnsThread`. That thread is in the machine's network
     namespace, and so are the programs that it starts.
     """
 
     def __init__(
         self,
-        channel: Channel,
+        channel: NetlinkSocket,
         own: str,
         links: Callable[[], Mapping[str, bool]],
         *,
         ipv6: bool = False,
     ) -> None:
-        """Create the object for IPv4 or, with `ipv6`, for IPv6. `admit` adds the rules.
+        """Create the object for IPv4 or, with `ipv6`, for IPv6. `sync_rules` adds the rules.
 
         `own`: beginning of the names of this daemon's interfaces, such as shoal0, and also the
         comment of Shoal's rules. `links` returns further interfaces that need rules, and whether
@@ -185,8 +187,10 @@ class Firewall:
         self._refusing: set[str] = set()  # those of them that are not tried again
         self.warnings: tuple[str, ...] = ()
 
-    def drop_by_default(self) -> None:
-        """Make the machine drop forwarded packets that no rule accepts. Call `admit` afterwards.
+    def set_drop_policy(self) -> None:
+        """Make the machine drop forwarded packets that no rule accepts.
+
+        Call `sync_rules` afterwards.
 
         If iptables refuses, or if its rules would also apply to packets on bridges, only log a
         warning.
@@ -206,21 +210,23 @@ class Firewall:
                 kind,
             )
 
-    def end_forwarding(self) -> None:
-        """Undo `drop_by_default`, and switch off forwarding, if nothing on this machine needs it.
+    def disable_forwarding(self) -> None:
+        """Undo `set_drop_policy`, and switch off forwarding, if nothing on this machine needs it.
 
-        This is so if the firewall drops all forwarded packets without exception. Call `withdraw`
-        first.
+        This is so if the firewall drops all forwarded packets without exception. Call
+        `remove_rules` first.
         """
         for tool in self._with_table():
             if _policies(tool) != {"INPUT": "ACCEPT", "FORWARD": "DROP", "OUTPUT": "ACCEPT"}:
                 continue
-            netns.try_sysctl(FORWARDING[6 if self._ipv6 else 4], "0")
+            netns.try_write_sysctl(FORWARDING[6 if self._ipv6 else 4], "0")
             _run(tool, "--policy", "FORWARD", "ACCEPT")
             if tool == self._nft:
-                nft.remove_table(self._channel, nft.Ip6("filter") if self._ipv6 else "filter")
+                nft.delete_table_if_exists(
+                    self._channel, nft.Ip6TableName("filter") if self._ipv6 else "filter"
+                )
 
-    def admit(self) -> None:
+    def sync_rules(self) -> None:
         """Add Shoal's missing firewall rules, and remove those that are not needed.
 
         Set `warnings` for chains that Shoal cannot change.
@@ -229,7 +235,7 @@ class Firewall:
         for tool in self._check_chains():
             have = self._have(tool, wanted)
             for rule in sorted(wanted - {rule for rule, _ in have}):
-                done = _done(tool, "--insert", "FORWARD", *rule.words(self._own))
+                done = _done(tool, "--insert", "FORWARD", *rule.iptables_args(self._own))
                 if done.returncode:
                     self._failed.add(tool)
                 if done.returncode not in (0, _LOCKED, _NOT_NOW):  # else it is tried again later
@@ -240,19 +246,19 @@ class Firewall:
         if self._failed:
             self._check_chains()
 
-    def _wanted(self) -> set[Pass]:
+    def _wanted(self) -> set[AcceptRule]:
         links = self._links()
-        return passes(self._own, links) if links or not self._ipv6 else set()
+        return needed_accept_rules(self._own, links) if links or not self._ipv6 else set()
 
-    def missing(self) -> set[KernelFact]:
+    def missing_rules(self) -> set[KernelFact]:
         """Return the firewall rules that are needed but do not exist. Also update `warnings`."""
         return {(tool, *rule) for tool in self._check_chains() for rule in self._absent(tool)}
 
-    def _absent(self, tool: str) -> list[Pass]:
+    def _absent(self, tool: str) -> list[AcceptRule]:
         wanted = self._wanted()
         return sorted(wanted - {rule for rule, _ in self._have(tool, wanted)})
 
-    def withdraw(self) -> None:
+    def remove_rules(self) -> None:
         """Remove Shoal's firewall rules, including those of an earlier daemon."""
         for tool in self._with_table():
             for _, words in self._have(tool, self._wanted()):
@@ -265,7 +271,7 @@ class Firewall:
         tools = [self._nft] if (family, "filter", "FORWARD") in chains else []
         return tools + ([self._legacy] if self._legacy_filters() else [])
 
-    def _have(self, tool: str, wanted: set[Pass]) -> list[tuple[Pass, list[str]]]:
+    def _have(self, tool: str, wanted: set[AcceptRule]) -> list[tuple[AcceptRule, list[str]]]:
         """Return Shoal's rules in the chain of an iptables program, with their arguments.
 
         If iptables cannot list the chain, because `nft` has added rules to it, only rules in
@@ -274,8 +280,8 @@ class Firewall:
         """
         done = _done(tool, "--list-rules", "FORWARD")
         if done.returncode == 0:
-            return listed(done.stdout, self._own)
-        asked = [(rule, rule.words(self._own)) for rule in wanted]
+            return parse_own_rules(done.stdout, self._own)
+        asked = [(rule, rule.iptables_args(self._own)) for rule in wanted]
         return [
             (rule, words)
             for rule, words in asked
@@ -292,7 +298,7 @@ class Firewall:
             return []
         chains = nft.base_chains(self._channel)
         found = blocking_chains(
-            chains, partial(nft.refuses_the_rest, self._channel), ipv6=self._ipv6
+            chains, partial(nft.has_catch_all_drop, self._channel), ipv6=self._ipv6
         )
         tools = [self._nft] if any(chain.is_iptables for chain in found) else []
         tools += [self._legacy] if self._legacy_drops() else []
@@ -300,7 +306,7 @@ class Firewall:
         left = [one for one in found if not one.is_iptables or absent.get(self._nft)]
         warnings = [chain.warning(_rules(chain), self._links()) for chain in left]
         commands = [
-            " ".join([self._legacy, "--insert", "FORWARD", *rule.words(self._own)])
+            " ".join([self._legacy, "--insert", "FORWARD", *rule.iptables_args(self._own)])
             for rule in absent.get(self._legacy, ())
         ]
         warnings.append(_warning(self._legacy, commands))
@@ -317,7 +323,7 @@ class Firewall:
 
     def _legacy_drops(self) -> bool:
         words = ("--list-rules", "FORWARD")
-        return self._legacy_filters() and refuses(_done(self._legacy, *words).stdout)
+        return self._legacy_filters() and has_drop_policy(_done(self._legacy, *words).stdout)
 
 
 def _rules(chain: BlockingChain) -> str:
@@ -350,7 +356,7 @@ def _warn(program: str, error: str) -> None:
 
 def _output(*argv: str) -> "subprocess.CompletedProcess[str]":
     try:
-        return programs.run_text(argv, _DEADLINE_S)
+        return subprocesses.run_text(argv, _DEADLINE_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         _warn(argv[0], str(error))
         is_lasting = isinstance(error, OSError) and error.errno not in PASSING

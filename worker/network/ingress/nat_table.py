@@ -5,7 +5,7 @@ node that a client has connected to is the entry node. It sends each new connect
 task of the service. For clients outside the cluster, it changes only the destination (DNAT), so the
 task sees the client's address.
 
-Packets to a task on another node go through a VXLAN (`overlay/published_ports_vxlan.py`). From
+Packets to a task on another node go through a VXLAN (`overlay/routing_mesh.py`). From
 their source MAC address, the task's node knows the entry node. The task's node marks the
 connection, and routes the replies back through the entry node, which reverses the DNAT. So
 containers need only a default route.
@@ -22,21 +22,25 @@ from typing import NamedTuple
 
 from common.model.cluster import NODE_PREFIX
 from worker.network import drift
+from worker.network.conntrack_cleanup import ConntrackSweepQueue, StaleConnections
 from worker.network.drift import KernelFact
-from worker.network.ingress import guards
-from worker.network.ingress.entry_zones import forget_unzoned, keep_unzoned, zone_rules
-from worker.network.ingress.guards import MESH_VNI, Names, vni_key
+from worker.network.ingress import filter_rules
+from worker.network.ingress.conntrack_zones import (
+    preserve_unzoned_flows,
+    remove_unzoned_table,
+    zone_rules,
+)
+from worker.network.ingress.filter_rules import MESH_VNI, RulesetNames, vni_key
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import (
-    Edit,
-    Groups,
+    BackendGroups,
+    MapEdit,
     address_key,
-    registers,
+    registers_needed,
 )
 from worker.network.netlink import expr, nft, nft_reload
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import Channel, NetlinkError
-from worker.network.stale_flows import Stale, StaleFlows
+from worker.network.netlink.connection import NetlinkError, NetlinkSocket
 
 Range = IPv4Network | IPv6Network
 
@@ -54,7 +58,7 @@ _LOOPBACK = {False: ip_network("127.0.0.0/8"), True: ip_network("::1/128")}
 log = logging.getLogger(__name__)
 
 
-class HostTarget(NamedTuple):
+class HostPortMapping(NamedTuple):
     """A port of this node that is published for a single container, and leads to its sandbox.
 
     `host` "" or "::" means all IPv4 or all IPv6 addresses of the node. `address` is the sandbox's
@@ -68,14 +72,14 @@ class HostTarget(NamedTuple):
     target: int
 
 
-class Refused(NamedTuple):
+class DroppedPackets(NamedTuple):
     """Overlay packets that were dropped, because their source is no node."""
 
     packets: int = 0  # since the table was last replaced
     senders: tuple[str, ...] = ()  # some source addresses of the last half minute
 
 
-def mark(index: int) -> int:
+def ingress_fwmark(index: int) -> int:
     """Return the packet mark for connections that entered the cluster at node `index`."""
     return _MARK_BASE + index
 
@@ -88,13 +92,13 @@ def mesh_mac(index: int) -> str:
     return "02:ee:" + index.to_bytes(4, "big").hex(":")
 
 
-def mesh_index(mac: str) -> int:
+def node_index_from_mac(mac: str) -> int:
     """Return the index of the node that has this MAC address in the VXLAN for published ports."""
     return int.from_bytes(bytes.fromhex(mac.replace(":", ""))[2:], "big")
 
 
 def ruleset(
-    names: Names,
+    names: RulesetNames,
     subnets: Sequence[Range],
     vxlan: int = 0,
     narrow: Narrow = _EVERYWHERE,
@@ -107,16 +111,16 @@ def ruleset(
 
     `vxlan`: the UDP port of the overlays; 0 outside a cluster, and for IPv6. `narrow`: ports that
     answer only at some addresses. `pool`: the address range of all nodes' subnets. `zones`: whether
-    the kernel supports conntrack zones. `sources`: see `guards.overlay_port`.
+    the kernel supports conntrack zones. `sources`: see `filter_rules.vxlan_port_rules`.
     """
-    table, shape = names.table, names.shape
+    table, shape = names.table, names.layout
     address = shape.backend[0]
     entering = _enter(names, narrow)
     # A neighbour can send packets for loopback addresses. The kernel drops them when it routes
     # them, but not if they were redirected before. The machine's own are redirected in `out`.
-    arriving = [[*expr.to_subnet(_LOOPBACK[shape.ipv6]), expr.verdict(nft.ACCEPT)], *entering]
+    arriving = [[*expr.match_daddr(_LOOPBACK[shape.is_ipv6]), expr.verdict(nft.ACCEPT)], *entering]
     return [
-        *nft_maps.maps(table, shape),
+        *nft_maps.add_maps(table, shape),
         nft.add_map(table, "nodes", [(nft.ETHER_ADDR, 6)], [(nft.MARK, 4)]),
         nft.add_map(table, "vteps", [address], [(nft.MARK, 4)]),
         nft.add_set(table, "callers", [address, address]),
@@ -127,24 +131,24 @@ def ruleset(
         nft.add_base_chain(table, "guard", "filter", nft.PREROUTING, nft.RAW),
         nft.add_chain(table, "first"),
         *(zone_rules(table, names.mesh, subnets) if zones else ()),
-        *guards.keep_out(names, subnets, pool),
-        *guards.hide_gateways(names, subnets, pool),
-        *guards.wrong_addresses(names, subnets),
-        *(guards.overlay_port(names, vxlan, sources) if vxlan else ()),
+        *filter_rules.block_direct_access_rules(names, subnets, pool),
+        *filter_rules.block_gateway_rules(names, subnets, pool),
+        *filter_rules.anti_spoofing_rules(names, subnets),
+        *(filter_rules.vxlan_port_rules(names, vxlan, sources) if vxlan else ()),
         *_steer(names),
-        *nft_maps.redirecting_chains(table, "pre", nft.PREROUTING, _REDIRECTING, arriving),
-        *nft_maps.redirecting_chains(table, "out", nft.OUTPUT, _REDIRECTING, entering),
+        *nft_maps.nat_chains(table, "pre", nft.PREROUTING, _REDIRECTING, arriving),
+        *nft_maps.nat_chains(table, "out", nft.OUTPUT, _REDIRECTING, entering),
         nft.add_base_chain(table, "inp", "filter", nft.INPUT, nft.FILTER),
         *(
-            nft.add_rule(table, "inp", *expr.incoming(link), expr.verdict(nft.DROP))
+            nft.add_rule(table, "inp", *expr.match_iifname(link), expr.verdict(nft.DROP))
             for link in names.closed
         ),
-        nft.add_rule(table, "inp", *nft_maps.reject(shape, expr.local())),
+        nft.add_rule(table, "inp", *nft_maps.reject_rule(shape, expr.match_local_address())),
         *_leave(names, subnets),
     ]
 
 
-def _steer(names: Names) -> list[Message]:
+def _steer(names: RulesetNames) -> list[Message]:
     """Return rules that mark connections from other nodes, and the replies to them.
 
     The mark selects the route back to the entry node. All packets of the machine pass these rules.
@@ -154,64 +158,72 @@ def _steer(names: Names) -> list[Message]:
     return [
         nft.add_base_chain(table, "steer", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(
-            table, "steer", *expr.ct_bit(expr.CT_STATE, expr.NO_CONNECTION), expr.goto("first")
+            table,
+            "steer",
+            *expr.match_ct_flag(expr.CT_STATE, expr.NO_CONNECTION),
+            expr.goto("first"),
         ),
         nft.add_rule(
             table,
             "first",
-            *expr.incoming(names.mesh),
+            *expr.match_iifname(names.mesh),
             expr.ether_source(0),
-            expr.lookup("nodes", 0, 0),
+            expr.lookup_map("nodes", 0, 0),
             expr.set_ct_mark(0),
         ),
         nft.add_rule(
             table,
             "steer",
-            expr.ct(expr.CT_MARK, 0),
+            expr.load_ct(expr.CT_MARK, 0),
             expr.compare(0, bytes(4), unequal=True),
-            expr.ct(expr.CT_DIRECTION, 0),
+            expr.load_ct(expr.CT_DIRECTION, 0),
             expr.compare(0, _REPLY),
-            *expr.incoming(names.bridge),
-            expr.ct(expr.CT_MARK, 0),
+            *expr.match_iifname(names.bridge),
+            expr.load_ct(expr.CT_MARK, 0),
             expr.set_mark(0),
         ),
     ]
 
 
-def _pass_by(names: Names, narrow: Narrow) -> list[list[bytes]]:
+def _pass_by(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
     """Return rules for published ports that answer only at some of the node's addresses.
 
     These rules exclude packets to the node's other addresses from the redirection.
     """
-    version = 6 if names.shape.ipv6 else 4
+    version = 6 if names.layout.is_ipv6 else 4
     found = []
     for port, texts in sorted(narrow.items()):
         ranges = [one for one in map(ip_network, texts) if one.version == version]
-        elsewhere = [part for one in ranges for part in expr.to_subnet(one, unequal=True)]
-        found.append([*expr.to_port(*port), *elsewhere, expr.verdict(nft.ACCEPT)])
+        elsewhere = [part for one in ranges for part in expr.match_daddr(one, unequal=True)]
+        found.append([*expr.match_dport(*port), *elsewhere, expr.verdict(nft.ACCEPT)])
     return found
 
 
-def _enter(names: Names, narrow: Narrow) -> list[list[bytes]]:
+def _enter(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
     """Return rules that redirect requests to published ports.
 
     Ports that are published for a single container come first, then ports of services.
     """
-    shape = names.shape
-    destination = expr.ip6_destination(0) if shape.ipv6 else expr.ip_destination(0)
-    after = registers(shape.backend[:1])
-    by_address = [destination, expr.protocol(after), expr.port(after + 1)]
+    shape = names.layout
+    destination = expr.ip6_destination(0) if shape.is_ipv6 else expr.ip_destination(0)
+    after = registers_needed(shape.backend[:1])
+    by_address = [destination, expr.load_l4proto(after), expr.destination_port(after + 1)]
     refuse = [destination, expr.compare(0, IPv6Address(1).packed), expr.verdict(nft.ACCEPT)]
     return [
         *([] if names.loopback else [refuse]),
-        [*by_address, expr.lookup("hpa", 0, 0), shape.target],
-        [*expr.local(), shape.load, expr.lookup("hp", 0, 0), shape.target],
+        [*by_address, expr.lookup_map("hpa", 0, 0), shape.dnat_expression],
+        [
+            *expr.match_local_address(),
+            shape.load,
+            expr.lookup_map("hp", 0, 0),
+            shape.dnat_expression,
+        ],
         *_pass_by(names, narrow),
-        [*expr.local(), *nft_maps.choose(shape)],
+        [*expr.match_local_address(), *nft_maps.select_backend_rule(shape)],
     ]
 
 
-def _leave(names: Names, subnets: Sequence[Range]) -> list[Message]:
+def _leave(names: RulesetNames, subnets: Sequence[Range]) -> list[Message]:
     """Return rules that replace the source address of packets by the node's own address.
 
     Without this, there would be no replies to redirected packets from loopback addresses, from one
@@ -224,38 +236,47 @@ def _leave(names: Names, subnets: Sequence[Range]) -> list[Message]:
     The last rules are for packets from containers to other networks.
     """
     table, bridge = names.table, names.bridge
-    translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
-    loopback = expr.from_subnet(_LOOPBACK[names.shape.ipv6])
+    translated = expr.match_ct_flag(expr.CT_STATUS, expr.STATUS_DNAT)
+    loopback = expr.match_saddr(_LOOPBACK[names.layout.is_ipv6])
     masquerade = expr.masquerade()
-    to_bridge = expr.outgoing(bridge)
+    to_bridge = expr.match_oifname(bridge)
     found = [
         nft.add_base_chain(table, "post", "nat", nft.POSTROUTING, nft.SRCNAT),
         nft.add_rule(table, "post", *translated, *loopback, masquerade),
-        nft.add_rule(table, "post", *translated, *expr.incoming(bridge), *to_bridge, masquerade),
-        nft.add_rule(table, "post", *translated, *expr.local(source=True), *to_bridge, masquerade),
+        nft.add_rule(
+            table, "post", *translated, *expr.match_iifname(bridge), *to_bridge, masquerade
+        ),
+        nft.add_rule(
+            table,
+            "post",
+            *translated,
+            *expr.match_local_address(source=True),
+            *to_bridge,
+            masquerade,
+        ),
     ]
     found.append(
         nft.add_rule(
             table,
             "post",
             *translated,
-            *expr.outgoing(names.mesh),
-            expr.ip6_source(0) if names.shape.ipv6 else expr.ip_source(0),
-            expr.lookup("vteps", 0, 0),
+            *expr.match_oifname(names.mesh),
+            expr.ip6_source(0) if names.layout.is_ipv6 else expr.ip_source(0),
+            expr.lookup_map("vteps", 0, 0),
             masquerade,
         )
     )
-    if not names.shape.ipv6:
+    if not names.layout.is_ipv6:
         node_bits = IPv4Network((0, NODE_PREFIX)).netmask.packed
-        pair = expr.ip_source(0), expr.ip_destination(1), expr.mask(1, node_bits)
-        to_caller = *expr.outgoing(names.mesh), *pair, expr.lookup_set("callers", 0)
+        pair = expr.ip_source(0), expr.ip_destination(1), expr.bitwise_and(1, node_bits)
+        to_caller = *expr.match_oifname(names.mesh), *pair, expr.lookup_set("callers", 0)
         found.append(nft.add_rule(table, "post", *translated, *to_caller, masquerade))
     for subnet in subnets:
         elsewhere = [
-            *expr.outgoing(bridge, unequal=True),
-            *expr.outgoing(names.mesh, unequal=True),
+            *expr.match_oifname(bridge, unequal=True),
+            *expr.match_oifname(names.mesh, unequal=True),
         ]
-        inside = expr.from_subnet(subnet)
+        inside = expr.match_saddr(subnet)
         found.append(nft.add_rule(table, "post", *inside, *elsewhere, masquerade))
     return found
 
@@ -268,17 +289,17 @@ def _link_key(name: str) -> bytes:
     return name.encode().ljust(16, b"\0")
 
 
-def _host_key(port: HostTarget) -> tuple[str, bytes]:
+def _host_key(port: HostPortMapping) -> tuple[str, bytes]:
     key = nft_maps.port_key(port.protocol, port.published)
     return ("hp", key) if port.host in ("", "::") else ("hpa", address_key(port.host) + key)
 
 
-def _host_elements(ports: Iterable[HostTarget]) -> dict[str, list[nft.Element]]:
+def _host_elements(ports: Iterable[HostPortMapping]) -> dict[str, list[nft.Element]]:
     """Return the elements by map. With a message for each, errors could overflow the socket."""
     found: dict[str, list[nft.Element]] = {"hp": [], "hpa": []}
     for port in ports:
         name, key = _host_key(port)
-        found[name].append(nft.Element(key, nft_maps.port_backend(port.address, port.target)))
+        found[name].append(nft.Element(key, nft_maps.encode_backend(port.address, port.target)))
     return found
 
 
@@ -289,63 +310,64 @@ def _all(nodes: Mapping[int, tuple[str, ...]]) -> set[str]:
 class NatTable:
     """Keeps the node's nftables table in the kernel up to date.
 
-    Use it only on the thread of `NamespaceHelper`. The table for IPv6 exists only while it has a
-    subnet, or a port that is published for a single container (`HostTarget`).
+    Use it only on the thread of `NetnsThread`. The table for IPv6 exists only while it has a
+    subnet, or a port that is published for a single container (`HostPortMapping`).
     """
 
     def __init__(
         self,
         *,
-        channel: Channel,
-        names: Names,
-        flows: StaleFlows,
+        channel: NetlinkSocket,
+        names: RulesetNames,
+        flows: ConntrackSweepQueue,
         sources: Sequence[IPv4Network] = (),
     ) -> None:
         self._sources = sources
         self._channel = channel
         self._flows = flows
         self._names = names
-        self._groups = Groups()
+        self._groups = BackendGroups()
         self._chains: set[int] = set()
         self._subnets: tuple[Range, ...] = ()
         self._nodes: dict[int, tuple[str, ...]] = {}
-        self._hosts: set[HostTarget] = set()
+        self._hosts: set[HostPortMapping] = set()
         self._vxlan = 0
-        # the sets that the rules of `guards.py` and `_leave` read
+        # the sets that the rules of `filter_rules.py` and `_leave` read
         self._sets = {"vnis": {vni_key(MESH_VNI)}, "inside": {_link_key("lo")}, "callers": set()}
         self._pool: Range | None = None
         self._narrow: Narrow = _EVERYWHERE
-        # number of nftables changes by all programs, and by Shoal, at the last call of `is_as_left`
+        # number of nftables changes by all programs, and by Shoal, at the last call of
+        # `is_unmodified`
         self._left = (0, 0)
-        self._is_collecting = False  # whether a block of `in_one_step` is running
+        self._is_collecting = False  # whether a block of `transaction` is running
         # whether the kernel supports conntrack zones; assumed until it refuses them
         self._has_zones = True
 
     @contextmanager
-    def in_one_step(self) -> Iterator[None]:
+    def transaction(self) -> Iterator[None]:
         """Collect the changes in this `with` block, and replace the kernel's table at its end.
 
         Until then, the table of an earlier daemon stays in use, with its published ports. If the
         block raises an error, that table is not replaced.
         """
-        keep_unzoned(self._channel, self._names.table, self._names.mesh)
+        preserve_unzoned_flows(self._channel, self._names.table, self._names.mesh)
         self._is_collecting = True
         try:
             yield
         finally:
             self._is_collecting = False
-        self.load()
+        self.load_ruleset()
 
-    def load(
+    def load_ruleset(
         self,
         subnets: Sequence[Range] | None = None,
-        hosts: Iterable[HostTarget] | None = None,
+        hosts: Iterable[HostPortMapping] | None = None,
         vxlan: int | None = None,
         pool: Range | None = None,
     ) -> None:
         """Replace the whole content of the nftables table in the kernel.
 
-        Inside a block of `in_one_step`, only store the arguments. If the table is not needed,
+        Inside a block of `transaction`, only store the arguments. If the table is not needed,
         remove it.
 
         An argument that is None keeps its last value. `hosts`: the ports that are published for a
@@ -366,28 +388,28 @@ class NatTable:
             self.destroy()
             return
         table = self._names.table
-        edits = self._groups.everything()
-        wanted = nft_maps.counts(edits)
+        edits = self._groups.initial_edits()
+        wanted = nft_maps.backend_counts(edits)
         rest = [
-            *nft_maps.chains(table, self._names.shape, wanted),
-            *nft_maps.messages(table, edits),
+            *nft_maps.add_backend_chains(table, self._names.layout, wanted),
+            *nft_maps.edits_to_messages(table, edits),
             *self._add_hosts(self._hosts),
             *self._add_nodes(self._nodes, _all(self._nodes)),
             *(one for name, keys in self._sets.items() for one in self._add_keys(name, keys)),
         ]
         try:
-            nft_reload.load(self._channel, table, [*self._ruleset(), *rest])
+            nft_reload.reload_table(self._channel, table, [*self._ruleset(), *rest])
         except NetlinkError as error:
             if error.errno != errno.EOPNOTSUPP or not self._has_zones:
                 raise
             self._has_zones = False
-            nft_reload.load(self._channel, table, [*self._ruleset(), *rest])
+            nft_reload.reload_table(self._channel, table, [*self._ruleset(), *rest])
             log.warning(
                 "this kernel has no conntrack zones (CONFIG_NF_CONNTRACK_ZONES): a client with "
                 "connections from one port to two nodes may get no answer from one of them"
             )
         self._chains = wanted
-        ports = {nft_maps.port_of(key) for key in self._groups.members}
+        ports = {nft_maps.decode_port_key(key) for key in self._groups.members}
         self._redirect_udp(ports | {(host.protocol, host.published) for host in self._hosts})
 
     def _ruleset(self) -> list[Message]:
@@ -401,72 +423,77 @@ class NatTable:
             sources=self._sources,
         )
 
-    def refused(self) -> Refused:
+    def dropped_packets(self) -> DroppedPackets:
         """Return what the table has dropped at the port of the overlays. Raises NetlinkError."""
         if not self._vxlan:
-            return Refused()
+            return DroppedPackets()
         table = self._names.table
         senders = nft.parse_elements(self._channel.dump(nft.get_elements(table, "refused")))
-        count = nft.counted(self._channel, table, "vxlan")
-        return Refused(count, tuple(str(IPv4Address(key)) for key in sorted(senders)))
+        count = nft.read_packet_count(self._channel, table, "vxlan")
+        return DroppedPackets(count, tuple(str(IPv4Address(key)) for key in sorted(senders)))
 
-    def narrow(self, ports: Narrow) -> None:
-        """Make these published ports answer only at some addresses. Call this before `publish`.
+    def add_listen_addresses(self, ports: Narrow) -> None:
+        """Make these published ports answer only at some addresses.
+
+        Call this before `publish_ports`.
 
         Other ports keep their limits, or one that is about to be removed would answer everywhere.
         """
-        self.narrow_only({**self._narrow, **ports})
+        self.set_listen_addresses({**self._narrow, **ports})
 
-    def narrow_only(self, ports: Narrow) -> None:
-        """Like `narrow`, but lift the limits of all other ports. Call this after `publish`."""
+    def set_listen_addresses(self, ports: Narrow) -> None:
+        """Like `add_listen_addresses`, but lift the limits of all other ports.
+
+        Call this after `publish_ports`.
+        """
         if ports != self._narrow:
             self._narrow = dict(ports)
-            self.load()
+            self.load_ruleset()
 
     @property
     def _needed(self) -> bool:
-        return bool(self._hosts or self._subnets) or not self._names.shape.ipv6
+        return bool(self._hosts or self._subnets) or not self._names.layout.is_ipv6
 
-    def publish(
+    def publish_ports(
         self,
         gone: Iterable[tuple[str, int]],
         ports: dict[tuple[str, int], set[tuple[str, int]]],
     ) -> None:
         """Remove the published ports in `gone`, and set the backends of those in `ports`.
 
-        Raises NetlinkError if another program changed the table; then call `load`.
+        Raises NetlinkError if another program changed the table; then call `load_ruleset`.
         """
-        self._flows.before_reuse(address for to in ports.values() for address, _ in to)
-        edits: list[Edit] = []
+        self._flows.flush_before_reuse(address for to in ports.values() for address, _ in to)
+        edits: list[MapEdit] = []
         for protocol, port in gone:
-            edits += self._groups.put(nft_maps.port_key(protocol, port), None)
+            edits += self._groups.set_backends(nft_maps.port_key(protocol, port), None)
         for (protocol, port), backends in ports.items():
             key = nft_maps.port_key(protocol, port)
-            edits += self._groups.put(key, nft_maps.port_backends(backends))
+            edits += self._groups.set_backends(key, nft_maps.encode_backends(backends))
         if edits:
             self._carry_out(edits)
-            self._redirect_udp({nft_maps.port_of(edit.key) for edit in edits})
+            self._redirect_udp({nft_maps.decode_port_key(edit.key) for edit in edits})
         if self._chains and not self._groups.members:
-            self.load()  # removes the chains that choose a backend, because no port needs them
+            self.load_ruleset()  # removes the chains that choose a backend: no port needs them
 
-    def _carry_out(self, edits: Sequence[Edit]) -> None:
+    def _carry_out(self, edits: Sequence[MapEdit]) -> None:
         table = self._names.table
-        missing = nft_maps.counts(edits) - self._chains
-        extra = nft_maps.chains(table, self._names.shape, missing)
-        self._send([*extra, *nft_maps.messages(table, edits)])
+        missing = nft_maps.backend_counts(edits) - self._chains
+        extra = nft_maps.add_backend_chains(table, self._names.layout, missing)
+        self._send([*extra, *nft_maps.edits_to_messages(table, edits)])
         self._chains |= missing
 
-    def open_hosts(self, ports: Iterable[HostTarget]) -> None:
+    def add_host_ports(self, ports: Iterable[HostPortMapping]) -> None:
         fresh = set(ports) - self._hosts
         self._hosts |= fresh
         try:
             self._send(self._add_hosts(fresh))
         except NetlinkError:  # another program removed the table, or it was not needed until now
-            self.load()
+            self.load_ruleset()
         else:
             self._redirect_udp({(host.protocol, host.published) for host in fresh})
 
-    def close_hosts(self, address: str) -> None:
+    def remove_host_ports(self, address: str) -> None:
         """Remove the ports that lead to `address`."""
         gone = {port for port in self._hosts if port.address == address}
         self._hosts -= gone
@@ -474,20 +501,20 @@ class NatTable:
         for name, elements in _host_elements(gone).items():
             requests += nft.delete_elements(self._names.table, name, (one.key for one in elements))
         if not self._needed:
-            self.load()
+            self.load_ruleset()
             return
         try:
             self._send(requests)
         except NetlinkError:
-            self.load()
+            self.load_ruleset()
 
-    def _add_hosts(self, ports: Iterable[HostTarget]) -> list[Message]:
+    def _add_hosts(self, ports: Iterable[HostPortMapping]) -> list[Message]:
         requests = []
         for name, elements in _host_elements(ports).items():
             requests += nft.add_elements(self._names.table, name, elements)
         return requests
 
-    def set_nodes(self, nodes: Mapping[int, tuple[str, ...]]) -> None:
+    def set_peer_nodes(self, nodes: Mapping[int, tuple[str, ...]]) -> None:
         """Set the other nodes of the cluster: index -> addresses.
 
         These nodes can send packets for published ports to tasks here. Two of them can have the
@@ -503,14 +530,14 @@ class NatTable:
         ]
         self._send(requests)
 
-    def set_callers(self, callers: Iterable[tuple[str, IPv4Network]]) -> None:
+    def set_extra_peer_addresses(self, callers: Iterable[tuple[str, IPv4Network]]) -> None:
         """Set the further addresses of other nodes, each with the subnet of its node.
 
-        Unlike the addresses of `set_nodes`, they are not admitted to the overlays.
+        Unlike the addresses of `set_peer_nodes`, they are not admitted to the overlays.
         """
         self._fill("callers", {address_key(at) + subnet[0].packed for at, subnet in callers})
 
-    def guard_overlay(self, vni: int, exists: bool) -> None:
+    def set_vni_filter(self, vni: int, exists: bool) -> None:
         """Begin or cease to drop the packets that strangers send to an overlay of this node."""
         key, others = {vni_key(vni)}, self._sets["vnis"]
         self._fill("vnis", others | key if exists else others - key, again=key if exists else ())
@@ -527,17 +554,20 @@ class NatTable:
             try:
                 self._send([*gone, *self._add_keys(name, {*again, *keys - old})])
             except NetlinkError:  # another program removed the table
-                self.load()
+                self.load_ruleset()
 
     def _add_keys(self, name: str, keys: Iterable[bytes]) -> list[Message]:
         return nft.add_elements(self._names.table, name, [nft.Element(key, None) for key in keys])
 
     def _send(self, requests: Sequence[Message]) -> None:
         if not self._is_collecting:
-            nft.transaction(self._channel, requests)
+            nft.send_transaction(self._channel, requests)
 
     def _add_nodes(self, indexes: Iterable[int], addresses: Iterable[str]) -> list[Message]:
-        by_mac = [nft.Element(mac_key(index), struct.pack("=I", mark(index))) for index in indexes]
+        by_mac = [
+            nft.Element(mac_key(index), struct.pack("=I", ingress_fwmark(index)))
+            for index in indexes
+        ]
         by_address = [nft.Element(address_key(text), bytes(4)) for text in addresses]
         table = self._names.table
         return [
@@ -545,53 +575,53 @@ class NatTable:
             *nft.add_elements(table, "vteps", by_address),
         ]
 
-    def facts(self) -> set[KernelFact]:
-        """Return the content of the nftables table in the kernel, for comparison with `wanted`.
+    def actual_state(self) -> set[KernelFact]:
+        """Return the kernel's nftables table, for comparison with `desired_state`.
 
         The result is empty if the table does not exist.
         """
-        found = nft_maps.facts(self._channel, self._names.table)
+        found = nft_maps.read_table_state(self._channel, self._names.table)
         if found:
             for name in ("nodes", "vteps", "hp", "hpa", *self._sets):
                 dump = self._channel.dump(nft.get_elements(self._names.table, name))
                 found |= {(name, *item) for item in nft.parse_elements(dump).items()}
         return found
 
-    def wanted(
+    def desired_state(
         self,
         ports: Mapping[tuple[str, int], Collection[tuple[str, int]]],
         nodes: Mapping[int, tuple[str, ...]],
-        hosts: Iterable[HostTarget],
+        hosts: Iterable[HostPortMapping],
     ) -> set[KernelFact]:
         """Return the content that the nftables table should have with these ports and nodes."""
         if not self._needed:
             return set()
         groups = {
-            nft_maps.port_key(*port): [nft_maps.port_backend(*item) for item in backends]
+            nft_maps.port_key(*port): [nft_maps.encode_backend(*item) for item in backends]
             for port, backends in ports.items()
         }
-        rules = nft_maps.rules(self._ruleset()) + len(self._chains)
-        found = drift.groups(groups) | {("rules", rules)}
+        rules = nft_maps.count_rules(self._ruleset()) + len(self._chains)
+        found = drift.backend_group_state(groups) | {("rules", rules)}
         found |= {(name, key, b"") for name, keys in self._sets.items() for key in keys}
         for host in hosts:
             name, key = _host_key(host)
-            found.add((name, key, nft_maps.port_backend(host.address, host.target)))
+            found.add((name, key, nft_maps.encode_backend(host.address, host.target)))
         for index in nodes:
-            found.add(("nodes", mac_key(index), struct.pack("=I", mark(index))))
+            found.add(("nodes", mac_key(index), struct.pack("=I", ingress_fwmark(index))))
         return found | {("vteps", address_key(address), bytes(4)) for address in _all(nodes)}
 
     @property
-    def published(self) -> set[tuple[str, int]]:
+    def published_ports(self) -> set[tuple[str, int]]:
         """Return the (protocol, port) of all services' published ports in the nftables table."""
-        return {nft_maps.port_of(key) for key in self._groups.members}
+        return {nft_maps.decode_port_key(key) for key in self._groups.members}
 
     @property
-    def is_as_left(self) -> bool:
+    def is_unmodified(self) -> bool:
         """Whether no other program has changed nftables on this machine since the last call.
 
         Each call stores the present number of changes, with which the next call compares.
         """
-        now = nft.generation(self._channel)
+        now = nft.ruleset_generation(self._channel)
         left, self._left = self._left, (now, self._channel.transactions)
         return now - left[0] == self._channel.transactions - left[1]
 
@@ -601,26 +631,28 @@ class NatTable:
         The backend is chosen at the first packet from a client's source port. conntrack forgets
         this choice only after a time without packets, so wrong choices have to be deleted.
         """
-        if self._is_collecting:  # `load` redirects UDP packets at the end of the block
+        if self._is_collecting:  # `load_ruleset` redirects UDP packets at the end of the block
             return
         backends: dict[int, set[tuple[bytes, int]]] = {}
         for port in [port for protocol, port in ports if protocol == "udp"]:
             group = self._groups.members.get(nft_maps.port_key("udp", port), ())
-            backends[port] = {nft_maps.split_backend(backend) for backend in group}
+            backends[port] = {nft_maps.decode_backend(backend) for backend in group}
         for host in self._hosts:
             if host.protocol == "udp" and host.published in backends:
                 backends[host.published].add((address_key(host.address), host.target))
-        family = AF_INET6 if self._names.shape.ipv6 else AF_INET
-        self._flows.add(Stale(ports={(family, port): to for port, to in backends.items()}))
+        family = AF_INET6 if self._names.layout.is_ipv6 else AF_INET
+        self._flows.add(
+            StaleConnections(ports={(family, port): to for port, to in backends.items()})
+        )
 
-    def clear(self) -> None:
+    def clear_cluster_state(self) -> None:
         """Remove the published ports of all services, and forget the other nodes."""
-        self._groups = Groups()
+        self._groups = BackendGroups()
         self._nodes = {}
         self._sets["callers"] = set()
         self._pool = None
-        self.load(vxlan=0)
+        self.load_ruleset(vxlan=0)
 
     def destroy(self) -> None:
-        nft.remove_table(self._channel, self._names.table)
-        forget_unzoned(self._channel, self._names.table)
+        nft.delete_table_if_exists(self._channel, self._names.table)
+        remove_unzoned_table(self._channel, self._names.table)

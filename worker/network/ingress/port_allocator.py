@@ -18,9 +18,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.errors import Invalid, PortTaken, ShoalError, Unavailable
-from common.host import port_holder
+from common.host import port_owners
 from worker.network.model import HostPort
-from worker.network.netlink.codec import address
+from worker.network.netlink.codec import encode_address
 from worker.network.netlink.connection import PASSING
 
 # free ports are chosen from this range, which Linux uses for ephemeral ports, too
@@ -29,12 +29,12 @@ _ATTEMPTS = 200
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 
 
-class Claim(NamedTuple):
+class PortClaim(NamedTuple):
     protocol: str
     port: int
     address: str  # host address; "": all IPv4 addresses; "::": all IPv6 addresses
 
-    def clashes(self, other: "Claim") -> bool:
+    def conflicts_with(self, other: "PortClaim") -> bool:
         """Whether this claim and `other` reserve the same port at a common address."""
         pair = self.address, other.address
         return (
@@ -44,17 +44,17 @@ class Claim(NamedTuple):
         )
 
 
-class Ports:
+class PortAllocator:
     """The reserved ports in the machine's network namespace.
 
-    Use it only on the thread of `NamespaceHelper`, because it creates sockets in that namespace.
+    Use it only on the thread of `NetnsThread`, because it creates sockets in that namespace.
     """
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._claims: dict[Claim, tuple[str, socket.socket | None]] = {}
+        self._claims: dict[PortClaim, tuple[str, socket.socket | None]] = {}
         # (protocol, port) -> its claims. A search of all claims is slow with thousands of services.
-        self._by_port: dict[tuple[str, int], list[Claim]] = defaultdict(list)
+        self._by_port: dict[tuple[str, int], list[PortClaim]] = defaultdict(list)
 
     def claim(
         self, owner: str, wanted: HostPort, force: bool = False, *, both: bool = False
@@ -86,7 +86,7 @@ class Ports:
         raise Unavailable(f"found no free {wanted.protocol} port on this node; choose one yourself")
 
     def _take_both(self, owner: str, wanted: HostPort, force: bool, both: bool) -> None:
-        claim = Claim(wanted.protocol, wanted.published, wanted.host_ip)
+        claim = PortClaim(wanted.protocol, wanted.published, wanted.host_ip)
         self._take(owner, claim, force)
         if both:
             try:
@@ -95,12 +95,12 @@ class Ports:
                 self._drop(claim)
                 raise
 
-    def publish(self, protocol: str, port: int, host: str = "") -> str:
+    def claim_service_port(self, protocol: str, port: int, host: str = "") -> str:
         """Reserve the published port of a service. Return "", or an error text if that fails.
 
         `host` is "" for all IPv4 addresses, and "::" for all IPv6 addresses.
         """
-        owner, claim = _service(protocol, port), Claim(protocol, port, host)
+        owner, claim = _service(protocol, port), PortClaim(protocol, port, host)
         if self._claims.get(claim, ("", None))[0] == owner:
             return ""
         try:
@@ -114,12 +114,12 @@ class Ports:
         claims = self._by_port.get((port.protocol, port.published), ())
         return any(self._claims[one][0].startswith("service:") for one in claims)
 
-    def unpublish(self, protocol: str, port: int, host: str = "") -> None:
-        claim = Claim(protocol, port, host)
+    def release_service_port(self, protocol: str, port: int, host: str = "") -> None:
+        claim = PortClaim(protocol, port, host)
         if self._claims.get(claim, ("", None))[0] == _service(protocol, port):
             self._drop(claim)
 
-    def release_services(self, host: str = "") -> None:
+    def release_service_ports(self, host: str = "") -> None:
         """Release all published ports of services, for IPv4 ("") or IPv6 ("::")."""
         for claim, (owner, _) in list(self._claims.items()):
             if owner.startswith("service:") and claim.address == host:
@@ -134,16 +134,16 @@ class Ports:
         for claim in list(self._claims):
             self._drop(claim)
 
-    def _drop(self, claim: Claim) -> None:
+    def _drop(self, claim: PortClaim) -> None:
         _, sock = self._claims.pop(claim)
         self._by_port[claim.protocol, claim.port].remove(claim)
         if sock is not None:
             sock.close()
 
-    def _take(self, owner: str, claim: Claim, force: bool) -> None:
+    def _take(self, owner: str, claim: PortClaim, force: bool) -> None:
         others = self._by_port[claim.protocol, claim.port]
         for other in others:
-            if other.clashes(claim):
+            if other.conflicts_with(claim):
                 raise _allocated(claim, self._claims[other][0])
         self._claims[claim] = (owner, _hold(claim, force))
         others.append(claim)
@@ -153,19 +153,20 @@ def _service(protocol: str, port: int) -> str:
     return f"service:{protocol}:{port}"
 
 
-def _allocated(claim: Claim, holder: str) -> PortTaken:
+def _allocated(claim: PortClaim, holder: str) -> PortTaken:
     whose = "a published service" if holder.startswith("service:") else f"container {holder[:12]}"
     return PortTaken(
-        f"Bind for {_shown(claim)}/{claim.protocol} failed: port is already allocated to {whose}"
+        f"Bind for {_format_claim(claim)}/{claim.protocol} failed: port is already allocated to "
+        f"{whose}"
     )
 
 
-def _shown(claim: Claim) -> str:
+def _format_claim(claim: PortClaim) -> str:
     host = f"[{claim.address}]" if ":" in claim.address else claim.address or "0.0.0.0"
     return f"{host}:{claim.port}"
 
 
-def _hold(claim: Claim, force: bool) -> socket.socket | None:
+def _hold(claim: PortClaim, force: bool) -> socket.socket | None:
     """Bind a socket to the port, so that no other program can take it.
 
     If that fails, return None with `force`; otherwise raises PortTaken, Invalid, Unavailable.
@@ -185,16 +186,16 @@ def _hold(claim: Claim, force: bool) -> socket.socket | None:
         if error.errno == errno.EADDRNOTAVAIL:
             raise Invalid(f"host address {claim.address} does not belong to this node") from error
         reason = (
-            f"failed to bind host port {_shown(claim)}/{claim.protocol}: "
+            f"failed to bind host port {_format_claim(claim)}/{claim.protocol}: "
             f"{(error.strerror or str(error)).lower()}"
         )
         if error.errno == errno.EADDRINUSE:
-            program = port_holder.by_program(claim.protocol, claim.port) or " by a process"
+            program = port_owners.describe_owner(claim.protocol, claim.port) or " by a process"
             raise PortTaken(f"{reason}{program} on this node") from error
         raise (Unavailable if error.errno in PASSING else Invalid)(reason) from error
 
 
-def _bound(claim: Claim, *, reuse: bool) -> socket.socket:
+def _bound(claim: PortClaim, *, reuse: bool) -> socket.socket:
     family = socket.AF_INET6 if ":" in claim.address else socket.AF_INET
     sock = socket.socket(family, _KINDS[claim.protocol] | socket.SOCK_CLOEXEC)
     try:
@@ -221,6 +222,6 @@ def _checked(wanted: HostPort) -> HostPort:
     if not wanted.host_ip:
         return wanted
     try:
-        return replace(wanted, host_ip=str(ip_address(address(wanted.host_ip))))
+        return replace(wanted, host_ip=str(ip_address(encode_address(wanted.host_ip))))
     except OSError as error:
         raise Invalid(f"host address {wanted.host_ip!r} is not an IP address") from error

@@ -25,8 +25,8 @@ from typing import NamedTuple
 from worker.network import drift
 from worker.network.drift import KernelFact
 from worker.network.netlink import expr, nft
-from worker.network.netlink.codec import Message, address
-from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.netlink.codec import Message, encode_address
+from worker.network.netlink.connection import NetlinkError, NetlinkSocket
 
 Backends = tuple[bytes, ...]
 
@@ -34,7 +34,7 @@ _TCP = b"\x06"
 _MAPS = ("be", "vips", "dead", "by")
 
 
-class Edit(NamedTuple):
+class MapEdit(NamedTuple):
     """A change of one element in an nftables map: first delete the old value, then add the new one.
 
     `delete` is False if there is no old value, and `add` is None if there is no new one.
@@ -46,9 +46,9 @@ class Edit(NamedTuple):
     add: bytes | int | None  # bytes: a backend; int: the number of backends to choose from
 
 
-def plan(
+def plan_backend_edits(
     key: bytes, old: Backends | None, new: Collection[bytes] | None
-) -> tuple[Backends, list[Edit]]:
+) -> tuple[Backends, list[MapEdit]]:
     """Return the new order of a group's backends, and the edits of the kernel's maps.
 
     `old` is None if the group does not exist yet. If `new` is None, the group is removed; if `new`
@@ -58,13 +58,13 @@ def plan(
     All others that stay in the group keep their index.
     """
     after = _arrange(old or (), new or ())
-    return after, difference(key, old, None if new is None else after)
+    return after, diff_backends(key, old, None if new is None else after)
 
 
-def difference(key: bytes, old: Backends | None, new: Backends | None) -> list[Edit]:
+def diff_backends(key: bytes, old: Backends | None, new: Backends | None) -> list[MapEdit]:
     """Return the edits that turn one ordered list of backends into another."""
     edits = [
-        Edit("be", key + struct.pack("=I", place), before is not None, after)
+        MapEdit("be", key + struct.pack("=I", place), before is not None, after)
         for place, (before, after) in enumerate(zip_longest(old or (), new or ()))
         if before != after
     ]
@@ -86,40 +86,40 @@ def _arrange(before: Backends, wanted: Collection[bytes]) -> Backends:
     return (*kept, *fresh)
 
 
-def _count_edits(key: bytes, was: int | None, now: int | None) -> list[Edit]:
+def _count_edits(key: bytes, was: int | None, now: int | None) -> list[MapEdit]:
     if was is not None and now is not None and bool(was) == bool(now):
-        return [Edit("vips" if now else "dead", key, True, now)]
+        return [MapEdit("vips" if now else "dead", key, True, now)]
     edits = []
     if was is not None:
-        edits.append(Edit("vips" if was else "dead", key, True, None))
+        edits.append(MapEdit("vips" if was else "dead", key, True, None))
     if now is not None:
-        edits.append(Edit("vips" if now else "dead", key, False, now))
+        edits.append(MapEdit("vips" if now else "dead", key, False, now))
     return edits
 
 
 @dataclass
-class Groups:
+class BackendGroups:
     """Load balancing groups: the key of each group, and its backends in the kernel's order."""
 
     members: dict[bytes, Backends] = field(default_factory=dict)
 
-    def put(self, key: bytes, backends: Collection[bytes] | None) -> list[Edit]:
+    def set_backends(self, key: bytes, backends: Collection[bytes] | None) -> list[MapEdit]:
         """Set the backends of group `key`, and return the edits for the kernel.
 
         If `backends` is None, the group is removed.
         """
-        order, edits = plan(key, self.members.get(key), backends)
+        order, edits = plan_backend_edits(key, self.members.get(key), backends)
         if backends is None:
             self.members.pop(key, None)
         else:
             self.members[key] = order
         return edits
 
-    def everything(self) -> list[Edit]:
+    def initial_edits(self) -> list[MapEdit]:
         """Return the edits that fill an empty table with these groups."""
         edits = []
         for key, backends in self.members.items():
-            edits += difference(key, None, backends)
+            edits += diff_backends(key, None, backends)
         return edits
 
 
@@ -135,22 +135,22 @@ class TableLayout(NamedTuple):
     backend: tuple[tuple[int, int], ...]
 
     @property
-    def after(self) -> int:
+    def first_free_register(self) -> int:
         """Return the first nftables register that is free after a group's key was loaded."""
-        return registers(self.key)
+        return registers_needed(self.key)
 
     @property
-    def ipv6(self) -> bool:
+    def is_ipv6(self) -> bool:
         return self.backend[0][0] == nft.IPV6_ADDR
 
     @property
-    def target(self) -> bytes:
+    def dnat_expression(self) -> bytes:
         """Return the nftables code that sends a packet to the backend in the first registers."""
-        port = registers(self.backend[:1]) if len(self.backend) > 1 else None
-        return expr.dnat(0, port, ipv6=self.ipv6)
+        port = registers_needed(self.backend[:1]) if len(self.backend) > 1 else None
+        return expr.dnat(0, port, ipv6=self.is_ipv6)
 
 
-def registers(fields: Iterable[tuple[int, int]]) -> int:
+def registers_needed(fields: Iterable[tuple[int, int]]) -> int:
     return sum((length + 3) // 4 for _, length in fields)
 
 
@@ -158,22 +158,24 @@ BY_ADDRESS = TableLayout(((nft.IPV4_ADDR, 4),), expr.ip_destination(0), ((nft.IP
 BY_ADDRESS6 = TableLayout(((nft.IPV6_ADDR, 16),), expr.ip6_destination(0), ((nft.IPV6_ADDR, 16),))
 BY_PORT = TableLayout(
     ((nft.PROTOCOL, 1), (nft.SERVICE, 2)),
-    expr.protocol(0) + expr.port(1),
+    expr.load_l4proto(0) + expr.destination_port(1),
     ((nft.IPV4_ADDR, 4), (nft.SERVICE, 2)),
 )
 BY_PORT6 = BY_PORT._replace(backend=((nft.IPV6_ADDR, 16), (nft.SERVICE, 2)))
 
 
-def chain(count: int) -> str:
+def backend_chain_name(count: int) -> str:
     return f"n{count}"
 
 
-def maps(table: str, shape: TableLayout) -> list[Message]:
+def add_maps(table: str, shape: TableLayout) -> list[Message]:
     """Return netlink messages to create load balancing maps, and the chain that refuses packets."""
     return [
         nft.add_chain(table, "rej"),
-        nft.add_rule(table, "rej", expr.protocol(0), expr.compare(0, _TCP), expr.reset()),
-        nft.add_rule(table, "rej", expr.unreachable(ipv6=shape.ipv6)),
+        nft.add_rule(
+            table, "rej", expr.load_l4proto(0), expr.compare(0, _TCP), expr.reject_with_reset()
+        ),
+        nft.add_rule(table, "rej", expr.reject_unreachable(ipv6=shape.is_ipv6)),
         nft.add_map(table, "vips", shape.key, [(nft.MARK, 4)]),
         nft.add_set(table, "dead", shape.key),
         nft.add_map(table, "be", (*shape.key, (nft.MARK, 4)), shape.backend),
@@ -181,7 +183,7 @@ def maps(table: str, shape: TableLayout) -> list[Message]:
     ]
 
 
-def choose(shape: TableLayout) -> list[bytes]:
+def select_backend_rule(shape: TableLayout) -> list[bytes]:
     """Return the code of a rule that sends packets to the chain that chooses their backend.
 
         meta priority set KEY map @vips meta priority vmap @by
@@ -190,17 +192,17 @@ def choose(shape: TableLayout) -> list[bytes]:
     priority. Without this step, the rule would look up one map's result directly in another map.
     But nft(8) up to 1.0.6 crashes when it lists such rules, and firewalld crashes with it.
     """
-    number = shape.after
+    number = shape.first_free_register
     return [
         shape.load,
-        expr.lookup("vips", 0, number),
+        expr.lookup_map("vips", 0, number),
         expr.set_priority(number),
-        expr.meta(expr.PRIORITY, number),
+        expr.load_meta(expr.PRIORITY, number),
         expr.lookup_verdict("by", number),
     ]
 
 
-def redirecting_chains(
+def nat_chains(
     table: str, name: str, hook: int, priority: int, rules: Sequence[Sequence[bytes]]
 ) -> list[Message]:
     """Return a base chain of type nat with `rules`, and a copy that comes a little later.
@@ -216,7 +218,7 @@ def redirecting_chains(
     return found
 
 
-def reject(shape: TableLayout, condition: Sequence[bytes] = ()) -> list[bytes]:
+def reject_rule(shape: TableLayout, condition: Sequence[bytes] = ()) -> list[bytes]:
     """Return the code of a rule that refuses packets to groups without backends.
 
         KEY @dead CONDITION goto rej
@@ -232,31 +234,35 @@ def _draw(table: str, shape: TableLayout, count: int) -> tuple[Message, ...]:
 
     chain nCOUNT { dnat to KEY . numgen random mod COUNT map @be }
     """
-    number = expr.random_number(shape.after, count)
-    plain = expr.load(0, bytes(4)) + expr.set_priority(0)
-    draw = [shape.load, number, expr.lookup("be", 0, 0), shape.target]
-    rule = nft.add_rule(table, chain(count), plain, *draw)
-    way = nft.Element(_count(count), chain(count))
-    return nft.add_chain(table, chain(count)), rule, *nft.add_elements(table, "by", [way])
+    number = expr.random_number(shape.first_free_register, count)
+    plain = expr.load_immediate(0, bytes(4)) + expr.set_priority(0)
+    draw = [shape.load, number, expr.lookup_map("be", 0, 0), shape.dnat_expression]
+    rule = nft.add_rule(table, backend_chain_name(count), plain, *draw)
+    way = nft.Element(_count(count), backend_chain_name(count))
+    return (
+        nft.add_chain(table, backend_chain_name(count)),
+        rule,
+        *nft.add_elements(table, "by", [way]),
+    )
 
 
 def _count(number: int) -> bytes:
     return struct.pack("=I", number)
 
 
-def counts(edits: Iterable[Edit]) -> set[int]:
+def backend_counts(edits: Iterable[MapEdit]) -> set[int]:
     """Return the numbers of backends that groups have after `edits`. Each number needs a chain."""
     return {edit.add for edit in edits if edit.map == "vips" and isinstance(edit.add, int)}
 
 
-def chains(table: str, shape: TableLayout, wanted: Iterable[int]) -> list[Message]:
+def add_backend_chains(table: str, shape: TableLayout, wanted: Iterable[int]) -> list[Message]:
     messages: list[Message] = []
     for count in sorted(wanted):
         messages += _draw(table, shape, count)
     return messages
 
 
-def messages(table: str, edits: Sequence[Edit]) -> list[Message]:
+def edits_to_messages(table: str, edits: Sequence[MapEdit]) -> list[Message]:
     """Return the netlink messages that apply `edits` in one transaction.
 
     The chains for the groups' numbers of backends must exist, or be created in the same
@@ -276,15 +282,15 @@ def messages(table: str, edits: Sequence[Edit]) -> list[Message]:
     return found
 
 
-def rules(requests: Iterable[Message]) -> int:
+def count_rules(requests: Iterable[Message]) -> int:
     """Return the number of nftables rules that `requests` add."""
-    return sum(map(nft.is_rule, requests))
+    return sum(map(nft.is_add_rule, requests))
 
 
-def facts(channel: Channel, table: str, *, maps: bool = True) -> set[KernelFact]:
+def read_table_state(channel: NetlinkSocket, table: str, *, maps: bool = True) -> set[KernelFact]:
     """Return the load balancing groups and the number of rules in an nftables table of the kernel.
 
-    The result is a set for `drift.compare`; it is empty if the table does not exist. With
+    The result is a set for `drift.diff_state`; it is empty if the table does not exist. With
     `maps=False`, only the rules are counted.
     """
     try:
@@ -297,10 +303,10 @@ def facts(channel: Channel, table: str, *, maps: bool = True) -> set[KernelFact]
         if error.errno != errno.ENOENT:
             raise
         return set()
-    return (drift.maps(*found) if found else set()) | {("rules", count)}
+    return (drift.kernel_map_state(*found) if found else set()) | {("rules", count)}
 
 
-def _data(edit: Edit) -> bytes | None:
+def _data(edit: MapEdit) -> bytes | None:
     if isinstance(edit.add, bytes):
         return edit.add
     return _count(edit.add) if edit.add else None
@@ -312,31 +318,31 @@ def port_key(protocol: str, port: int) -> bytes:
     return bytes([number, 0, 0, 0]) + struct.pack("!H2x", port)
 
 
-def port_of(key: bytes) -> tuple[str, int]:
+def decode_port_key(key: bytes) -> tuple[str, int]:
     """Return the protocol and port in a key that `port_key` returned."""
     return {6: "tcp", 17: "udp"}[key[0]], int(struct.unpack_from("!H", key, 4)[0])
 
 
-def port_backend(host: str, port: int) -> bytes:
+def encode_backend(host: str, port: int) -> bytes:
     return address_key(host) + struct.pack("!H2x", port)
 
 
-def port_backends(backends: Collection[tuple[str, int]]) -> set[bytes]:
-    """Like `port_backend` for each (address, port), but faster for many."""
+def encode_backends(backends: Collection[tuple[str, int]]) -> set[bytes]:
+    """Like `encode_backend` for each (address, port), but faster for many."""
     ends = {port: struct.pack("!H2x", port) for port in {port for _, port in backends}}
-    return {address(host) + ends[port] for host, port in backends}
+    return {encode_address(host) + ends[port] for host, port in backends}
 
 
-def split_backend(backend: bytes) -> tuple[bytes, int]:
-    """Return the address and port in the bytes that `port_backend` returned."""
+def decode_backend(backend: bytes) -> tuple[bytes, int]:
+    """Return the address and port in the bytes that `encode_backend` returned."""
     return backend[:-4], int(struct.unpack_from("!H", backend, len(backend) - 4)[0])
 
 
 def address_key(host: str) -> bytes:
     """Return an IP address as a key or backend. Raises OSError if `host` is not an address."""
-    return address(host)
+    return encode_address(host)
 
 
-def is_ipv6(edit: Edit) -> bool:
+def is_ipv6(edit: MapEdit) -> bool:
     """Whether `edit` is for the group of an IPv6 VIP. Its key then begins with 16 address bytes."""
     return len(edit.key) >= 16

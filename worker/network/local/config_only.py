@@ -12,50 +12,50 @@ from msgspec.structs import replace
 
 from common.errors import Invalid, NotFound
 from common.model.network import NetworkSpec
-from worker.network.state_files import Journal
+from worker.network.state_files import RecordStore
 
 _KIND = "configs"
 
 
-class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
+class ConfigOnlyNetwork(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     created: dt.datetime
     spec: NetworkSpec
 
 
-class Configs:
+class ConfigOnlyNetworks:
     """The configuration networks of this daemon, by name.
 
     A change takes effect when it is on the disk.
     """
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: RecordStore) -> None:
         self._journal = journal
-        self._found: dict[str, NetworkConfig] = {}
+        self._found: dict[str, ConfigOnlyNetwork] = {}
 
     def load(self) -> None:
-        found = self._journal.load(_KIND, NetworkConfig).values()
+        found = self._journal.load_all(_KIND, ConfigOnlyNetwork).values()
         self._found = {config.spec.name: config for config in found}
 
-    def all(self) -> list[NetworkConfig]:
+    def all(self) -> list[ConfigOnlyNetwork]:
         return list(self._found.values())
 
-    def add(self, config: NetworkConfig) -> None:
+    def add(self, config: ConfigOnlyNetwork) -> None:
         """Store a configuration network. Blocks until it is on disk."""
         self._journal.put(_KIND, config.id, config, sync=True)
         self._found[config.spec.name] = config
 
-    def drop(self, name: str) -> None:
+    def remove(self, name: str) -> None:
         """Remove a configuration network. Blocks until the removal is on disk."""
         self._journal.remove(_KIND, self._found[name].id, sync=True)
         del self._found[name]
 
-    def applied(self, spec: NetworkSpec) -> NetworkSpec:
+    def apply_config_from(self, spec: NetworkSpec) -> NetworkSpec:
         """Return `spec` with the settings of the configuration network that it uses, if any.
 
         Raises NotFound, Invalid.
         """
-        name = source(spec)
+        name = config_network_name(spec)
         if not name:
             return spec
         if spec.options or (spec.ipam is not None and spec.ipam.config):
@@ -77,12 +77,12 @@ class Configs:
         )
 
 
-def source(spec: NetworkSpec) -> str:
+def config_network_name(spec: NetworkSpec) -> str:
     """Return the name of the configuration network that `spec` uses, or ""."""
     return (spec.config_from or {}).get("Network", "")
 
 
-def check(spec: NetworkSpec) -> None:
+def check_spec(spec: NetworkSpec) -> None:
     """Check the definition of a configuration network. Raises Invalid.
 
     A driver is allowed, because clients always send one.
@@ -92,5 +92,5 @@ def check(spec: NetworkSpec) -> None:
             "configuration network can only contain network specific fields. Network operator "
             "fields like [ ingress | internal | attachable | scope ] are not supported."
         )
-    if source(spec):
+    if config_network_name(spec):
         raise Invalid("a configuration network cannot depend on another configuration network")

@@ -9,7 +9,7 @@ from worker.network.ipam import Range
 _POOLS = ((IPv4Network("172.16.0.0/12"), 16), (IPv4Network("192.168.0.0/16"), 20))
 
 
-def candidates() -> Iterator[IPv4Network]:
+def candidate_subnets() -> Iterator[IPv4Network]:
     """Yield 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20, 192.168.16.0/20 and so on."""
     for pool, size in _POOLS:
         for subnet in pool.subnets(new_prefix=size):
@@ -17,13 +17,13 @@ def candidates() -> Iterator[IPv4Network]:
                 yield subnet
 
 
-def choose(taken: Iterable[Range]) -> IPv4Network:
-    """Return the first of the `candidates` that overlaps with none of `taken`.
+def choose_free_subnet(taken: Iterable[Range]) -> IPv4Network:
+    """Return the first of the `candidate_subnets` that overlaps with none of `taken`.
 
     Raises Forbidden if there is none.
     """
     busy = list(taken)
-    for subnet in candidates():
+    for subnet in candidate_subnets():
         if not any(subnet.overlaps(other) for other in busy):
             return subnet
     raise Forbidden(

@@ -12,12 +12,12 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_netw
 import msgspec
 
 from common import reserved_subnets
-from common.docker import docker_values
+from common.docker import value_syntax
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
-from common.numbers import is_number
+from common.numbers import is_whole_number
 from worker.network.ipam import Address, Range
-from worker.network.local.config_only import source
+from worker.network.local.config_only import config_network_name
 
 BRIDGE, MACVLAN, IPVLAN = "bridge", "macvlan", "ipvlan"
 DRIVERS = (BRIDGE, MACVLAN, IPVLAN)
@@ -74,32 +74,32 @@ class LocalNetwork(msgspec.Struct, frozen=True, kw_only=True):
     subnet6: LocalSubnet | None = None
 
     @property
-    def families(self) -> tuple[LocalSubnet | None, LocalSubnet | None]:
+    def subnets_by_family(self) -> tuple[LocalSubnet | None, LocalSubnet | None]:
         """Return the IPv4 and the IPv6 subnet, each of which may be None."""
         return self.subnet, self.subnet6
 
     @property
     def subnets(self) -> tuple[LocalSubnet, ...]:
         """Return the subnets that the network has, IPv4 first."""
-        return tuple(filter(None, self.families))
+        return tuple(filter(None, self.subnets_by_family))
 
     @property
-    def talk(self) -> bool:
+    def is_icc_enabled(self) -> bool:
         """Whether the bridge lets its containers reach each other."""
-        return truth(self.options, ICC, default=True)
+        return parse_bool_option(self.options, ICC, default=True)
 
     @property
-    def masquerade(self) -> bool:
-        return not self.internal and truth(self.options, MASQUERADE, default=True)
+    def has_masquerade(self) -> bool:
+        return not self.internal and parse_bool_option(self.options, MASQUERADE, default=True)
 
-    def is_open(self, family: int) -> bool:
+    def exposes_all_ports(self, family: int) -> bool:
         """Whether the bridge lets other machines reach all ports, not only published ones.
 
         `family`: 0 for IPv4, 1 for IPv6.
         """
         return not self.internal and self._gateway_mode(family) == "nat-unprotected"
 
-    def isolated(self, family: int) -> bool:
+    def is_isolated_from_host(self, family: int) -> bool:
         """Whether the bridge has no address, so that this machine cannot reach the containers."""
         return self._gateway_mode(family) == "isolated"
 
@@ -112,13 +112,13 @@ class LocalNetwork(msgspec.Struct, frozen=True, kw_only=True):
         return int(self.options.get(MTU, "0"))
 
     @property
-    def mode(self) -> str:
+    def driver_mode(self) -> str:
         """Return the mode of a macvlan or ipvlan network."""
         name, known = MODES[self.driver]
         return self.options.get(name) or known[0]
 
 
-def plan(
+def plan_network(
     spec: NetworkSpec, network_id: str, now: dt.datetime, choose: Callable[[], IPv4Network]
 ) -> LocalNetwork:
     """Return the network that `spec` describes. `choose` finds an IPv4 subnet if `spec` has none.
@@ -137,15 +137,17 @@ def plan(
         name=spec.name,
         driver=driver,
         created=now,
-        subnet=subnet_of(ipv4, choose) if spec.enable_ipv4 is not False else None,
+        subnet=resolve_subnet(ipv4, choose) if spec.enable_ipv4 is not False else None,
         link=link,
         internal=spec.internal,
         attachable=spec.attachable,
         labels=spec.labels,
         options=options,
-        config=source(spec),
+        config=config_network_name(spec),
         shared=spec.scope == "swarm",
-        subnet6=subnet_of(ipv6, lambda: unique_local(network_id)) if spec.enable_ipv6 else None,
+        subnet6=resolve_subnet(ipv6, lambda: ipv6_ula_subnet(network_id))
+        if spec.enable_ipv6
+        else None,
     )
 
 
@@ -183,9 +185,9 @@ def _check_options(driver: str, options: Mapping[str, str], internal: bool, ipv6
     if unknown := sorted(set(options) - known):
         raise NotSupported(f"network option {unknown[0]!r} is not supported by {driver}")
     for name in (ICC, MASQUERADE):
-        truth(options, name, default=True)
+        parse_bool_option(options, name, default=True)
     mtu, lowest = options.get(MTU, "0"), 1280 if ipv6 else 68
-    if not is_number(mtu) or not (mtu == "0" or lowest <= int(mtu) <= 65535):
+    if not is_whole_number(mtu) or not (mtu == "0" or lowest <= int(mtu) <= 65535):
         raise Invalid(f"{MTU} = {mtu!r} is not an MTU: use {lowest} to 65535")
     link = options.get(LINK_NAME, "br")
     # iptables reads a "+" at the end of a name as a wildcard, and the kernel replaces "%d" by a
@@ -219,16 +221,16 @@ def _check_gateway_mode(name: str, mode: str, internal: bool) -> None:
         raise Invalid(f"{name} = isolated is for internal networks: add --internal")
 
 
-def truth(options: Mapping[str, str], name: str, *, default: bool) -> bool:
+def parse_bool_option(options: Mapping[str, str], name: str, *, default: bool) -> bool:
     """Return a driver option as a boolean. Raises Invalid."""
     text = options.get(name, "").lower()
-    found = docker_values.boolean(text) if text else default
+    found = value_syntax.parse_bool(text) if text else default
     if found is None:
         raise Invalid(f"{name} = {text!r}: write true or false")
     return found
 
 
-def unique_local(network_id: str) -> IPv6Network:
+def ipv6_ula_subnet(network_id: str) -> IPv6Network:
     """Return a unique private IPv6 subnet (RFC 4193), derived from the network's random id."""
     drawn = hashlib.sha256(f"{network_id} IPv6".encode()).digest()[:7]
     return IPv6Network((b"\xfd" + drawn + bytes(8), 64))
@@ -250,7 +252,7 @@ def _by_family(spec: NetworkSpec) -> tuple[IPAMConfig, IPAMConfig]:
     return (*ipv4, IPAMConfig())[0], (*ipv6, IPAMConfig())[0]
 
 
-def subnet_of(config: IPAMConfig, choose: Callable[[], Range]) -> LocalSubnet:
+def resolve_subnet(config: IPAMConfig, choose: Callable[[], Range]) -> LocalSubnet:
     """Return the requested subnet, or one from `choose`, with its gateway.
 
     Raises Invalid, and the errors of `choose`.
@@ -280,7 +282,7 @@ def _subnet(text: str) -> Range:
         raise Invalid(f"invalid network config: invalid subnet {text}: it should be {found}")
     if found.max_prefixlen - found.prefixlen < _ROOM:
         raise Invalid(f"subnet {text} is too small: use /{found.max_prefixlen - _ROOM} or larger")
-    if conflict := reserved_subnets.conflict(found):
+    if conflict := reserved_subnets.describe_overlap(found):
         raise Invalid(f"subnet {text} overlaps with {conflict}: choose another --subnet")
     return found
 

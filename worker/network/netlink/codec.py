@@ -35,15 +35,15 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Malformed(OSError, ValueError):
+class MalformedMessage(OSError, ValueError):
     """A message of the kernel cannot be read. As an OSError, it is handled like a refusal."""
 
     def __init__(self, what: str) -> None:
         super().__init__(errno.EBADMSG, f"cannot read the kernel's netlink message: {what}")
 
 
-def reader(read: Callable[P, T]) -> Callable[P, T]:
-    """Make `read` raise Malformed if a message is too short, or lacks an attribute."""
+def translate_parse_errors(read: Callable[P, T]) -> Callable[P, T]:
+    """Make `read` raise MalformedMessage if a message is too short, or lacks an attribute."""
 
     @functools.wraps(read)
     def checked(*args: P.args, **named: P.kwargs) -> T:
@@ -52,7 +52,7 @@ def reader(read: Callable[P, T]) -> Callable[P, T]:
         except OSError:
             raise
         except (struct.error, LookupError, ValueError) as error:
-            raise Malformed(f"{read.__name__}: {error!r:.200}") from error
+            raise MalformedMessage(f"{read.__name__}: {error!r:.200}") from error
 
     return checked
 
@@ -66,7 +66,7 @@ class Message(NamedTuple):
     sequence: int = 0
 
 
-class Failure(NamedTuple):
+class Ack(NamedTuple):
     """The kernel's answer to a request. `sequence` is the number of the request.
 
     `text` explains the error; it is "" if the kernel gives no explanation.
@@ -97,33 +97,38 @@ def be32(number: int) -> bytes:
     return struct.pack("!I", number & 0xFFFFFFFF)
 
 
-def address(text: str) -> bytes:
+def encode_address(text: str) -> bytes:
     """Return an IP address as 4 or 16 bytes. Raises OSError if `text` is not an address."""
     return inet_pton(AF_INET6 if ":" in text else AF_INET, text)
 
 
-def text(string: str) -> bytes:
+def encode_string(string: str) -> bytes:
     """Return a string with a NUL byte at its end."""
     return string.encode() + b"\0"
 
 
-def untext(data: bytes) -> str:
+def decode_u32(data: bytes | None) -> int:
+    """Return the number in an attribute, or 0 if the attribute is missing or too short."""
+    return struct.unpack_from("=I", data)[0] if data and len(data) >= 4 else 0
+
+
+def decode_string(data: bytes) -> str:
     """Return a string without the NUL byte at its end. Bytes that are not UTF-8 are replaced."""
     return data.rstrip(b"\0").decode(errors="replace")
 
 
-def attribute(kind: int, value: Value) -> bytes:
+def encode_attribute(kind: int, value: Value) -> bytes:
     """Encode a netlink attribute. A mapping or a sequence of pairs becomes a nested attribute."""
     if not isinstance(value, bytes):
         kind |= _NESTED
-        value = attributes(value)
+        value = encode_attributes(value)
     length = 4 + len(value)
     return _ATTRIBUTE.pack(length, kind) + value + bytes(-length % 4)
 
 
-def attributes(values: Mapping[int, Value] | Sequence[tuple[int, Value]]) -> bytes:
+def encode_attributes(values: Mapping[int, Value] | Sequence[tuple[int, Value]]) -> bytes:
     pairs = values.items() if isinstance(values, Mapping) else values
-    return b"".join([attribute(kind, value) for kind, value in pairs])
+    return b"".join([encode_attribute(kind, value) for kind, value in pairs])
 
 
 def encode(message: Message, sequence: int) -> bytes:
@@ -133,17 +138,17 @@ def encode(message: Message, sequence: int) -> bytes:
 
 
 def decode(data: bytes) -> Iterator[Message]:
-    """Yield the netlink messages in one datagram. Raises Malformed if it is corrupt."""
+    """Yield the netlink messages in one datagram. Raises MalformedMessage if it is corrupt."""
     offset = 0
     while offset + 16 <= len(data):
         length, kind, flags, sequence, _ = _HEADER.unpack_from(data, offset)
         if length < 16 or offset + length > len(data):
-            raise Malformed(f"{length} bytes at {offset} of {len(data)}")
+            raise MalformedMessage(f"{length} bytes at {offset} of {len(data)}")
         yield Message(kind, flags, data[offset + 16 : offset + length], sequence)
         offset += (length + 3) & ~3
 
 
-def parse(data: bytes, offset: int = 0) -> dict[int, bytes]:
+def parse_attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
     """Return the netlink attributes in `data` from `offset` on, by type.
 
     If a type is repeated, the last one counts.
@@ -169,8 +174,8 @@ def parse_list(data: bytes) -> Iterator[bytes]:
         offset += (length + 3) & ~3
 
 
-@reader
-def failure(message: Message) -> Failure:
+@translate_parse_errors
+def parse_ack(message: Message) -> Ack:
     """Decode a message of type NLMSG_ERROR or NLMSG_DONE. `errno` is 0 if the request succeeded."""
     (code,) = struct.unpack_from("=i", message.body)
     words = ""
@@ -179,5 +184,5 @@ def failure(message: Message) -> Failure:
         if message.kind == NLMSG_ERROR:  # it contains the request, or only the request's header
             (inner,) = struct.unpack_from("=I", message.body, 4)
             start += 16 if message.flags & NLM_F_CAPPED else (inner + 3) & ~3
-        words = untext(parse(message.body, start).get(_ERROR_TEXT, b""))
-    return Failure(message.sequence, -code, words)
+        words = decode_string(parse_attributes(message.body, start).get(_ERROR_TEXT, b""))
+    return Ack(message.sequence, -code, words)

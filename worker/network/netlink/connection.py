@@ -2,7 +2,7 @@
 
 A channel stays in the network namespace in which its socket was opened. Two threads must not use a
 channel at once. `send` returns when the kernel has carried out the requests. Some requests take
-milliseconds, so call `send` only on the thread of `NamespaceHelper`.
+milliseconds, so call `send` only on the thread of `NetnsThread`.
 """
 
 import errno
@@ -18,11 +18,11 @@ from worker.network.netlink.codec import (
     NLM_F_REQUEST,
     NLMSG_DONE,
     NLMSG_ERROR,
-    Failure,
+    Ack,
     Message,
     decode,
     encode,
-    failure,
+    parse_ack,
 )
 
 ROUTE = 0
@@ -57,7 +57,7 @@ class NetlinkError(OSError):
         super().__init__(number, os.strerror(number) + (f" ({words})" if words else ""))
 
 
-class Channel:
+class NetlinkSocket:
     """A netlink socket for one protocol, in one network namespace."""
 
     def __init__(self, sock: socket.socket) -> None:
@@ -72,14 +72,14 @@ class Channel:
         self.transactions = 0  # number of nftables transactions that succeeded
 
     @classmethod
-    def open(cls, family: int) -> "Channel":
+    def open(cls, family: int) -> "NetlinkSocket":
         """Open a channel in the calling thread's namespace."""
         sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family)
         sock.bind((0, 0))
         return cls(sock)
 
     @property
-    def port(self) -> int:
+    def port_id(self) -> int:
         """Return the number that identifies this channel in the kernel's notifications."""
         return int(self._socket.getsockname()[0])
 
@@ -91,7 +91,7 @@ class Channel:
 
         Raises NetlinkError with the first error whose code is not in `ignore`.
         """
-        failures: list[Failure] = []
+        failures: list[Ack] = []
         for start in range(0, len(messages), _CHUNK):
             chunk = messages[start : start + _CHUNK]
             last = chunk[-1]._replace(flags=chunk[-1].flags | NLM_F_ACK)
@@ -135,12 +135,12 @@ class Channel:
                     continue
                 found.append(answer)
                 if answer.kind in (NLMSG_DONE, NLMSG_ERROR):
-                    bad = failure(answer)
+                    bad = parse_ack(answer)
                     if bad.errno:
                         raise NetlinkError(bad.errno, bad.text)
                     return found
 
-    def ask(self, message: Message) -> Message:
+    def query(self, message: Message) -> Message:
         """Return the one object that `message` asks for.
 
         Raises NetlinkError, also if the object does not exist.
@@ -154,11 +154,11 @@ class Channel:
                 if answer.sequence != self._sequence:
                     continue
                 if answer.kind == NLMSG_ERROR:
-                    bad = failure(answer)
+                    bad = parse_ack(answer)
                     raise NetlinkError(bad.errno, bad.text)
                 return answer
 
-    def _exchange(self, messages: Iterable[Message], transaction: bool = False) -> list[Failure]:
+    def _exchange(self, messages: Iterable[Message], transaction: bool = False) -> list[Ack]:
         """Send `messages` in one datagram, and return the errors.
 
         The last message, or in a transaction the last but one, must ask for an acknowledgement
@@ -188,18 +188,18 @@ class Channel:
         self._sequence = self._sequence + 1 if self._sequence < _SEQUENCE_MAX else 1
         return self._sequence
 
-    def _collect(self, first: int, ends: Collection[int]) -> list[Failure]:
+    def _collect(self, first: int, ends: Collection[int]) -> list[Ack]:
         """Read the kernel's answers until a request in `ends` has its answer. Return the errors.
 
         Answers to requests before `first` are ignored.
         """
-        failures: list[Failure] = []
+        failures: list[Ack] = []
         done = False
         while not done:
             for answer in self._receive():
                 if answer.kind != NLMSG_ERROR or answer.sequence < first:
                     continue
-                result = failure(answer)
+                result = parse_ack(answer)
                 if result.errno:
                     failures.append(result)
                 done = done or answer.sequence in ends

@@ -14,15 +14,15 @@ from worker.network.netlink.codec import (
     NLM_F_REQUEST,
     Message,
     Value,
-    address,
-    attributes,
     be16,
-    parse,
-    reader,
+    encode_address,
+    encode_attributes,
+    parse_attributes,
+    translate_parse_errors,
     u8,
     u32,
 )
-from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.netlink.connection import NetlinkError, NetlinkSocket
 
 _CTNETLINK = 1 << 8
 _GET = _CTNETLINK | 1
@@ -58,14 +58,14 @@ class Connection(NamedTuple):
     is_established: bool  # False: the client still waits for the answer to its SYN
 
 
-def forget(backend: str, protocol: int = 0) -> Message:
+def build_delete_message(backend: str, protocol: int = 0) -> Message:
     """Return the request to forget all connections to `backend`, or only those of one protocol.
 
     It corresponds to `conntrack -D --reply-src BACKEND [--proto PROTOCOL]`. It is no error if there
     are no such connections. `backend` is an IPv4 address: in most kernels, the filter for an IPv6
     address is inverted, and selects the connections to all other addresses.
     """
-    reply: dict[int, Value] = {_TUPLE_IP: {_IPV4_SOURCE: address(backend)}}
+    reply: dict[int, Value] = {_TUPLE_IP: {_IPV4_SOURCE: encode_address(backend)}}
     flags = _BY_SOURCE
     if protocol:
         reply[_TUPLE_PROTO] = {_PROTO_NUMBER: u8(protocol)}
@@ -74,12 +74,12 @@ def forget(backend: str, protocol: int = 0) -> Message:
         _TUPLE_REPLY: reply,
         _FILTER: {_FILTER_ORIG_FLAGS: u32(0), _FILTER_REPLY_FLAGS: u32(flags)},
     }
-    body = struct.pack("!BBH", _IPV4, 0, 0) + attributes(values)
+    body = struct.pack("!BBH", _IPV4, 0, 0) + encode_attributes(values)
     return Message(_DELETE, NLM_F_REQUEST, body)
 
 
-def carry_out(channel: Channel, requests: Sequence[Message]) -> None:
-    """Send requests that `forget` returned.
+def send_deletes(channel: NetlinkSocket, requests: Sequence[Message]) -> None:
+    """Send requests that `build_delete_message` returned.
 
     Some kernels, such as that of Debian 12, can list connections by a filter, but cannot delete
     them by it. For such a kernel, the connections are listed, and then deleted one by one.
@@ -94,7 +94,9 @@ def carry_out(channel: Channel, requests: Sequence[Message]) -> None:
             channel.send([_delete_one(flow) for flow in flows], {errno.ENOENT})
 
 
-def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) -> list[Connection]:
+def delete_backend_flows(
+    channel: NetlinkSocket, gone: Collection[str], idle: Collection[str]
+) -> list[Connection]:
     """Forget all connections to the backends `gone`, and the UDP connections to those in `idle`.
 
     For each request, the kernel searches the table of all namespaces, which takes 12 ms even if it
@@ -103,23 +105,24 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
     Return the forgotten TCP connections that neither end had closed.
     """
     every = {*gone, *idle}
-    tracked = count(channel) if every else 0
+    tracked = count_flows(channel) if every else 0
     if not tracked:
         return []
     family, unclosed = _ANY, []
     if tracked > _FLOWS_READ * (len(every) - 1):
         ipv4 = sorted(at for at in every if ":" not in at)
-        requests = [forget(at, UDP) for at in ipv4 if at not in gone]
-        for request in (forget(at) for at in ipv4 if at in gone):
+        requests = [build_delete_message(at, UDP) for at in ipv4 if at not in gone]
+        for request in (build_delete_message(at) for at in ipv4 if at in gone):
             if listed := _listed(channel, request):
                 unclosed += _unclosed(listed)
                 requests.append(request)
-        carry_out(channel, requests)
+        send_deletes(channel, requests)
         if len(ipv4) == len(every):
             return unclosed
-        family = _IPV6  # always listed; see `forget`
-    ended, resting = set(map(address, gone)), set(map(address, idle))
-    # Most connections concern none of the addresses. This finds them faster than `parse`.
+        family = _IPV6  # always listed; see `build_delete_message`
+    ended, resting = set(map(encode_address, gone)), set(map(encode_address, idle))
+    # Most connections concern none of the addresses. This finds them faster than
+    # `parse_attributes`.
     mentions = re.compile(b"|".join(map(re.escape, ended | resting))).search
     flows = (flow for flow in _all(channel, family) if mentions(flow.body))
     stale = [flow for flow in flows if _is_stale(flow, ended, resting)]
@@ -127,17 +130,24 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
     return unclosed + _unclosed(stale)
 
 
-@reader
+@translate_parse_errors
 def _unclosed(flows: Iterable[Message]) -> list[Connection]:
-    opening, opened = (attributes({_TCP_STATE: state}) for state in (_SYN_SENT, _ESTABLISHED))
+    opening, opened = (
+        encode_attributes({_TCP_STATE: state}) for state in (_SYN_SENT, _ESTABLISHED)
+    )
     found = []
-    # Most connections are closed. This finds them faster than `parse`.
+    # Most connections are closed. This finds them faster than `parse_attributes`.
     for flow in (flow for flow in flows if opened in flow.body or opening in flow.body):
-        values = parse(flow.body, 4)
-        tcp = parse(parse(values.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
+        values = parse_attributes(flow.body, 4)
+        tcp = parse_attributes(
+            parse_attributes(values.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b"")
+        )
         if tcp.get(_TCP_STATE) in (_SYN_SENT, _ESTABLISHED):
-            original = parse(values[_TUPLE_ORIG])
-            ip, ports = parse(original[_TUPLE_IP]), parse(original[_TUPLE_PROTO])
+            original = parse_attributes(values[_TUPLE_ORIG])
+            ip, ports = (
+                parse_attributes(original[_TUPLE_IP]),
+                parse_attributes(original[_TUPLE_PROTO]),
+            )
             server = ip.get(_IPV4_DESTINATION) or ip[_IPV6_DESTINATION]
             found.append(
                 Connection(
@@ -152,32 +162,36 @@ def _unclosed(flows: Iterable[Message]) -> list[Connection]:
     return found
 
 
-@reader
+@translate_parse_errors
 def _is_stale(flow: Message, gone: Collection[bytes], idle: Collection[bytes]) -> bool:
     backend = _backend_of(flow)
     if backend not in idle or backend in gone:
         return backend in gone
-    return parse(parse(parse(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_PROTO])[_PROTO_NUMBER] == u8(UDP)
+    return parse_attributes(
+        parse_attributes(parse_attributes(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_PROTO]
+    )[_PROTO_NUMBER] == u8(UDP)
 
 
-def backends(channel: Channel) -> set[bytes]:
+def connected_backends(channel: NetlinkSocket) -> set[bytes]:
     """Return the addresses to which the namespace has connections."""
     return set(map(_backend_of, _all(channel)))
 
 
-def _all(channel: Channel, family: int = _ANY) -> list[Message]:
+def _all(channel: NetlinkSocket, family: int = _ANY) -> list[Message]:
     return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", family, 0, 0)))
 
 
-@reader
+@translate_parse_errors
 def _backend_of(flow: Message) -> bytes:
     """Return the address of the connection's backend, which sends the replies."""
-    source = parse(parse(parse(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_IP])
+    source = parse_attributes(
+        parse_attributes(parse_attributes(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_IP]
+    )
     return source.get(_IPV4_SOURCE) or source[_IPV6_SOURCE]
 
 
-def redirect_udp(
-    channel: Channel, family: int, ports: Mapping[int, Collection[tuple[bytes, int]]]
+def delete_stale_udp_flows(
+    channel: NetlinkSocket, family: int, ports: Mapping[int, Collection[tuple[bytes, int]]]
 ) -> None:
     """Forget UDP connections to published ports that lead to no present backend.
 
@@ -196,13 +210,13 @@ def redirect_udp(
         _TUPLE_ORIG: {_TUPLE_PROTO: wanted},
         _FILTER: {_FILTER_ORIG_FLAGS: u32(flags), _FILTER_REPLY_FLAGS: u32(0)},
     }
-    body = struct.pack("!BBH", _family(family), 0, 0) + attributes(values)
+    body = struct.pack("!BBH", _family(family), 0, 0) + encode_attributes(values)
     flows = channel.dump(Message(_GET, NLM_F_REQUEST, body))
     stale = [_delete_one(flow) for flow in flows if _is_astray(flow, ports)]
     channel.send(stale, {errno.ENOENT})
 
 
-@reader
+@translate_parse_errors
 def _is_astray(flow: Message, ports: Mapping[int, Collection[tuple[bytes, int]]]) -> bool:
     """Whether a connection to a published port leads to a container that no longer serves the port.
 
@@ -211,14 +225,16 @@ def _is_astray(flow: Message, ports: Mapping[int, Collection[tuple[bytes, int]]]
     If connections to other machines were forgotten, a firewall could drop the next answer, and
     conntrack could give them another source port.
     """
-    values = parse(flow.body, 4)
-    sent_to = parse(parse(values[_TUPLE_ORIG])[_TUPLE_PROTO])[_PROTO_DESTINATION_PORT]
+    values = parse_attributes(flow.body, 4)
+    sent_to = parse_attributes(parse_attributes(values[_TUPLE_ORIG])[_TUPLE_PROTO])[
+        _PROTO_DESTINATION_PORT
+    ]
     serving = ports.get(int.from_bytes(sent_to, "big"))
     translated = int.from_bytes(values[_STATUS], "big") & _TRANSLATED
     if serving is None or translated == _SOURCE_TRANSLATED:
         return False
-    reply = parse(values[_TUPLE_REPLY])
-    source, port = parse(reply[_TUPLE_IP]), parse(reply[_TUPLE_PROTO])
+    reply = parse_attributes(values[_TUPLE_REPLY])
+    source, port = parse_attributes(reply[_TUPLE_IP]), parse_attributes(reply[_TUPLE_PROTO])
     address = source.get(_IPV4_SOURCE) or source[_IPV6_SOURCE]
     if (address, int.from_bytes(port[_PROTO_SOURCE_PORT], "big")) in serving:
         return False
@@ -241,8 +257,8 @@ def _family(family: int) -> int:
     return _IPV4 if family == AF_INET else _IPV6
 
 
-@reader
-def unzoned(channel: Channel, family: int) -> list[tuple[bytes, bytes]]:
+@translate_parse_errors
+def clients_without_zone(channel: NetlinkSocket, family: int) -> list[tuple[bytes, bytes]]:
     """Return the (address, port) of clients whose marked connections have no conntrack zone.
 
     Connections that came through another node are marked; see `ingress/nat_table.py`.
@@ -250,30 +266,36 @@ def unzoned(channel: Channel, family: int) -> list[tuple[bytes, bytes]]:
     request = Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", _family(family), 0, 0))
     clients = []
     for flow in channel.dump(request):
-        values = parse(flow.body, 4)
-        original = parse(values[_TUPLE_ORIG])
+        values = parse_attributes(flow.body, 4)
+        original = parse_attributes(values[_TUPLE_ORIG])
         if not any(values.get(_MARK, b"")) or _ZONE in values or _TUPLE_ZONE in original:
             continue
-        source, ports = parse(original[_TUPLE_IP]), parse(original[_TUPLE_PROTO])
+        source, ports = (
+            parse_attributes(original[_TUPLE_IP]),
+            parse_attributes(original[_TUPLE_PROTO]),
+        )
         if _PROTO_SOURCE_PORT in ports:
             address = source.get(_IPV4_SOURCE) or source[_IPV6_SOURCE]
             clients.append((address, ports[_PROTO_SOURCE_PORT]))
     return clients
 
 
-def _listed(channel: Channel, request: Message) -> list[Message]:
-    """Return the connections that `request` would delete. `request` comes from `forget`."""
+def _listed(channel: NetlinkSocket, request: Message) -> list[Message]:
+    """Return the connections that `request` would delete.
+
+    `request` comes from `build_delete_message`.
+    """
     return channel.dump(Message(_GET, NLM_F_REQUEST, request.body))
 
 
 def _delete_one(flow: Message) -> Message:
-    found = parse(flow.body, 4)
+    found = parse_attributes(flow.body, 4)
     kept = {kind: found[kind] for kind in (_TUPLE_ORIG, _ZONE, _ID) if kind in found}
-    return Message(_DELETE, NLM_F_REQUEST, flow.body[:4] + attributes(kept))
+    return Message(_DELETE, NLM_F_REQUEST, flow.body[:4] + encode_attributes(kept))
 
 
-def count(channel: Channel) -> int:
+def count_flows(channel: NetlinkSocket) -> int:
     """Return the number of connections that are tracked in the channel's namespace."""
-    answer = channel.ask(Message(_GET_STATS, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
-    data = parse(answer.body, 4).get(1, b"")
+    answer = channel.query(Message(_GET_STATS, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
+    data = parse_attributes(answer.body, 4).get(1, b"")
     return int.from_bytes(data, "big")

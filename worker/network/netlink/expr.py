@@ -7,7 +7,15 @@ import struct
 from ipaddress import IPv4Network, IPv6Network
 from socket import IPPROTO_TCP, IPPROTO_UDP
 
-from worker.network.netlink.codec import Message, Value, attribute, be32, parse, parse_list, text
+from worker.network.netlink.codec import (
+    Message,
+    Value,
+    be32,
+    encode_attribute,
+    encode_string,
+    parse_attributes,
+    parse_list,
+)
 from worker.network.netlink.nft import IPV4, IPV6, encode_data, reused
 
 _VERDICT_REGISTER = 0
@@ -15,7 +23,7 @@ _REGISTER = 8  # the kernel's number for the first of sixteen 4-byte registers o
 
 
 def _expression(name: str, values: dict[int, Value]) -> bytes:
-    return attribute(1, {1: text(name), 2: values})
+    return encode_attribute(1, {1: encode_string(name), 2: values})
 
 
 @reused
@@ -46,18 +54,18 @@ def ip6_source(register: int) -> bytes:
     return _payload(1, 8, 16, register)
 
 
-def from_subnet(subnet: IPv4Network | IPv6Network, unequal: bool = False) -> list[bytes]:
+def match_saddr(subnet: IPv4Network | IPv6Network, unequal: bool = False) -> list[bytes]:
     """Return the condition `ip saddr [!=] SUBNET`, or `ip6 saddr` for IPv6."""
     source = ip_source(0) if subnet.version == 4 else ip6_source(0)
     bits, start = subnet.netmask.packed, subnet.network_address.packed
-    return [source, mask(0, bits), compare(0, start, unequal)]
+    return [source, bitwise_and(0, bits), compare(0, start, unequal)]
 
 
-def to_subnet(subnet: IPv4Network | IPv6Network, unequal: bool = False) -> list[bytes]:
+def match_daddr(subnet: IPv4Network | IPv6Network, unequal: bool = False) -> list[bytes]:
     """Return the condition `ip daddr [!=] SUBNET`, or `ip6 daddr` for IPv6."""
     target = ip_destination(0) if subnet.version == 4 else ip6_destination(0)
     bits, start = subnet.netmask.packed, subnet.network_address.packed
-    return [target, mask(0, bits), compare(0, start, unequal)]
+    return [target, bitwise_and(0, bits), compare(0, start, unequal)]
 
 
 def ether_source(register: int) -> bytes:
@@ -65,17 +73,17 @@ def ether_source(register: int) -> bytes:
     return _payload(0, 6, 6, register)
 
 
-def frame_has(offset: int, value: bytes) -> list[bytes]:
+def match_frame_bytes(offset: int, value: bytes) -> list[bytes]:
     """Return the condition that the Ethernet header has `value` at `offset`."""
     return [_payload(0, offset, len(value), 0), compare(0, value)]
 
 
-def packet_has(offset: int, value: bytes) -> list[bytes]:
+def match_packet_bytes(offset: int, value: bytes) -> list[bytes]:
     """Return the condition that the header after the Ethernet header has `value` at `offset`."""
     return [_payload(1, offset, len(value), 0), compare(0, value)]
 
 
-def ether_source_end(register: int) -> bytes:
+def ether_source_suffix(register: int) -> bytes:
     """Return the expression `@ll,80,16`: the last two bytes of the source MAC address."""
     return _payload(0, 10, 2, register)
 
@@ -85,7 +93,7 @@ def ether_destination(register: int) -> bytes:
     return _payload(0, 0, 6, register)
 
 
-def set_ether_destination_end(register: int) -> bytes:
+def set_ether_dest_suffix(register: int) -> bytes:
     """Return the expression `@ll,16,32 set`.
 
     It changes the last four bytes of the destination MAC address.
@@ -95,15 +103,20 @@ def set_ether_destination_end(register: int) -> bytes:
     )
 
 
-def port(register: int) -> bytes:
+def destination_port(register: int) -> bytes:
     """Return the expression `th dport`, which loads the destination port."""
     return _payload(2, 2, 2, register)
 
 
-def to_port(kind: str, number: int) -> list[bytes]:
+def match_dport(kind: str, number: int) -> list[bytes]:
     """Return the condition `tcp dport NUMBER`, or `udp dport`."""
     code = bytes([{"tcp": IPPROTO_TCP, "udp": IPPROTO_UDP}[kind]])
-    return [protocol(0), compare(0, code), port(0), compare(0, struct.pack("!H", number))]
+    return [
+        load_l4proto(0),
+        compare(0, code),
+        destination_port(0),
+        compare(0, struct.pack("!H", number)),
+    ]
 
 
 def source_port(register: int) -> bytes:
@@ -111,15 +124,15 @@ def source_port(register: int) -> bytes:
     return _payload(2, 0, 2, register)
 
 
-def from_udp_port(number: int) -> list[bytes]:
+def match_udp_sport(number: int) -> list[bytes]:
     """Return the condition `udp sport NUMBER`."""
     udp = compare(0, bytes([IPPROTO_UDP]))
-    return [protocol(0), udp, source_port(0), compare(0, struct.pack("!H", number))]
+    return [load_l4proto(0), udp, source_port(0), compare(0, struct.pack("!H", number))]
 
 
-def vni(register: int) -> bytes:
+def load_vni(register: int) -> bytes:
     """Return the expression `@th,96,32 & 0xffffff00`: the VNI of a VXLAN packet, and a zero."""
-    return _payload(2, 12, 4, register) + mask(register, b"\xff\xff\xff\0")
+    return _payload(2, 12, 4, register) + bitwise_and(register, b"\xff\xff\xff\0")
 
 
 @reused
@@ -139,31 +152,36 @@ def set_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
 
 
 @reused
-def meta(key: int, register: int) -> bytes:
+def load_meta(key: int, register: int) -> bytes:
     return _expression("meta", {1: be32(_REGISTER + register), 2: be32(key)})
 
 
-def protocol(register: int) -> bytes:
+def load_l4proto(register: int) -> bytes:
     """Return the expression `meta l4proto`, which loads the number of the protocol."""
-    return meta(16, register)
+    return load_meta(16, register)
 
 
-def incoming(name: str, unequal: bool = False) -> list[bytes]:
+def match_iifname(name: str, unequal: bool = False) -> list[bytes]:
     """Return the condition `iifname [!=] NAME`: the packet came from this link."""
-    return [meta(6, 0), compare(0, name.encode().ljust(16, b"\0"), unequal)]
+    return [load_meta(6, 0), compare(0, name.encode().ljust(16, b"\0"), unequal)]
 
 
-def not_incoming_from(beginning: str) -> list[bytes]:
+def iifname_lacks_prefix(beginning: str) -> list[bytes]:
     """Return the condition `iifname != "BEGINNING*"`: the packet came from another link."""
-    return [meta(6, 0), compare(0, beginning.encode(), unequal=True)]
+    return [load_meta(6, 0), compare(0, beginning.encode(), unequal=True)]
 
 
-def between(beginning: str) -> list[bytes]:
+def match_iif_oif_prefix(beginning: str) -> list[bytes]:
     """Return the condition `iifname "BEGINNING*" oifname "BEGINNING*"`."""
-    return [meta(6, 0), compare(0, beginning.encode()), meta(7, 0), compare(0, beginning.encode())]
+    return [
+        load_meta(6, 0),
+        compare(0, beginning.encode()),
+        load_meta(7, 0),
+        compare(0, beginning.encode()),
+    ]
 
 
-def leads_to(beginning: str) -> list[bytes]:
+def match_fib_oif_prefix(beginning: str) -> list[bytes]:
     """Return the condition `fib daddr oifname "BEGINNING*"`.
 
     The kernel would forward the packet to a link whose name begins with `beginning`.
@@ -171,14 +189,14 @@ def leads_to(beginning: str) -> list[bytes]:
     return [_fib(0, _BY_DESTINATION, _OUT_NAME), compare(0, beginning.encode())]
 
 
-def outgoing(name: str, unequal: bool = False) -> list[bytes]:
+def match_oifname(name: str, unequal: bool = False) -> list[bytes]:
     """Return the condition `oifname [!=] NAME`: the packet leaves through this link."""
-    return [meta(7, 0), compare(0, name.encode().ljust(16, b"\0"), unequal)]
+    return [load_meta(7, 0), compare(0, name.encode().ljust(16, b"\0"), unequal)]
 
 
-def mark(register: int) -> bytes:
+def load_mark(register: int) -> bytes:
     """Return the expression `meta mark`, which loads the packet's mark in host byte order."""
-    return meta(3, register)
+    return load_meta(3, register)
 
 
 def set_mark(register: int) -> bytes:
@@ -200,7 +218,7 @@ def compare(register: int, value: bytes, unequal: bool = False) -> bytes:
 
 
 @reused
-def mask(register: int, bits: bytes) -> bytes:
+def bitwise_and(register: int, bits: bytes) -> bytes:
     """Return the expression `& BITS`, which changes the register."""
     place = be32(_REGISTER + register)
     empty = bytes(len(bits))
@@ -216,7 +234,7 @@ def to_network_order(register: int) -> bytes:
 
 
 @reused
-def load(register: int, value: bytes) -> bytes:
+def load_immediate(register: int, value: bytes) -> bytes:
     """Return the expression that loads the constant `value` into a register."""
     return _expression("immediate", {1: be32(_REGISTER + register), 2: {1: value}})
 
@@ -231,44 +249,53 @@ def goto(chain: str) -> bytes:
     return _expression("immediate", {1: be32(_VERDICT_REGISTER), 2: encode_data(chain)})
 
 
-def lookup(name: str, register: int, result: int) -> bytes:
+def lookup_map(name: str, register: int, result: int) -> bytes:
     """Return the expression `map @NAME`, which looks up a key in a map.
 
     `register`: where the key begins. `result`: where the value is stored.
     """
     return _expression(
-        "lookup", {1: text(name), 2: be32(_REGISTER + register), 3: be32(_REGISTER + result)}
+        "lookup",
+        {1: encode_string(name), 2: be32(_REGISTER + register), 3: be32(_REGISTER + result)},
     )
 
 
 def lookup_set(name: str, register: int) -> bytes:
     """Return the condition `@NAME`: the value in the registers is in the set."""
-    return _expression("lookup", {1: text(name), 2: be32(_REGISTER + register)})
+    return _expression("lookup", {1: encode_string(name), 2: be32(_REGISTER + register)})
 
 
-def incoming_not_in(name: str) -> list[bytes]:
+def iifname_not_in_set(name: str) -> list[bytes]:
     """Return the condition `iifname != @NAME`."""
-    return [meta(6, 0), _expression("lookup", {1: text(name), 2: be32(_REGISTER), 5: be32(1)})]
+    return [
+        load_meta(6, 0),
+        _expression("lookup", {1: encode_string(name), 2: be32(_REGISTER), 5: be32(1)}),
+    ]
 
 
-def note(name: str, register: int) -> bytes:
+def add_to_set(name: str, register: int) -> bytes:
     """Return the expression `add @NAME { … }`, which adds the value in the registers to a set."""
-    return _expression("dynset", {1: text(name), 3: be32(0), 4: be32(_REGISTER + register)})
+    return _expression(
+        "dynset", {1: encode_string(name), 3: be32(0), 4: be32(_REGISTER + register)}
+    )
 
 
-def note_recent(name: str, register: int) -> bytes:
+def update_set(name: str, register: int) -> bytes:
     """Return the expression `update @NAME { … }`.
 
     It adds the value in the registers to a set whose elements expire. If the set already has the
     value, the time until it expires starts again.
     """
-    return _expression("dynset", {1: text(name), 3: be32(1), 4: be32(_REGISTER + register)})
+    return _expression(
+        "dynset", {1: encode_string(name), 3: be32(1), 4: be32(_REGISTER + register)}
+    )
 
 
 def lookup_verdict(name: str, register: int) -> bytes:
     """Return the expression `vmap @NAME`, which goes to the chain that the map has for the key."""
     return _expression(
-        "lookup", {1: text(name), 2: be32(_REGISTER + register), 3: be32(_VERDICT_REGISTER)}
+        "lookup",
+        {1: encode_string(name), 2: be32(_REGISTER + register), 3: be32(_VERDICT_REGISTER)},
     )
 
 
@@ -311,12 +338,12 @@ def masquerade() -> bytes:
     return _expression("masq", {})
 
 
-def reset() -> bytes:
+def reject_with_reset() -> bytes:
     """Return the expression `reject with tcp reset`."""
     return _expression("reject", {1: be32(1), 2: b"\0"})
 
 
-def unreachable(*, ipv6: bool = False) -> bytes:
+def reject_unreachable(*, ipv6: bool = False) -> bytes:
     """Return the expression `reject with icmp type port-unreachable`, or icmpv6."""
     return _expression("reject", {1: be32(0), 2: b"\4" if ipv6 else b"\3"})
 
@@ -334,7 +361,7 @@ def fib_type(register: int, source: bool = False) -> bytes:
     return _fib(register, _BY_SOURCE if source else _BY_DESTINATION, _ADDRESS_TYPE)
 
 
-def local(source: bool = False) -> list[bytes]:
+def match_local_address(source: bool = False) -> list[bytes]:
     """Return the condition `fib daddr type local`: the packet is for an address of this machine.
 
     With `source`, return `fib saddr type local`: the packet is from an address of this machine.
@@ -342,7 +369,7 @@ def local(source: bool = False) -> list[bytes]:
     return [fib_type(0, source), compare(0, struct.pack("=I", 2))]
 
 
-def to_other_machine() -> list[bytes]:
+def match_remote_daddr() -> list[bytes]:
     """Return the condition `fib daddr type unicast`.
 
     It is false for addresses of this machine, and for broadcast and multicast addresses.
@@ -350,24 +377,24 @@ def to_other_machine() -> list[bytes]:
     return [fib_type(0), compare(0, struct.pack("=I", 1))]
 
 
-def udp_to_groups() -> list[list[bytes]]:
+def match_non_unicast_udp() -> list[list[bytes]]:
     """Return one condition each for UDP to a broadcast, an anycast and a multicast address."""
-    udp = protocol(0), compare(0, bytes([IPPROTO_UDP]))
+    udp = load_l4proto(0), compare(0, bytes([IPPROTO_UDP]))
     return [[*udp, fib_type(0), compare(0, struct.pack("=I", kind))] for kind in (3, 4, 5)]
 
 
-def not_for_incoming() -> list[bytes]:
+def daddr_not_on_iif() -> list[bytes]:
     """Return the condition `fib daddr . iif type != local`: the link lacks the packet's address."""
     kind = _fib(0, _BY_DESTINATION | _BY_INCOMING, _ADDRESS_TYPE)
     return [kind, compare(0, struct.pack("=I", 2), unequal=True)]
 
 
-def answer_misses(name: str) -> list[bytes]:
+def reply_not_routed_via(name: str) -> list[bytes]:
     """Return the condition `fib saddr oifname != NAME`: an answer would not take this link."""
     return [_fib(0, _BY_SOURCE, _OUT_NAME), compare(0, name.encode().ljust(16, b"\0"), True)]
 
 
-def leads_past(name: str) -> list[bytes]:
+def not_routed_via(name: str) -> list[bytes]:
     """Return the condition `fib daddr oifname != NAME`: the packet would not take this link."""
     return [_fib(0, _BY_DESTINATION, _OUT_NAME), compare(0, name.encode().ljust(16, b"\0"), True)]
 
@@ -377,7 +404,7 @@ _CT_ZONE, _ORIGINAL = 17, b"\0"
 
 
 @reused
-def ct(key: int, register: int) -> bytes:
+def load_ct(key: int, register: int) -> bytes:
     return _expression("ct", {1: be32(_REGISTER + register), 2: be32(key)})
 
 
@@ -394,12 +421,12 @@ def set_ct_zone(register: int) -> bytes:
     return _expression("ct", {2: be32(_CT_ZONE), 3: _ORIGINAL, 4: be32(_REGISTER + register)})
 
 
-def sets_ct_zone(rule: Message) -> bool:
+def rule_sets_ct_zone(rule: Message) -> bool:
     """Whether a rule, as the kernel lists it, sets a conntrack zone."""
-    for expression in parse_list(parse(rule.body, 4).get(4, b"")):
-        found = parse(expression)
-        values = parse(found.get(2, b""))
-        if found.get(1) == text("ct") and values.get(2) == be32(_CT_ZONE) and 4 in values:
+    for expression in parse_list(parse_attributes(rule.body, 4).get(4, b"")):
+        found = parse_attributes(expression)
+        values = parse_attributes(found.get(2, b""))
+        if found.get(1) == encode_string("ct") and values.get(2) == be32(_CT_ZONE) and 4 in values:
             return True
     return False
 
@@ -409,10 +436,10 @@ def set_ct_mark(register: int) -> bytes:
     return _expression("ct", {2: be32(CT_MARK), 4: be32(_REGISTER + register)})
 
 
-def ct_bit(key: int, bit: int, *, unset: bool = False) -> list[bytes]:
+def match_ct_flag(key: int, bit: int, *, unset: bool = False) -> list[bytes]:
     """Return a condition like `ct state new` or `ct status dnat`; with `unset`, its opposite."""
     bits = struct.pack("=I", bit)
-    return [ct(key, 0), mask(0, bits), compare(0, bytes(4), unequal=not unset)]
+    return [load_ct(key, 0), bitwise_and(0, bits), compare(0, bytes(4), unequal=not unset)]
 
 
 STATE_NEW = 8

@@ -14,46 +14,46 @@ from typing import NamedTuple
 
 from worker.network.netlink import nft
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.netlink.connection import NetlinkError, NetlinkSocket
 
 Elements = Mapping[bytes, bytes | str]
 
 
-class Present(NamedTuple):
+class TableContents(NamedTuple):
     """What a table has in the kernel, apart from rules."""
 
     chains: set[nft.Chain]
     sets: Mapping[str, Elements]
 
 
-def load(channel: Channel, table: str, content: Sequence[Message]) -> None:
+def reload_table(channel: NetlinkSocket, table: str, content: Sequence[Message]) -> None:
     """Make `table` have just what the messages `content` add. Raises NetlinkError."""
     try:
-        nft.transaction(channel, changes(table, _read(channel, table), content))
+        nft.send_transaction(channel, plan_reload(table, _read(channel, table), content))
     except NetlinkError as error:
         if error.errno == errno.EOPNOTSUPP:  # the kernel lacks something that `content` needs
             raise
         # For example, another program or release has given a set of the same name another type.
-        nft.transaction(channel, [*nft.fresh_table(table), *content])
+        nft.send_transaction(channel, [*nft.recreate_table(table), *content])
 
 
-def changes(table: str, present: Present, content: Sequence[Message]) -> list[Message]:
+def plan_reload(table: str, present: TableContents, content: Sequence[Message]) -> list[Message]:
     """Return the transaction that leads from `present` to `content`."""
     chains, rest = set(), []
     sets: dict[str, dict[bytes, bytes | str]] = {}
     for message in content:
-        if nft.is_elements(message):
-            sets[nft.set_name(message)] |= nft.parse_elements([message])
+        if nft.is_add_elements(message):
+            sets[nft.parse_set_name(message)] |= nft.parse_elements([message])
             continue
-        if nft.is_set(message):
-            sets[nft.set_name(message)] = {}
-        elif nft.is_chain(message):
+        if nft.is_add_set(message):
+            sets[nft.parse_set_name(message)] = {}
+        elif nft.is_add_chain(message):
             chains.add(chain := nft.parse_chain(message))
             if chain in present.chains:
                 continue
         rest.append(message)
     # A chain can be deleted only when no rule and no element leads to it any more.
-    found = [nft.wake_table(table), nft.flush_table(table)]
+    found = [nft.ensure_active_table(table), nft.flush_table(table)]
     for name, old in present.sets.items():
         if name not in sets:
             found.append(nft.delete_set(table, name))
@@ -73,15 +73,15 @@ def _not_in(some: Elements, others: Elements) -> list[bytes]:
     return [key for key, data in some.items() if others.get(key) != data]
 
 
-def _read(channel: Channel, table: str) -> Present:
+def _read(channel: NetlinkSocket, table: str) -> TableContents:
     try:
-        names = [nft.set_name(answer) for answer in channel.dump(nft.get_sets(table))]
+        names = [nft.parse_set_name(answer) for answer in channel.dump(nft.get_sets(table))]
     except NetlinkError as error:
         if error.errno != errno.ENOENT:
             raise
-        return Present(set(), {})
+        return TableContents(set(), {})
     chains = map(nft.parse_chain, channel.dump(nft.get_chains(table)))
-    return Present(
+    return TableContents(
         {chain for chain in chains if chain.table == table},
         {name: nft.parse_elements(channel.dump(nft.get_elements(table, name))) for name in names},
     )

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from worker.network.netlink import nft, rtnl
-from worker.network.netlink.codec import Message, decode, parse, reader
+from worker.network.netlink.codec import Message, decode, parse_attributes, translate_parse_errors
 from worker.network.netlink.connection import NETFILTER, ROUTE
 
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
@@ -36,7 +36,7 @@ _LOAD_WORD, _LOAD_HALF, _LOAD_BYTE = 0x20, 0x28, 0x30
 _JUMP_EQUAL, _JUMP_BIT, _RETURN = 0x15, 0x45, 0x06
 
 
-class _Step(NamedTuple):
+class _FilterInstruction(NamedTuple):
     """An instruction of a socket filter.
 
     `yes` and `no`: the number of instructions to skip if a comparison is true or false.
@@ -64,7 +64,9 @@ class Notifications:
             self.close()
             raise
 
-    def _subscribe(self, family: int, groups: Sequence[int], steps: Sequence[_Step]) -> None:
+    def _subscribe(
+        self, family: int, groups: Sequence[int], steps: Sequence[_FilterInstruction]
+    ) -> None:
         self.sockets.append(_open(family, groups, steps))
 
     def close(self) -> None:
@@ -93,7 +95,7 @@ class Notifications:
         return found
 
 
-def _open(family: int, groups: Sequence[int], steps: Sequence[_Step]) -> socket.socket:
+def _open(family: int, groups: Sequence[int], steps: Sequence[_FilterInstruction]) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     sock = socket.socket(socket.AF_NETLINK, kind, family)
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
@@ -109,27 +111,27 @@ def _open(family: int, groups: Sequence[int], steps: Sequence[_Step]) -> socket.
     return sock
 
 
-def interface_changes() -> socket.socket:
+def watch_interfaces() -> socket.socket:
     """Return a socket for notifications about links, IPv4 addresses and IPv4 default routes.
 
     Changes of links named shoal* are left out: each start of a container causes some. Raises
     OSError.
     """
     steps = [
-        _Step(_LOAD_HALF, 0, 0, _KIND),
-        _Step(_JUMP_EQUAL, 0, 6, socket.htons(rtnl.NEWLINK)),
-        _Step(_LOAD_HALF, 0, 0, _NAME - 2),
-        _Step(_JUMP_EQUAL, 0, 8, socket.htons(_IFLA_IFNAME)),
-        _Step(_LOAD_WORD, 0, 0, _NAME),
-        _Step(_JUMP_EQUAL, 0, 6, int.from_bytes(b"shoa", "big")),
-        _Step(_LOAD_BYTE, 0, 0, _NAME + 4),
-        _Step(_JUMP_EQUAL, 5, 4, ord("l")),
-        _Step(_JUMP_EQUAL, 1, 0, socket.htons(rtnl.NEWROUTE)),
-        _Step(_JUMP_EQUAL, 0, 2, socket.htons(rtnl.DELROUTE)),
-        _Step(_LOAD_BYTE, 0, 0, _PREFIX_LENGTH),
-        _Step(_JUMP_EQUAL, 0, 1, 0),
-        _Step(_RETURN, 0, 0, 0xFFFFFFFF),
-        _Step(_RETURN, 0, 0, 0),
+        _FilterInstruction(_LOAD_HALF, 0, 0, _KIND),
+        _FilterInstruction(_JUMP_EQUAL, 0, 6, socket.htons(rtnl.NEWLINK)),
+        _FilterInstruction(_LOAD_HALF, 0, 0, _NAME - 2),
+        _FilterInstruction(_JUMP_EQUAL, 0, 8, socket.htons(_IFLA_IFNAME)),
+        _FilterInstruction(_LOAD_WORD, 0, 0, _NAME),
+        _FilterInstruction(_JUMP_EQUAL, 0, 6, int.from_bytes(b"shoa", "big")),
+        _FilterInstruction(_LOAD_BYTE, 0, 0, _NAME + 4),
+        _FilterInstruction(_JUMP_EQUAL, 5, 4, ord("l")),
+        _FilterInstruction(_JUMP_EQUAL, 1, 0, socket.htons(rtnl.NEWROUTE)),
+        _FilterInstruction(_JUMP_EQUAL, 0, 2, socket.htons(rtnl.DELROUTE)),
+        _FilterInstruction(_LOAD_BYTE, 0, 0, _PREFIX_LENGTH),
+        _FilterInstruction(_JUMP_EQUAL, 0, 1, 0),
+        _FilterInstruction(_RETURN, 0, 0, 0xFFFFFFFF),
+        _FilterInstruction(_RETURN, 0, 0, 0),
     ]
     return _open(ROUTE, (1, 5, 7), steps)
 
@@ -146,7 +148,7 @@ def drain(sock: socket.socket) -> bool:
     return True
 
 
-@reader
+@translate_parse_errors
 def is_relevant(message: Message, links: Collection[int], mesh: int) -> bool:
     """Whether a notification is about a removed routing rule, or about Shoal's links.
 
@@ -164,23 +166,23 @@ def is_relevant(message: Message, links: Collection[int], mesh: int) -> bool:
         case rtnl.DELADDR | rtnl.DELLINK | rtnl.NEWLINK:
             return bool(struct.unpack_from("=i", message.body, 4)[0] in links)
         case kind if kind == _NEWNETCONF:
-            index = parse(message.body, 4).get(1, bytes(4))
+            index = parse_attributes(message.body, 4).get(1, bytes(4))
             return bool(struct.unpack("=i", index)[0] in (*links, -1))  # -1 means all links
     # Changes of the firewall do not count here, because Shoal may have made them itself.
-    # `NatTable.is_as_left` finds those of other programs.
+    # `NatTable.is_unmodified` finds those of other programs.
     return False
 
 
-def _only(kind: int) -> list[_Step]:
+def _only(kind: int) -> list[_FilterInstruction]:
     return [
-        _Step(_LOAD_HALF, 0, 0, _KIND),
-        _Step(_JUMP_EQUAL, 0, 1, socket.htons(kind)),
-        _Step(_RETURN, 0, 0, 0xFFFFFFFF),
-        _Step(_RETURN, 0, 0, 0),
+        _FilterInstruction(_LOAD_HALF, 0, 0, _KIND),
+        _FilterInstruction(_JUMP_EQUAL, 0, 1, socket.htons(kind)),
+        _FilterInstruction(_RETURN, 0, 0, 0xFFFFFFFF),
+        _FilterInstruction(_RETURN, 0, 0, 0),
     ]
 
 
-def _removals() -> list[_Step]:
+def _removals() -> list[_FilterInstruction]:
     """Return a socket filter for notifications about removals and changed settings.
 
     It lets through only messages of the types in `_REMOVALS`, and messages about links that are
@@ -189,14 +191,14 @@ def _removals() -> list[_Step]:
     lowest = _FLAGS if sys.byteorder == "little" else _FLAGS + 3
     count = len(_REMOVALS)
     return [
-        _Step(_LOAD_HALF, 0, 0, _KIND),
+        _FilterInstruction(_LOAD_HALF, 0, 0, _KIND),
         *(
-            _Step(_JUMP_EQUAL, count - place + 2, 0, socket.htons(kind))
+            _FilterInstruction(_JUMP_EQUAL, count - place + 2, 0, socket.htons(kind))
             for place, kind in enumerate(_REMOVALS)
         ),
-        _Step(_JUMP_EQUAL, 0, 3, socket.htons(rtnl.NEWLINK)),
-        _Step(_LOAD_BYTE, 0, 0, lowest),
-        _Step(_JUMP_BIT, 1, 0, 1),
-        _Step(_RETURN, 0, 0, 0xFFFFFFFF),
-        _Step(_RETURN, 0, 0, 0),
+        _FilterInstruction(_JUMP_EQUAL, 0, 3, socket.htons(rtnl.NEWLINK)),
+        _FilterInstruction(_LOAD_BYTE, 0, 0, lowest),
+        _FilterInstruction(_JUMP_BIT, 1, 0, 1),
+        _FilterInstruction(_RETURN, 0, 0, 0xFFFFFFFF),
+        _FilterInstruction(_RETURN, 0, 0, 0),
     ]

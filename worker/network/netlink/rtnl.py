@@ -1,7 +1,7 @@
-"""Creates rtnetlink messages: for links, addresses, routes, rules and neighbours.
+"""Creates rtnetlink messages: for links, addresses, routes and neighbours.
 
 The docstrings contain the corresponding `ip` or `bridge` commands. The numbers are those of
-linux/rtnetlink.h, if_link.h, neighbour.h and fib_rules.h.
+linux/rtnetlink.h, if_link.h and neighbour.h. For rules, see routing_rules.py.
 """
 
 import socket
@@ -25,17 +25,18 @@ from worker.network.netlink.codec import (
     NLM_F_REQUEST,
     Message,
     Value,
-    attributes,
     be16,
-    parse,
-    reader,
-    text,
+    decode_string,
+    decode_u32,
+    encode_address,
+    encode_attributes,
+    encode_string,
+    parse_attributes,
+    translate_parse_errors,
     u8,
     u16,
     u32,
-    untext,
 )
-from worker.network.netlink.codec import address as packed
 
 NEWLINK, DELLINK, GETLINK, SETLINK = 16, 17, 18, 19
 NEWADDR, DELADDR, GETADDR = 20, 21, 22
@@ -52,7 +53,6 @@ _ROUTE = struct.Struct("=BBBBBBBBI")
 _NEIGHBOUR = struct.Struct("=BxxxiHBB")
 _PAIR = struct.Struct("=BxxxiHBB HH6s2x HH4s")
 _PAIR6 = struct.Struct("=BxxxiHBB HH6s2x HH16s")
-_RULE = struct.Struct("=BBBBBBBBI")
 
 _UP, _NO_ARP = 0x1, 0x80
 _LINK_ADDRESS, _LINK_NAME, _LINK_MTU, _LINK_MASTER = 1, 3, 4, 10
@@ -84,12 +84,9 @@ _RTA_METRIC, _LOCAL = 6, 255
 _RTN_UNICAST, _RTN_LOCAL = 1, 2
 _SCOPE_UNIVERSE, _SCOPE_LINK = 0, 253
 _RTNH_ONLINK = 4
-_FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK = 3, 6, 10, 15, 16
-_FRA_SOURCE, _FRA_PROTOCOL = 2, 21
 # This number means that the kernel created a route or rule. Shoal sets it for its own routes and
 # rules, too, because systemd-networkd removes those of other programs when it starts.
 PROTO_KERNEL = 2
-_TO_TABLE = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +114,7 @@ def mac_bytes(mac: str) -> bytes:
     return octets
 
 
-def mac_text(octets: bytes) -> str:
+def format_mac(octets: bytes) -> str:
     return octets.hex(":")
 
 
@@ -131,15 +128,17 @@ def add_bridge(
     With `snoops`, the bridge sends multicast packets only to ports that asked for them. This loses
     some IPv6 neighbour requests.
     """
-    info: dict[int, Value] = {_INFO_KIND: text("bridge")}
+    info: dict[int, Value] = {_INFO_KIND: encode_string("bridge")}
     if not snoops:
         info[_INFO_DATA] = {_BRIDGE_SNOOPS: u8(0)}
-    values: dict[int, Value] = {_LINK_NAME: text(name), _LINK_INFO: info}
+    values: dict[int, Value] = {_LINK_NAME: encode_string(name), _LINK_INFO: info}
     if mtu:
         values[_LINK_MTU] = u32(mtu)
     if mac:
         values[_LINK_ADDRESS] = mac_bytes(mac)
-    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + attributes(values))
+    return Message(
+        NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + encode_attributes(values)
+    )
 
 
 def add_vxlan(
@@ -170,8 +169,8 @@ def add_vxlan(
         _VXLAN_PROXY: u8(proxy),
     }
     values: dict[int, Value] = {
-        _LINK_NAME: text(name),
-        _LINK_INFO: {_INFO_KIND: text("vxlan"), _INFO_DATA: data},
+        _LINK_NAME: encode_string(name),
+        _LINK_INFO: {_INFO_KIND: encode_string("vxlan"), _INFO_DATA: data},
     }
     if mtu:
         values[_LINK_MTU] = u32(mtu)
@@ -181,7 +180,9 @@ def add_vxlan(
         values[_LINK_MASTER] = u32(master)
     if namespace >= 0:
         values[_LINK_NS_FD] = u32(namespace)
-    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + attributes(values))
+    return Message(
+        NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + encode_attributes(values)
+    )
 
 
 def add_wireguard(name: str, index: int, namespace: int) -> Message:
@@ -192,11 +193,11 @@ def add_wireguard(name: str, index: int, namespace: int) -> Message:
     Its UDP socket stays in the channel's own namespace.
     """
     values: dict[int, Value] = {
-        _LINK_NAME: text(name),
-        _LINK_INFO: {_INFO_KIND: text("wireguard")},
+        _LINK_NAME: encode_string(name),
+        _LINK_INFO: {_INFO_KIND: encode_string("wireguard")},
         _LINK_NS_FD: u32(namespace),
     }
-    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, 0, 0) + attributes(values))
+    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, 0, 0) + encode_attributes(values))
 
 
 def add_veth(name: str, index: int, peer: str, *, mac: str, mtu: int, namespace: int) -> Message:
@@ -212,17 +213,22 @@ def add_veth(name: str, index: int, peer: str, *, mac: str, mtu: int, namespace:
     each processor, with directories in sysfs and events for udev.
     """
     single: dict[int, Value] = {_LINK_TX_QUEUES: u32(1), _LINK_RX_QUEUES: u32(1)}
-    far = _IFINFO.pack(0, 0, 0, 0, 0) + attributes(
-        {_LINK_NAME: text(peer), _LINK_MTU: u32(mtu), _LINK_NS_FD: u32(namespace), **single}
+    far = _IFINFO.pack(0, 0, 0, 0, 0) + encode_attributes(
+        {
+            _LINK_NAME: encode_string(peer),
+            _LINK_MTU: u32(mtu),
+            _LINK_NS_FD: u32(namespace),
+            **single,
+        }
     )
     near: dict[int, Value] = {
         **single,
-        _LINK_NAME: text(name),
+        _LINK_NAME: encode_string(name),
         _LINK_ADDRESS: mac_bytes(mac),
         _LINK_MTU: u32(mtu),
-        _LINK_INFO: {_INFO_KIND: text("veth"), _INFO_DATA: {_VETH_PEER: far}},
+        _LINK_INFO: {_INFO_KIND: encode_string("veth"), _INFO_DATA: {_VETH_PEER: far}},
     }
-    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + attributes(near))
+    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + encode_attributes(near))
 
 
 def add_vlan(name: str, parent: int, number: int) -> Message:
@@ -254,40 +260,47 @@ def _child(
     kind: str, name: str, parent: int, mode: bytes, index: int, mac: str, namespace: int
 ) -> Message:
     values: dict[int, Value] = {
-        _LINK_NAME: text(name),
+        _LINK_NAME: encode_string(name),
         _LINK_PARENT: u32(parent),
-        _LINK_INFO: {_INFO_KIND: text(kind), _INFO_DATA: {_CHILD_MODE: mode}},
+        _LINK_INFO: {_INFO_KIND: encode_string(kind), _INFO_DATA: {_CHILD_MODE: mode}},
     }
     if mac:
         values[_LINK_ADDRESS] = mac_bytes(mac)
     if namespace >= 0:
         values[_LINK_NS_FD] = u32(namespace)
-    return Message(NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + attributes(values))
+    return Message(
+        NEWLINK, _CREATE, _IFINFO.pack(0, 0, index, _UP, _UP) + encode_attributes(values)
+    )
 
 
 def enslave(name: str, master: int) -> Message:
     """Return the netlink message for `ip link set NAME master MASTER up`."""
-    values: dict[int, Value] = {_LINK_NAME: text(name), _LINK_MASTER: u32(master)}
-    return Message(NEWLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, _UP, _UP) + attributes(values))
+    values: dict[int, Value] = {_LINK_NAME: encode_string(name), _LINK_MASTER: u32(master)}
+    return Message(
+        NEWLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, _UP, _UP) + encode_attributes(values)
+    )
 
 
-def without_ipv6(name: str) -> Message:
+def disable_ipv6_addrgen(name: str) -> Message:
     """Return the netlink message for `ip link set NAME addrgenmode none`.
 
     The link then gets no automatic IPv6 address. The kernel refuses this (EAFNOSUPPORT) for a link
     without IPv6.
     """
     family: dict[int, Value] = {_INET6_ADDRESSES: u8(_NO_ADDRESSES)}
-    values: dict[int, Value] = {_LINK_NAME: text(name), _LINK_OF_FAMILY: {socket.AF_INET6: family}}
-    return Message(NEWLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, 0, 0) + attributes(values))
+    values: dict[int, Value] = {
+        _LINK_NAME: encode_string(name),
+        _LINK_OF_FAMILY: {socket.AF_INET6: family},
+    }
+    return Message(NEWLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, 0, 0) + encode_attributes(values))
 
 
-def set_up(index: int, up: bool = True) -> Message:
+def set_link_up(index: int, up: bool = True) -> Message:
     """Return the netlink message for `ip link set INDEX up`, or `down`."""
     return Message(NEWLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, index, _UP if up else 0, _UP))
 
 
-def without_arp(index: int) -> Message:
+def disable_arp(index: int) -> Message:
     """Return the netlink message for `ip link set INDEX arp off`.
 
     The link then neither sends nor answers ARP requests.
@@ -298,7 +311,7 @@ def without_arp(index: int) -> Message:
 def set_mtu(index: int, mtu: int) -> Message:
     """Return the netlink message for `ip link set INDEX mtu MTU`."""
     body = _IFINFO.pack(0, 0, index, 0, 0)
-    return Message(NEWLINK, NLM_F_REQUEST, body + attributes({_LINK_MTU: u32(mtu)}))
+    return Message(NEWLINK, NLM_F_REQUEST, body + encode_attributes({_LINK_MTU: u32(mtu)}))
 
 
 def set_mtus(links: Iterable[Link], mtu: int) -> list[Message]:
@@ -309,19 +322,25 @@ def set_mtus(links: Iterable[Link], mtu: int) -> list[Message]:
 def set_mac(index: int, mac: str) -> Message:
     """Return the netlink message for `ip link set INDEX address MAC`."""
     body = _IFINFO.pack(0, 0, index, 0, 0)
-    return Message(NEWLINK, NLM_F_REQUEST, body + attributes({_LINK_ADDRESS: mac_bytes(mac)}))
+    return Message(
+        NEWLINK, NLM_F_REQUEST, body + encode_attributes({_LINK_ADDRESS: mac_bytes(mac)})
+    )
 
 
 def set_alias(index: int, alias: str) -> Message:
     """Return the netlink message for `ip link set INDEX alias ALIAS`."""
     body = _IFINFO.pack(0, 0, index, 0, 0)
-    return Message(NEWLINK, NLM_F_REQUEST, body + attributes({_LINK_ALIAS: alias.encode()[:255]}))
+    return Message(
+        NEWLINK, NLM_F_REQUEST, body + encode_attributes({_LINK_ALIAS: alias.encode()[:255]})
+    )
 
 
 def set_name(index: int, name: str) -> Message:
     """Return the netlink message for `ip link set INDEX name NAME`. The link must be down."""
     body = _IFINFO.pack(0, 0, index, 0, 0)
-    return Message(NEWLINK, NLM_F_REQUEST, body + attributes({_LINK_NAME: text(name)}))
+    return Message(
+        NEWLINK, NLM_F_REQUEST, body + encode_attributes({_LINK_NAME: encode_string(name)})
+    )
 
 
 def set_isolated(index: int, on: bool) -> Message:
@@ -344,35 +363,41 @@ def set_learning(index: int, on: bool) -> Message:
 
 def _set_port_flag(index: int, flag: int, on: bool) -> Message:
     body = _IFINFO.pack(AF_BRIDGE, 0, index, 0, 0)
-    return Message(SETLINK, NLM_F_REQUEST, body + attributes({_LINK_PROTINFO: {flag: u8(on)}}))
+    return Message(
+        SETLINK, NLM_F_REQUEST, body + encode_attributes({_LINK_PROTINFO: {flag: u8(on)}})
+    )
 
 
 def del_link(name: str) -> Message:
     """Return the netlink message for `ip link del NAME`."""
     return Message(
-        DELLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, 0, 0) + attributes({_LINK_NAME: text(name)})
+        DELLINK,
+        NLM_F_REQUEST,
+        _IFINFO.pack(0, 0, 0, 0, 0) + encode_attributes({_LINK_NAME: encode_string(name)}),
     )
 
 
 def get_link(name: str) -> Message:
-    """Return the netlink message for `ip link show NAME`, for `Channel.ask`."""
+    """Return the netlink message for `ip link show NAME`, for `NetlinkSocket.query`."""
     return Message(
-        GETLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, 0, 0) + attributes({_LINK_NAME: text(name)})
+        GETLINK,
+        NLM_F_REQUEST,
+        _IFINFO.pack(0, 0, 0, 0, 0) + encode_attributes({_LINK_NAME: encode_string(name)}),
     )
 
 
 def get_links() -> Message:
-    """Return the netlink message for `ip link show`, for `Channel.dump`."""
+    """Return the netlink message for `ip link show`, for `NetlinkSocket.dump`."""
     return Message(GETLINK, NLM_F_REQUEST, _IFINFO.pack(0, 0, 0, 0, 0))
 
 
 def get_addresses(family: int = socket.AF_INET) -> Message:
-    """Return the netlink message for `ip -4 address show`, or `-6`, for `Channel.dump`."""
+    """Return the netlink message for `ip -4 address show`, or `-6`, for `NetlinkSocket.dump`."""
     return Message(GETADDR, NLM_F_REQUEST, _IFADDR.pack(family, 0, 0, 0, 0))
 
 
 def get_routes(family: int = socket.AF_INET) -> Message:
-    """Return the netlink message for `ip -4 route show table all`, or `-6`, for `Channel.dump`."""
+    """Return the message for `ip -4 route show table all`, or `-6`, for `NetlinkSocket.dump`."""
     return Message(GETROUTE, NLM_F_REQUEST, _ROUTE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
@@ -389,7 +414,7 @@ def _address(
         values[4] = network.broadcast_address.packed
     own_flags = 0 if network.version == 4 else _NO_DAD
     body = _IFADDR.pack(_family(network), network.prefixlen, own_flags, 0, index)
-    return Message(kind, NLM_F_REQUEST | flags, body + attributes(values))
+    return Message(kind, NLM_F_REQUEST | flags, body + encode_attributes(values))
 
 
 def add_address(index: int, interface: IPv4Interface | IPv6Interface) -> Message:
@@ -408,7 +433,7 @@ def del_address(index: int, interface: IPv4Interface | IPv6Interface) -> Message
     return _address(DELADDR, 0, index, interface)
 
 
-def route(
+def route_message(
     destination: IPv4Network | IPv6Network,
     index: int,
     gateway: IPv4Address | IPv6Address | None = None,
@@ -442,11 +467,11 @@ def route(
         _RTNH_ONLINK if gateway is not None else 0,
     )
     if delete:
-        return Message(DELROUTE, NLM_F_REQUEST, body + attributes(values))
-    return Message(NEWROUTE, _REPLACE, body + attributes(values))
+        return Message(DELROUTE, NLM_F_REQUEST, body + encode_attributes(values))
+    return Message(NEWROUTE, _REPLACE, body + encode_attributes(values))
 
 
-def loopback6(index: int) -> Message:
+def ipv6_loopback_route(index: int) -> Message:
     """Return the netlink message that adds a second route for ::1, through this link.
 
         ip -6 route replace local ::1 dev INDEX table local metric 4096+INDEX
@@ -462,88 +487,19 @@ def loopback6(index: int) -> Message:
         _RTA_TABLE: u32(_LOCAL),
     }
     body = _ROUTE.pack(socket.AF_INET6, 128, 0, 0, _LOCAL, PROTO_KERNEL, 0, _RTN_LOCAL, 0)
-    return Message(NEWROUTE, _REPLACE, body + attributes(values))
-
-
-@dataclass(frozen=True, slots=True)
-class Rule:
-    """A routing rule: packets from link `incoming` with `mark` use the routes in `table`.
-
-    `mask`: the bits of the packet's mark to compare.
-    """
-
-    priority: int
-    incoming: str
-    mark: int
-    mask: int
-    table: int
-    protocol: int = PROTO_KERNEL
-
-
-def mark_rule(rule: Rule, family: int = socket.AF_INET, *, delete: bool = False) -> Message:
-    """Return the netlink message that adds or deletes a routing rule.
-
-    ip -4|-6 rule add|del pref PRIORITY iif INCOMING fwmark MARK/MASK lookup TABLE
-        protocol PROTOCOL
-    """
-    values: dict[int, Value] = {
-        _FRA_PRIORITY: u32(rule.priority),
-        _FRA_IIFNAME: text(rule.incoming),
-        _FRA_FWMARK: u32(rule.mark),
-        _FRA_FWMASK: u32(rule.mask),
-        _FRA_TABLE: u32(rule.table),
-        _FRA_PROTOCOL: u8(rule.protocol),
-    }
-    body = _RULE.pack(family, 0, 0, 0, 0, 0, 0, _TO_TABLE, 0) + attributes(values)
-    if delete:
-        return Message(DELRULE, NLM_F_REQUEST, body)
-    return Message(NEWRULE, _CREATE, body)
-
-
-def source_rule(
-    source: IPv4Address | IPv6Address, priority: int, table: int, *, delete: bool = False
-) -> Message:
-    """Return the netlink message for `ip rule add pref PRIORITY from SOURCE lookup TABLE`.
-
-    With `delete`, it removes the rule with this priority and table, whatever its source is.
-    """
-    family = socket.AF_INET if source.version == 4 else socket.AF_INET6
-    values: dict[int, Value] = {_FRA_PRIORITY: u32(priority), _FRA_TABLE: u32(table)}
-    if not delete:
-        values |= {_FRA_SOURCE: source.packed, _FRA_PROTOCOL: u8(PROTO_KERNEL)}
-    bits = 0 if delete else source.max_prefixlen
-    body = _RULE.pack(family, 0, bits, 0, 0, 0, 0, _TO_TABLE, 0) + attributes(values)
-    return Message(DELRULE, NLM_F_REQUEST, body) if delete else Message(NEWRULE, _CREATE, body)
-
-
-def get_rules(family: int = socket.AF_INET) -> Message:
-    """Return the netlink message for `ip -4 rule show`, or `-6`, for `Channel.dump`."""
-    return Message(GETRULE, NLM_F_REQUEST, _RULE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
-
-
-@reader
-def parse_rule(message: Message) -> Rule:
-    found = parse(message.body, _RULE.size)
-    return Rule(
-        _number(found.get(_FRA_PRIORITY)),
-        untext(found.get(_FRA_IIFNAME, b"")),
-        _number(found.get(_FRA_FWMARK)),
-        _number(found.get(_FRA_FWMASK)),
-        _number(found.get(_FRA_TABLE)),
-        found.get(_FRA_PROTOCOL, b"\0")[0],
-    )
+    return Message(NEWROUTE, _REPLACE, body + encode_attributes(values))
 
 
 def _neighbour(
     delete: bool, family: int, index: int, state: int, flags: int, values: dict[int, Value]
 ) -> Message:
-    body = _NEIGHBOUR.pack(family, index, state, flags, 0) + attributes(values)
+    body = _NEIGHBOUR.pack(family, index, state, flags, 0) + encode_attributes(values)
     if delete:
         return Message(DELNEIGH, NLM_F_REQUEST, body)
     return Message(NEWNEIGH, _REPLACE, body)
 
 
-def neighbour(index: int, address: str, mac: str, delete: bool = False) -> Message:
+def neighbour_message(index: int, address: str, mac: str, delete: bool = False) -> Message:
     """Return the netlink message that adds or deletes an ARP or NDP entry.
 
     ip neigh replace|del ADDRESS lladdr MAC dev INDEX nud permanent
@@ -552,7 +508,9 @@ def neighbour(index: int, address: str, mac: str, delete: bool = False) -> Messa
     return _pair(delete, family, index, _NUD_PERMANENT, 0, address, mac)
 
 
-def vtep(index: int, mac: str, address: str, *, bridged: bool, delete: bool = False) -> Message:
+def vxlan_fdb_entry(
+    index: int, mac: str, address: str, *, bridged: bool, delete: bool = False
+) -> Message:
     """Return the netlink message that adds or deletes a VXLAN device's entry for a remote MAC.
 
         bridge fdb replace|del MAC dev INDEX self [master] static dst ADDRESS
@@ -571,7 +529,7 @@ def _pair(
 
     The message is encoded in one step, because there may be tens of thousands of entries.
     """
-    place = packed(address)
+    place = encode_address(address)
     body = (_PAIR if len(place) == 4 else _PAIR6).pack(
         family,
         index,
@@ -588,14 +546,14 @@ def _pair(
     return Message(DELNEIGH, NLM_F_REQUEST, body) if delete else Message(NEWNEIGH, _REPLACE, body)
 
 
-def local_port(index: int, mac: str, delete: bool = False) -> Message:
+def bridge_fdb_entry(index: int, mac: str, delete: bool = False) -> Message:
     """Return the netlink message for `bridge fdb replace MAC dev INDEX master static`, or `del`."""
     values: dict[int, Value] = {_NDA_LLADDR: mac_bytes(mac)}
     return _neighbour(delete, AF_BRIDGE, index, _NUD_NOARP | _NUD_REACHABLE, _NTF_MASTER, values)
 
 
 def get_neighbours(family: int) -> Message:
-    """Return the netlink message that lists neighbours, for `Channel.dump`.
+    """Return the netlink message that lists neighbours, for `NetlinkSocket.dump`.
 
     It corresponds to `ip neigh show` (AF_INET, AF_INET6) or `bridge fdb show` (AF_BRIDGE).
     """
@@ -617,35 +575,35 @@ class Neighbour:
         return bool(self.state & _NUD_PERMANENT)
 
 
-@reader
+@translate_parse_errors
 def parse_neighbour(message: Message) -> Neighbour:
     _, index, state, flags, _ = _NEIGHBOUR.unpack_from(message.body)
-    found = parse(message.body, _NEIGHBOUR.size)
+    found = parse_attributes(message.body, _NEIGHBOUR.size)
     destination = found.get(_NDA_DST, b"")
     address = str(ip_address(destination)) if destination else ""
-    mac = mac_text(found.get(_NDA_LLADDR, b""))
-    return Neighbour(index, state, flags, mac, address, _number(found.get(_NDA_MASTER)))
+    mac = format_mac(found.get(_NDA_LLADDR, b""))
+    return Neighbour(index, state, flags, mac, address, decode_u32(found.get(_NDA_MASTER)))
 
 
-@reader
+@translate_parse_errors
 def parse_link(message: Message) -> Link:
     _, _, index, flags, _ = _IFINFO.unpack_from(message.body)
-    found = parse(message.body, _IFINFO.size)
+    found = parse_attributes(message.body, _IFINFO.size)
     return Link(
         index=index,
-        name=untext(found.get(_LINK_NAME, b"")),
-        mac=mac_text(found.get(_LINK_ADDRESS, b"")),
-        mtu=_number(found.get(_LINK_MTU)),
-        alias=untext(found.get(_LINK_ALIAS, b"")),
+        name=decode_string(found.get(_LINK_NAME, b"")),
+        mac=format_mac(found.get(_LINK_ADDRESS, b"")),
+        mtu=decode_u32(found.get(_LINK_MTU)),
+        alias=decode_string(found.get(_LINK_ALIAS, b"")),
         up=bool(flags & _UP),
-        kind=untext(parse(found.get(_LINK_INFO, b"")).get(_INFO_KIND, b"")),
+        kind=decode_string(parse_attributes(found.get(_LINK_INFO, b"")).get(_INFO_KIND, b"")),
     )
 
 
-@reader
+@translate_parse_errors
 def parse_address(message: Message) -> Address:
     _, length, _, _, index = _IFADDR.unpack_from(message.body)
-    found = parse(message.body, _IFADDR.size)
+    found = parse_attributes(message.body, _IFADDR.size)
     local = found.get(2) or found.get(1) or bytes(4)
     return Address(index, (IPv4Interface if len(local) == 4 else IPv6Interface)((local, length)))
 
@@ -660,28 +618,24 @@ class Route:
     gateway: IPv4Address | IPv6Address | None = None
 
     @property
-    def by_kernel(self) -> bool:
+    def is_kernel_route(self) -> bool:
         """Whether the kernel created this route for an address of the interface."""
         return self.protocol == PROTO_KERNEL and self.gateway is None
 
 
-@reader
+@translate_parse_errors
 def parse_route(message: Message) -> Route:
     family, length, _, _, _, protocol, _, kind, _ = _ROUTE.unpack_from(message.body)
-    found = parse(message.body, _ROUTE.size)
+    found = parse_attributes(message.body, _ROUTE.size)
     sort, width = (IPv6Network, 16) if family == socket.AF_INET6 else (IPv4Network, 4)
     destination = sort((found.get(_RTA_DST, bytes(width)), length))
-    index = _number(found.get(_RTA_OIF))
+    index = decode_u32(found.get(_RTA_OIF))
     way = found.get(_RTA_GATEWAY)
     return Route(
         destination,
         index,
         kind == _RTN_UNICAST,
         protocol,
-        _number(found.get(_RTA_TABLE)),
+        decode_u32(found.get(_RTA_TABLE)),
         ip_address(way) if way else None,
     )
-
-
-def _number(data: bytes | None) -> int:
-    return struct.unpack_from("=I", data)[0] if data and len(data) >= 4 else 0

@@ -2,7 +2,7 @@
 
 The docstrings contain the corresponding `wg` commands. The numbers are those of linux/wireguard.h
 and linux/genetlink.h. The kernel looks for a device in the network namespace in which the netlink
-socket (`Channel`) was opened.
+socket (`NetlinkSocket`) was opened.
 """
 
 import socket
@@ -15,11 +15,11 @@ from worker.network.netlink.codec import (
     NLM_F_REQUEST,
     Message,
     Value,
-    attributes,
-    parse,
+    encode_attributes,
+    encode_string,
+    parse_attributes,
     parse_list,
-    reader,
-    text,
+    translate_parse_errors,
     u8,
     u16,
     u32,
@@ -50,23 +50,27 @@ class Peer:
     inner: IPv4Address
 
 
-def get_family() -> Message:
+def get_genl_family() -> Message:
     """Return the request for the number that WireGuard's messages have in this kernel.
 
     The kernel may answer ENOENT if there is no WireGuard device yet.
     """
-    values: dict[int, Value] = {_FAMILY_NAME: text("wireguard")}
-    return Message(_CONTROL, NLM_F_REQUEST, _HEADER.pack(_GET_FAMILY, 1) + attributes(values))
+    values: dict[int, Value] = {_FAMILY_NAME: encode_string("wireguard")}
+    return Message(
+        _CONTROL, NLM_F_REQUEST, _HEADER.pack(_GET_FAMILY, 1) + encode_attributes(values)
+    )
 
 
-@reader
-def parse_family(message: Message) -> int:
-    return int(struct.unpack_from("=H", parse(message.body, _HEADER.size)[_FAMILY_ID])[0])
+@translate_parse_errors
+def parse_genl_family(message: Message) -> int:
+    return int(
+        struct.unpack_from("=H", parse_attributes(message.body, _HEADER.size)[_FAMILY_ID])[0]
+    )
 
 
 def get_device(family: int, name: str) -> Message:
-    """Return the netlink message for `wg show NAME`, for `Channel.dump`."""
-    body = _HEADER.pack(_GET_DEVICE, 1) + attributes({_NAME: text(name)})
+    """Return the netlink message for `wg show NAME`, for `NetlinkSocket.dump`."""
+    body = _HEADER.pack(_GET_DEVICE, 1) + encode_attributes({_NAME: encode_string(name)})
     return Message(family, NLM_F_REQUEST, body)
 
 
@@ -110,20 +114,20 @@ def remove_peer(family: int, name: str, key: bytes) -> Message:
 
 
 def _set(family: int, name: str, values: dict[int, Value]) -> Message:
-    body = _HEADER.pack(_SET_DEVICE, 1) + attributes({_NAME: text(name), **values})
+    body = _HEADER.pack(_SET_DEVICE, 1) + encode_attributes({_NAME: encode_string(name), **values})
     return Message(family, NLM_F_REQUEST, body)
 
 
-@reader
+@translate_parse_errors
 def parse_device(dump: Iterable[Message]) -> tuple[bytes, dict[bytes, set[IPv4Address]]]:
     """Return a device's public key, and its peers: public key -> addresses they may use."""
     own, peers = b"", dict[bytes, set[IPv4Address]]()
     for message in dump:
-        found = parse(message.body, _HEADER.size)
+        found = parse_attributes(message.body, _HEADER.size)
         own = found.get(_PUBLIC_KEY, own)
         for item in parse_list(found.get(_PEERS, b"")):
-            peer = parse(item)
-            allowed = map(parse, parse_list(peer.get(_PEER_ALLOWED, b"")))
+            peer = parse_attributes(item)
+            allowed = map(parse_attributes, parse_list(peer.get(_PEER_ALLOWED, b"")))
             # A peer with many addresses is spread over several messages.
             peers.setdefault(peer[_PEER_KEY], set()).update(
                 IPv4Address(one[_ADDRESS]) for one in allowed if len(one[_ADDRESS]) == 4

@@ -27,11 +27,18 @@ from typing import NamedTuple
 from common.errors import Unavailable
 from common.protocol.endpoint_table import Peer
 from worker.network import netns
-from worker.network.drift import Drift, KernelFact, compare
+from worker.network.drift import Drift, KernelFact, diff_state
 from worker.network.ipam import TUNNELS, tunnel_address
 from worker.network.netlink import rtnl, wireguard
-from worker.network.netlink.connection import GENERIC, GONE, PASSING, ROUTE, Channel, NetlinkError
-from worker.network.netns import NamespaceHelper
+from worker.network.netlink.connection import (
+    GENERIC,
+    GONE,
+    PASSING,
+    ROUTE,
+    NetlinkError,
+    NetlinkSocket,
+)
+from worker.network.netns import NetnsThread
 
 OVERHEAD = 60  # bytes that encryption adds to a packet: IPv4 20, UDP 8, WireGuard 32
 
@@ -42,14 +49,14 @@ _KEY_SIZE = 32
 log = logging.getLogger(__name__)
 
 
-class End(NamedTuple):
+class TunnelPeer(NamedTuple):
     """The public key of another node, and its address on the network between the machines."""
 
     key: bytes
     address: str
 
 
-def ends(peers: Iterable[Peer], reached: Mapping[int, str]) -> dict[int, End]:
+def tunnel_peers(peers: Iterable[Peer], reached: Mapping[int, str]) -> dict[int, TunnelPeer]:
     """Return the public key and address of each node in `reached` that has a key, by node index.
 
     `reached`: index -> address of the cluster's other nodes.
@@ -61,7 +68,7 @@ def ends(peers: Iterable[Peer], reached: Mapping[int, str]) -> dict[int, End]:
         for peer in sorted(peers, key=lambda peer: peer.index)
         if reached.get(peer.index) == peer.address and (key := _key(peer.tunnel_key))
     }
-    return {peer.index: End(key, peer.address) for key, peer in found.items()}
+    return {peer.index: TunnelPeer(key, peer.address) for key, peer in found.items()}
 
 
 def _key(text: str) -> bytes:
@@ -73,39 +80,39 @@ def _key(text: str) -> bytes:
     return key if len(key) == _KEY_SIZE else b""
 
 
-def wanted(ends: Mapping[int, End]) -> set[KernelFact]:
+def desired_peer_state(ends: Mapping[int, TunnelPeer]) -> set[KernelFact]:
     """Return the WireGuard peers that the tunnel should have, to compare them with the kernel's."""
     return {("peer", end.key, str(tunnel_address(index))) for index, end in ends.items()}
 
 
-class Tunnel:
+class WireGuardTunnel:
     """The tunnel to the other nodes. It does not exist if the kernel lacks WireGuard.
 
-    Use it only on the thread of `NamespaceHelper`.
+    Use it only on the thread of `NetnsThread`.
     """
 
-    def __init__(self, helper: NamespaceHelper, home: Channel, path: Path) -> None:
+    def __init__(self, helper: NetnsThread, home: NetlinkSocket, path: Path) -> None:
         """Prepare the tunnel; `open` creates it. `path`: where its namespace is mounted."""
         self._helper = helper
         self._home = home
         self._path = path
-        self._device: Device | None = None
+        self._device: WireGuardDevice | None = None
         self._why = "this node is in no cluster"
         # whether the namespace may still exist, although it could not be opened
         self._may_exist = False
 
     @property
-    def key(self) -> str:
+    def public_key(self) -> str:
         """Return this node's public key; "" if there is none."""
         return self._device.key if self._device is not None else ""
 
     @property
-    def paths(self) -> list[str]:
+    def netns_paths(self) -> list[str]:
         """Return the path where the namespace is mounted, if it exists or may exist."""
         return [str(self._path)] if self._device is not None or self._may_exist else []
 
     @property
-    def carrier(self) -> Channel:
+    def netlink_socket(self) -> NetlinkSocket:
         """Return the netlink connection that creates VXLAN devices of encrypted networks.
 
         Raises Unavailable if this node cannot encrypt.
@@ -117,7 +124,7 @@ class Tunnel:
     def open(self) -> None:
         """Create the WireGuard device if the kernel supports it. Safe to repeat.
 
-        After a temporary error, `join` tries again.
+        After a temporary error, `configure` tries again.
         """
         with suppress(OSError):
             self._open()
@@ -126,7 +133,7 @@ class Tunnel:
         """Do the work of `open`. Raises OSError after a temporary error."""
         if self._device is None:
             try:
-                self._device = Device.open(self._helper, self._home, self._path)
+                self._device = WireGuardDevice.open(self._helper, self._home, self._path)
                 self._may_exist = False
             except OSError as error:
                 self._may_exist = error.errno in PASSING
@@ -135,7 +142,7 @@ class Tunnel:
                 if self._may_exist:
                     raise
 
-    def join(self, index: int, port: int, mtu: int) -> None:
+    def configure(self, index: int, port: int, mtu: int) -> None:
         """Set this node's number, and the UDP port and MTU of the tunnel. Safe to repeat.
 
         `mtu` is that of the network between the machines. Raises OSError after a temporary error,
@@ -146,7 +153,7 @@ class Tunnel:
         if self._device is None:
             return
         try:
-            self._device.join(index, port, mtu)
+            self._device.configure(index, port, mtu)
         except OSError as error:
             if error.errno in PASSING:
                 raise
@@ -154,25 +161,25 @@ class Tunnel:
             self._why = f"cannot open UDP port {port} ({error.strerror})"
             log.warning("encrypted networks are not possible on this node: %s", self._why)
 
-    def program(self, ends: Mapping[int, End]) -> None:
+    def set_peers(self, ends: Mapping[int, TunnelPeer]) -> None:
         """Set which nodes may exchange packets with this node. `ends` has these nodes by index."""
         if self._device is not None:
-            self._device.program(ends)
+            self._device.set_peers(ends)
 
-    def refresh(self) -> None:
-        """Read the kernel's state again, so that `program` then corrects all differences."""
+    def reread_peers(self) -> None:
+        """Read the kernel's state again, so that `set_peers` then corrects all differences."""
         if self._device is not None:
-            self._device.refresh()
+            self._device.reread_peers()
 
-    def differences(self, ends: Mapping[int, End], needed: bool) -> list[Drift]:
+    def find_drift(self, ends: Mapping[int, TunnelPeer], needed: bool) -> list[Drift]:
         """Return the nodes that wrongly have access to the tunnel.
 
         With `needed`, also return the nodes that wrongly lack access.
         """
         if self._device is None:
             return []
-        found, right = self._device.facts(), wanted(ends)
-        return compare("tunnel", "", right if needed else right & found, found)
+        found, right = self._device.actual_state(), desired_peer_state(ends)
+        return diff_state("tunnel", "", right if needed else right & found, found)
 
     def destroy(self) -> None:
         """Remove the tunnel, and with it the VXLAN devices that use it."""
@@ -186,23 +193,27 @@ class Tunnel:
             self._device.close()
 
 
-class Device:
+class WireGuardDevice:
     """The WireGuard device in the kernel."""
 
-    def __init__(self, *, path: Path, descriptor: int, channel: Channel, devices: Channel) -> None:
+    def __init__(
+        self, *, path: Path, descriptor: int, channel: NetlinkSocket, devices: NetlinkSocket
+    ) -> None:
         self.channel = channel
         self._path = path
         self._descriptor = descriptor
         self._devices = devices
-        self._family = wireguard.parse_family(devices.ask(wireguard.get_family()))
+        self._family = wireguard.parse_genl_family(devices.query(wireguard.get_genl_family()))
         self._port = 0
         own, peers = self._read()
         self.key = base64.b64encode(own).decode()
-        self._known: dict[int, End] = {}  # the other nodes by index, as last sent to the kernel
+        self._known: dict[
+            int, TunnelPeer
+        ] = {}  # the other nodes by index, as last sent to the kernel
         self._keys = set(peers)  # public keys of all nodes that the kernel may know
 
     @classmethod
-    def open(cls, helper: NamespaceHelper, home: Channel, path: Path) -> "Device":
+    def open(cls, helper: NetnsThread, home: NetlinkSocket, path: Path) -> "WireGuardDevice":
         """Return the WireGuard device of an earlier daemon at `path`, or create one.
 
         Raises OSError; EOPNOTSUPP means that the kernel has no WireGuard.
@@ -210,11 +221,11 @@ class Device:
         return cls._adopt(helper, path) or cls._create(helper, home, path)
 
     @classmethod
-    def _adopt(cls, helper: NamespaceHelper, path: Path) -> "Device | None":
-        descriptor = netns.reopen(path)
+    def _adopt(cls, helper: NetnsThread, path: Path) -> "WireGuardDevice | None":
+        descriptor = netns.open_persisted(path)
         if descriptor is None:
             return None
-        with helper.inside(descriptor):
+        with helper.enter(descriptor):
             channels = _channels()
         try:
             return cls(path=path, descriptor=descriptor, channel=channels[0], devices=channels[1])
@@ -222,15 +233,15 @@ class Device:
             _close(descriptor, channels)
             if error.errno in PASSING:
                 raise
-            netns.forget(path)  # the device is gone, perhaps because a daemon was killed
+            netns.unmount(path)  # the device is gone, perhaps because a daemon was killed
             return None
 
     @classmethod
-    def _create(cls, helper: NamespaceHelper, home: Channel, path: Path) -> "Device":
+    def _create(cls, helper: NetnsThread, home: NetlinkSocket, path: Path) -> "WireGuardDevice":
         descriptor, channels = helper.create(_prepare)
         try:
             home.send([rtnl.add_wireguard(_DEVICE, _INDEX, descriptor)])
-            family = wireguard.parse_family(channels[1].ask(wireguard.get_family()))
+            family = wireguard.parse_genl_family(channels[1].query(wireguard.get_genl_family()))
             key = secrets.token_bytes(_KEY_SIZE)
             channels[1].send([wireguard.set_device(family, _DEVICE, private_key=key)])
             device = cls(path=path, descriptor=descriptor, channel=channels[0], devices=channels[1])
@@ -240,7 +251,7 @@ class Device:
             raise
         return device
 
-    def join(self, index: int, port: int, mtu: int) -> None:
+    def configure(self, index: int, port: int, mtu: int) -> None:
         """Set this node's number, and the UDP port and MTU of the WireGuard device. Safe to repeat.
 
         `mtu` is that of the network between the machines. Raises NetlinkError; EADDRINUSE means
@@ -257,11 +268,11 @@ class Device:
                 rtnl.set_mtu(_INDEX, mtu - OVERHEAD),
                 *(rtnl.del_address(_INDEX, one) for one in before if one != address),
                 rtnl.add_address(_INDEX, address),
-                rtnl.set_up(_INDEX),
+                rtnl.set_link_up(_INDEX),
             ]
         )
 
-    def program(self, ends: Mapping[int, End]) -> None:
+    def set_peers(self, ends: Mapping[int, TunnelPeer]) -> None:
         """Set which nodes may exchange packets with this node. `ends` has these nodes by index."""
         keys = {end.key for end in ends.values()}
         requests = [
@@ -278,16 +289,16 @@ class Device:
         self._devices.send(requests)
         self._known, self._keys = dict(ends), keys
 
-    def refresh(self) -> None:
-        """Read the nodes that the kernel knows. The next `program` then sends all nodes again."""
+    def reread_peers(self) -> None:
+        """Read the nodes that the kernel knows. The next `set_peers` then sends all nodes again."""
         self._known, self._keys = {}, set(self._read()[1])
 
     def _read(self) -> tuple[bytes, dict[bytes, set[IPv4Address]]]:
         dump = self._devices.dump(wireguard.get_device(self._family, _DEVICE))
         return wireguard.parse_device(dump)
 
-    def facts(self) -> set[KernelFact]:
-        """Return the nodes that the kernel knows, in the form of `wanted`.
+    def actual_state(self) -> set[KernelFact]:
+        """Return the nodes that the kernel knows, in the form of `desired_peer_state`.
 
         The nodes' addresses outside the tunnel are left out, because WireGuard itself updates them.
         """
@@ -297,7 +308,7 @@ class Device:
     def destroy(self) -> None:
         """Remove the WireGuard device, and with it the VXLAN devices that use it."""
         self.channel.send([rtnl.del_link(_DEVICE)], GONE)
-        netns.forget(self._path)
+        netns.unmount(self._path)
         self.close()
 
     def close(self) -> None:
@@ -305,17 +316,17 @@ class Device:
         _close(self._descriptor, (self.channel, self._devices))
 
 
-def _channels() -> tuple[Channel, Channel]:
-    return Channel.open(ROUTE), Channel.open(GENERIC)
+def _channels() -> tuple[NetlinkSocket, NetlinkSocket]:
+    return NetlinkSocket.open(ROUTE), NetlinkSocket.open(GENERIC)
 
 
-def _prepare() -> tuple[Channel, Channel]:
+def _prepare() -> tuple[NetlinkSocket, NetlinkSocket]:
     for scope in ("all", "default"):
-        netns.try_sysctl(f"net.ipv6.conf.{scope}.disable_ipv6", "1")
+        netns.try_write_sysctl(f"net.ipv6.conf.{scope}.disable_ipv6", "1")
     return _channels()
 
 
-def _close(descriptor: int, channels: Iterable[Channel]) -> None:
+def _close(descriptor: int, channels: Iterable[NetlinkSocket]) -> None:
     for channel in channels:
         channel.close()
     os.close(descriptor)

@@ -5,8 +5,9 @@ through this node, so its number is in the connection's mark.
 
 One rule and one route send all replies into the VXLAN, to a neighbour entry that stands for all
 nodes. The kernel then writes the number of the entry node into the frame's MAC address
-(`write_nodes`). Some kernels, such as Linux before 5.16, cannot do this. Then Shoal sets one rule
-and one route for each node. This is slower, because the kernel checks all rules for each packet.
+(`enable_fwmark_to_mac`). Some kernels, such as Linux before 5.16, cannot do this. Then Shoal sets
+one rule and one route for each node. This is slower, because the kernel checks all rules for each
+packet.
 """
 
 import errno
@@ -18,11 +19,11 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from worker.network.drift import KernelFact
-from worker.network.ingress.nat_table import mac_key, mark, mesh_mac
+from worker.network.ingress.nat_table import ingress_fwmark, mac_key, mesh_mac
 from worker.network.ipam import Address, Range
-from worker.network.netlink import expr, nft, nft_reload, rtnl
+from worker.network.netlink import expr, nft, nft_reload, routing_rules, rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import GONE, Channel, NetlinkError
+from worker.network.netlink.connection import GONE, NetlinkError, NetlinkSocket
 
 ANY = 0  # stands for all nodes; no node has this number
 
@@ -48,21 +49,21 @@ class NodeRoute(NamedTuple):
     far: Address
 
     @property
-    def there(self) -> set[KernelFact]:
+    def outbound_entries(self) -> set[KernelFact]:
         return {
             self._neighbour,
             ("route", str(self.subnet), str(self.far), _MAIN, rtnl.PROTO_KERNEL),
         }
 
     @property
-    def back(self) -> set[KernelFact]:
+    def return_path_entries(self) -> set[KernelFact]:
         """Return the rule, route and neighbour that send replies back through this entry node."""
         table = _TABLE_BASE + self.number
         bits = _IS_NODE if self.number == ANY else _IS_NODE | _NODE
         return {
             self._neighbour,
             ("route", _EVERYWHERE[self.subnet.version], str(self.far), table, rtnl.PROTO_KERNEL),
-            ("rule", mark(self.number), bits, table, rtnl.PROTO_KERNEL),
+            ("rule", ingress_fwmark(self.number), bits, table, rtnl.PROTO_KERNEL),
         }
 
     @property
@@ -74,26 +75,33 @@ class NodeRoutes(NamedTuple):
     """Adds, removes and lists routes, rules and neighbours in the kernel.
 
     Each of them is a tuple, as in `drift.py`. Use this class only on the thread of
-    `NamespaceHelper`.
+    `NetnsThread`.
     """
 
-    home: Channel
+    home: NetlinkSocket
     bridge: str
     link: int  # interface number of the VXLAN for published ports
     own: Address  # address of this node's bridge
     way: Callable[[int], NodeRoute]  # returns the route to the node with this number
-    writes_nodes: bool  # whether the kernel writes node numbers into frames (`write_nodes`)
+    # Whether the kernel writes node numbers into frames (`enable_fwmark_to_mac`).
+    writes_nodes: bool
 
-    def to(self, others: Iterable[int]) -> set[KernelFact]:
+    def entries_for_peers(self, others: Iterable[int]) -> set[KernelFact]:
         """Return the routes, rules and neighbours that are needed for each of these nodes."""
         found: set[KernelFact] = set()
         for way in map(self.way, others):
-            found |= way.there if self.writes_nodes else way.there | way.back
+            found |= (
+                way.outbound_entries
+                if self.writes_nodes
+                else way.outbound_entries | way.return_path_entries
+            )
         return found
 
-    def all(self, others: Iterable[int]) -> set[KernelFact]:
+    def desired_state(self, others: Iterable[int]) -> set[KernelFact]:
         """Return all routes, rules and neighbours for a cluster with these other nodes."""
-        return self.to(others) | (self.way(ANY).back if self.writes_nodes else set())
+        return self.entries_for_peers(others) | (
+            self.way(ANY).return_path_entries if self.writes_nodes else set()
+        )
 
     def add(self, facts: Iterable[KernelFact]) -> None:
         # Sorting puts routes before rules. A rule without its route would send replies out through
@@ -109,10 +117,10 @@ class NodeRoutes(NamedTuple):
 
         Existing ones stay, and new ones are added before old ones are removed.
         """
-        self.add(wanted - self.found())
-        self.remove(self.found() - wanted)
+        self.add(wanted - self.actual_state())
+        self.remove(self.actual_state() - wanted)
 
-    def found(self) -> set[KernelFact]:
+    def actual_state(self) -> set[KernelFact]:
         family = _FAMILIES[self.own.version]
         found: set[KernelFact] = set()
         for entry in map(rtnl.parse_neighbour, self.home.dump(rtnl.get_neighbours(family))):
@@ -128,9 +136,9 @@ class NodeRoutes(NamedTuple):
     def _request(self, fact: KernelFact, *, delete: bool = False) -> Message:
         match fact:
             case "neighbour", str(address), str(mac):
-                return rtnl.neighbour(self.link, address, mac, delete=delete)
+                return rtnl.neighbour_message(self.link, address, mac, delete=delete)
             case "route", str(text), str(by), int(table), int(protocol):
-                return rtnl.route(
+                return rtnl.route_message(
                     ip_network(text),
                     self.link,
                     ip_address(by),
@@ -140,17 +148,19 @@ class NodeRoutes(NamedTuple):
                     delete=delete,
                 )
             case "rule", int(value), int(bits), int(table), int(protocol):
-                rule = rtnl.Rule(_RULE_PRIORITY, self.bridge, value, bits, table, protocol)
-                return rtnl.mark_rule(rule, _FAMILIES[self.own.version], delete=delete)
+                rule = routing_rules.RoutingRule(
+                    _RULE_PRIORITY, self.bridge, value, bits, table, protocol
+                )
+                return routing_rules.fwmark_rule(rule, _FAMILIES[self.own.version], delete=delete)
         raise AssertionError(fact)
 
 
-def _rules(home: Channel, bridge: str, family: int) -> list[rtnl.Rule]:
-    rules = map(rtnl.parse_rule, home.dump(rtnl.get_rules(family)))
+def _rules(home: NetlinkSocket, bridge: str, family: int) -> list[routing_rules.RoutingRule]:
+    rules = map(routing_rules.parse_rule, home.dump(routing_rules.get_rules(family)))
     return [rule for rule in rules if rule.incoming == bridge and rule.priority == _RULE_PRIORITY]
 
 
-def remove_rules(home: Channel, bridge: str) -> None:
+def remove_routing_rules(home: NetlinkSocket, bridge: str) -> None:
     """Remove the routing rules for replies, even if the VXLAN for published ports is gone."""
     for family in _FAMILIES.values():
         try:
@@ -159,10 +169,12 @@ def remove_rules(home: Channel, bridge: str) -> None:
             if error.errno != errno.EAFNOSUPPORT:  # a kernel without IPv6
                 raise
         else:
-            home.send([rtnl.mark_rule(rule, family, delete=True) for rule in rules], GONE)
+            home.send(
+                [routing_rules.fwmark_rule(rule, family, delete=True) for rule in rules], GONE
+            )
 
 
-def write_nodes(channel: Channel, table: nft.Netdev, link: str) -> bool:
+def enable_fwmark_to_mac(channel: NetlinkSocket, table: nft.NetdevTableName, link: str) -> bool:
     """Make the kernel copy the node number from a packet's mark to the frame's MAC address.
 
     This changes only frames to the MAC address that stands for all nodes (`ANY`). They carry
@@ -172,7 +184,7 @@ def write_nodes(channel: Channel, table: nft.Netdev, link: str) -> bool:
     5.16, or without CONFIG_NETFILTER_EGRESS.
     """
     try:
-        nft_reload.load(channel, table, _writing(table, link))
+        nft_reload.reload_table(channel, table, _writing(table, link))
     except NetlinkError as error:
         if error.errno not in {errno.EOPNOTSUPP, errno.ENOENT}:
             raise
@@ -180,8 +192,8 @@ def write_nodes(channel: Channel, table: nft.Netdev, link: str) -> bool:
     return True
 
 
-def _writing(table: nft.Netdev, link: str) -> list[Message]:
-    """Return the netlink messages that fill the nftables table for `write_nodes`.
+def _writing(table: nft.NetdevTableName, link: str) -> list[Message]:
+    """Return the netlink messages that fill the nftables table for `enable_fwmark_to_mac`.
 
     The table changes only frames to the MAC address that stands for all nodes (`ANY`). Packets to
     tasks are not changed, because they already have the MAC address of the task's node.
@@ -193,9 +205,9 @@ def _writing(table: nft.Netdev, link: str) -> list[Message]:
             "out",
             expr.ether_destination(0),
             expr.compare(0, mac_key(ANY)),
-            expr.mark(0),
-            expr.mask(0, _NODE.to_bytes(4, sys.byteorder)),
+            expr.load_mark(0),
+            expr.bitwise_and(0, _NODE.to_bytes(4, sys.byteorder)),
             expr.to_network_order(0),
-            expr.set_ether_destination_end(0),
+            expr.set_ether_dest_suffix(0),
         ),
     ]

@@ -16,11 +16,11 @@ import msgspec
 
 from worker.network import netns
 from worker.network.drift import KernelFact
-from worker.network.endpoint_table import Remote
+from worker.network.endpoint_table import RemoteEndpoint
 from worker.network.netlink import rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import GONE, PASSING, ROUTE, Channel, NetlinkError
-from worker.network.netns import NamespaceHelper
+from worker.network.netlink.connection import GONE, PASSING, ROUTE, NetlinkError, NetlinkSocket
+from worker.network.netns import NetnsThread
 
 BRIDGE, VXLAN = 10, rtnl.AWAY  # interface numbers in the overlay's namespace
 
@@ -43,19 +43,21 @@ class OverlayRecord(msgspec.Struct, frozen=True, kw_only=True):
     encrypted: bool = False
 
 
-class Forwarding(NamedTuple):
+class ForwardingTable(NamedTuple):
     """The entries of a VXLAN device: MAC -> VXLAN address of its node, and IP address -> MAC."""
 
     vteps: dict[str, str]
     neighbours: dict[str, str]
 
 
-def forwarding(remotes: Mapping[str, Remote]) -> Forwarding:
+def build_forwarding_table(remotes: Mapping[str, RemoteEndpoint]) -> ForwardingTable:
     vteps = dict(sorted(remotes.values()))  # if two nodes have a MAC, always the same one wins
-    return Forwarding(vteps, {address: remote.mac for address, remote in remotes.items()})
+    return ForwardingTable(vteps, {address: remote.mac for address, remote in remotes.items()})
 
 
-def part(entries: Forwarding, addresses: Collection[str], new: Forwarding) -> Forwarding | None:
+def entries_for_addresses(
+    entries: ForwardingTable, addresses: Collection[str], new: ForwardingTable
+) -> ForwardingTable | None:
     """Return the entries for `addresses`, which `new` is to replace.
 
     Return None if other addresses share a MAC with the old or the new ones.
@@ -65,10 +67,14 @@ def part(entries: Forwarding, addresses: Collection[str], new: Forwarding) -> Fo
     macs = set(neighbours.values())
     if not (macs | new.vteps.keys()).isdisjoint(rest.values()):
         return None
-    return Forwarding({mac: entries.vteps[mac] for mac in macs & entries.vteps.keys()}, neighbours)
+    return ForwardingTable(
+        {mac: entries.vteps[mac] for mac in macs & entries.vteps.keys()}, neighbours
+    )
 
 
-def plan(old: Forwarding, new: Forwarding) -> tuple[list[Message], list[Message]]:
+def plan_fdb_changes(
+    old: ForwardingTable, new: ForwardingTable
+) -> tuple[list[Message], list[Message]]:
     """Return netlink messages that change the entries in the kernel from `old` to `new`.
 
     The first list removes wrong entries, the second list adds missing ones. If an IP address only
@@ -76,35 +82,36 @@ def plan(old: Forwarding, new: Forwarding) -> tuple[list[Message], list[Message]
     """
     wrong = {mac: vtep for mac, vtep in old.vteps.items() if new.vteps.get(mac) != vtep}
     remove = [
-        rtnl.vtep(VXLAN, mac, vtep, bridged=False, delete=True) for mac, vtep in wrong.items()
+        rtnl.vxlan_fdb_entry(VXLAN, mac, vtep, bridged=False, delete=True)
+        for mac, vtep in wrong.items()
     ]
     # The bridge's entries need requests of their own: if the bridge now has the MAC at another
     # port, one combined request would remove neither entry.
-    remove += [rtnl.local_port(VXLAN, mac, delete=True) for mac in wrong]
+    remove += [rtnl.bridge_fdb_entry(VXLAN, mac, delete=True) for mac in wrong]
     remove += [
-        rtnl.neighbour(VXLAN, address, mac, delete=True)
+        rtnl.neighbour_message(VXLAN, address, mac, delete=True)
         for address, mac in old.neighbours.items()
         if address not in new.neighbours
     ]
     add = [
-        rtnl.vtep(VXLAN, mac, vtep, bridged=True)
+        rtnl.vxlan_fdb_entry(VXLAN, mac, vtep, bridged=True)
         for mac, vtep in new.vteps.items()
         if old.vteps.get(mac) != vtep
     ]
     add += [
-        rtnl.neighbour(VXLAN, address, mac)
+        rtnl.neighbour_message(VXLAN, address, mac)
         for address, mac in new.neighbours.items()
         if old.neighbours.get(address) != mac
     ]
     return remove, add
 
 
-def facts(remotes: Mapping[str, Remote], ports: Iterable[str]) -> set[KernelFact]:
+def desired_state(remotes: Mapping[str, RemoteEndpoint], ports: Iterable[str]) -> set[KernelFact]:
     """Return the forwarding entries that an overlay should have in the kernel.
 
     `ports`: the MAC addresses of this node's sandboxes on the overlay.
     """
-    entries = forwarding(remotes)
+    entries = build_forwarding_table(remotes)
     return {
         *(("vtep", mac, vtep) for mac, vtep in entries.vteps.items()),
         *(("remote", mac) for mac in entries.vteps),
@@ -114,16 +121,16 @@ def facts(remotes: Mapping[str, Remote], ports: Iterable[str]) -> set[KernelFact
 
 
 class Overlay:
-    """One overlay in the kernel of this node. Use it only on the thread of `NamespaceHelper`."""
+    """One overlay in the kernel of this node. Use it only on the thread of `NetnsThread`."""
 
-    def __init__(self, record: OverlayRecord, descriptor: int, channel: Channel) -> None:
+    def __init__(self, record: OverlayRecord, descriptor: int, channel: NetlinkSocket) -> None:
         self.record = record
         self.descriptor = descriptor
         self._channel = channel
-        self._entries = Forwarding({}, {})
+        self._entries = ForwardingTable({}, {})
 
     @classmethod
-    def create(cls, helper: NamespaceHelper, home: Channel, record: OverlayRecord) -> "Overlay":
+    def create(cls, helper: NetnsThread, home: NetlinkSocket, record: OverlayRecord) -> "Overlay":
         """Create the overlay.
 
         Raises OSError; EEXIST means that its VNI is in use on this machine.
@@ -131,7 +138,9 @@ class Overlay:
         descriptor, channel = helper.create(lambda: _prepare(record.ipv6))
         overlay = cls(record, descriptor, channel)
         try:
-            channel.send([rtnl.set_up(1), rtnl.add_bridge("br0", BRIDGE, record.mtu, snoops=False)])
+            channel.send(
+                [rtnl.set_link_up(1), rtnl.add_bridge("br0", BRIDGE, record.mtu, snoops=False)]
+            )
             overlay._add_vxlan(home)
             netns.persist(descriptor, Path(record.netns))
         except BaseException:
@@ -140,24 +149,24 @@ class Overlay:
         return overlay
 
     @classmethod
-    def adopt(cls, helper: NamespaceHelper, record: OverlayRecord) -> "Overlay | None":
+    def adopt(cls, helper: NetnsThread, record: OverlayRecord) -> "Overlay | None":
         """Return the overlay of an earlier daemon, with its entries; None if it is gone.
 
         If the overlay is incomplete, remove it, and return None. Raises OSError after a temporary
         error, such as a lack of memory.
         """
-        descriptor = netns.reopen(Path(record.netns))
+        descriptor = netns.open_persisted(Path(record.netns))
         if descriptor is None:
             return None
-        with helper.inside(descriptor):
-            channel = Channel.open(ROUTE)
+        with helper.enter(descriptor):
+            channel = NetlinkSocket.open(ROUTE)
         overlay = cls(record, descriptor, channel)
         try:
             links = map(rtnl.parse_link, channel.dump(rtnl.get_links()))
             if not {("br0", BRIDGE), ("vxlan0", VXLAN)} <= {(one.name, one.index) for one in links}:
                 overlay.destroy()
                 return None
-            overlay._entries = overlay.read()
+            overlay._entries = overlay.read_forwarding_table()
         except NetlinkError as error:
             if error.errno in PASSING:  # containers may still use the overlay, so it is not removed
                 overlay.close()
@@ -166,7 +175,7 @@ class Overlay:
             return None
         return overlay
 
-    def _add_vxlan(self, home: Channel) -> None:
+    def _add_vxlan(self, home: NetlinkSocket) -> None:
         record = self.record
         device = rtnl.add_vxlan(
             "vxlan0",
@@ -181,84 +190,91 @@ class Overlay:
         home.send([device])
         self._channel.send([rtnl.set_learning(VXLAN, False)])
 
-    def rewire(self, home: Channel, record: OverlayRecord) -> None:
+    def recreate_vxlan(self, home: NetlinkSocket, record: OverlayRecord) -> None:
         """Create the VXLAN device again, after the node has got another address or number.
 
         The device's entries for remote endpoints are lost.
         """
         self._channel.send([rtnl.del_link("vxlan0")], GONE)
         self.record = record
-        self._entries = Forwarding({}, {})
+        self._entries = ForwardingTable({}, {})
         self._add_vxlan(home)
 
-    def resize(self, mtu: int) -> None:
+    def set_mtu(self, mtu: int) -> None:
         """Set the MTU of the bridge and its ports. The caller changes `record`."""
         links = map(rtnl.parse_link, self._channel.dump(rtnl.get_links()))
         own = [link for link in links if link.kind in ("bridge", "vxlan", "veth")]
         self._channel.send(rtnl.set_mtus(own, mtu), GONE)
 
-    def program(self, remotes: Mapping[str, Remote]) -> None:
+    def set_remote_endpoints(self, remotes: Mapping[str, RemoteEndpoint]) -> None:
         """Set the remote endpoints. On errors, the kernel's state is read again.
 
         Raises NetlinkError.
         """
-        self._replace(self._entries, forwarding(remotes))
+        self._replace(self._entries, build_forwarding_table(remotes))
 
-    def program_some(self, addresses: Collection[str], remotes: Mapping[str, Remote]) -> bool:
-        """Like `program`, but only for `addresses`. Return False if that is not possible."""
-        new = forwarding(remotes)
-        old = part(self._entries, addresses, new)
+    def update_remote_endpoints(
+        self, addresses: Collection[str], remotes: Mapping[str, RemoteEndpoint]
+    ) -> bool:
+        """Like `set_remote_endpoints`, but only for `addresses`.
+
+        Return False if that is not possible.
+        """
+        new = build_forwarding_table(remotes)
+        old = entries_for_addresses(self._entries, addresses, new)
         if old is not None:
             self._replace(old, new)
         return old is not None
 
-    def _replace(self, old: Forwarding, new: Forwarding) -> None:
-        remove, add = plan(old, new)
+    def _replace(self, old: ForwardingTable, new: ForwardingTable) -> None:
+        remove, add = plan_fdb_changes(old, new)
         try:
             self._channel.send(remove, GONE)
             self._channel.send(add)
         except NetlinkError:
-            self._entries = self.read()
+            self._entries = self.read_forwarding_table()
             raise
         for entries, was, now in zip(self._entries, old, new, strict=True):
             for key in was.keys() - now.keys():
                 del entries[key]
             entries.update(now)
 
-    def attach(self, port: str, mac: str) -> None:
+    def attach_port(self, port: str, mac: str) -> None:
         """Connect the outer end of a sandbox's veth pair to the overlay's bridge."""
         self._channel.send([rtnl.enslave(port, BRIDGE)])
-        index = rtnl.parse_link(self._channel.ask(rtnl.get_link(port))).index
-        self._channel.send([rtnl.set_learning(index, False), rtnl.local_port(index, mac)])
+        index = rtnl.parse_link(self._channel.query(rtnl.get_link(port))).index
+        self._channel.send([rtnl.set_learning(index, False), rtnl.bridge_fdb_entry(index, mac)])
 
-    def ports(self) -> set[str]:
+    def bridge_ports(self) -> set[str]:
         """Return the names of the veth links on the bridge."""
         links = [rtnl.parse_link(found) for found in self._channel.dump(rtnl.get_links())]
         return {link.name for link in links if link.kind == "veth"}
 
-    def repair(self, remotes: Mapping[str, Remote]) -> None:
-        """Set the remote endpoints like `program`, but first read the kernel's real state."""
+    def repair(self, remotes: Mapping[str, RemoteEndpoint]) -> None:
+        """Like `set_remote_endpoints`, but first read the kernel's real state."""
         requests = []
-        for fact in self.facts() - facts(remotes, ()):
+        for fact in self.actual_state() - desired_state(remotes, ()):
             match fact:
                 case "vtep", str(mac), str(vtep):
-                    requests.append(rtnl.vtep(VXLAN, mac, vtep, bridged=False, delete=True))
+                    requests.append(
+                        rtnl.vxlan_fdb_entry(VXLAN, mac, vtep, bridged=False, delete=True)
+                    )
                 case "remote", str(mac):
-                    requests.append(rtnl.local_port(VXLAN, mac, delete=True))
+                    requests.append(rtnl.bridge_fdb_entry(VXLAN, mac, delete=True))
                 case "neighbour", str(address), str(mac):
-                    requests.append(rtnl.neighbour(VXLAN, address, mac, delete=True))
+                    requests.append(rtnl.neighbour_message(VXLAN, address, mac, delete=True))
         self._channel.send(requests, GONE)
-        self._entries = Forwarding({}, {})
-        self.program(remotes)
+        self._entries = ForwardingTable({}, {})
+        self.set_remote_endpoints(remotes)
 
-    def read(self) -> Forwarding:
+    def read_forwarding_table(self) -> ForwardingTable:
         """Return the kernel's entries for remote endpoints."""
         vteps = {}
         for message in self._channel.dump(rtnl.get_neighbours(rtnl.AF_BRIDGE)):
             found = rtnl.parse_neighbour(message)
             if found.index == VXLAN and found.flags & _SELF and found.address:
                 vteps[found.mac] = found.address
-        return Forwarding(vteps, dict(self._neighbours()))
+        return ForwardingTable(vteps, dict(self._neighbours()))
 
     def _neighbours(self) -> Iterator[tuple[str, str]]:
         """Yield the IP address and MAC of each permanent neighbour entry."""
@@ -268,7 +284,7 @@ class Overlay:
                 if found.index == VXLAN and found.is_permanent:
                     yield found.address, found.mac
 
-    def facts(self) -> set[KernelFact]:
+    def actual_state(self) -> set[KernelFact]:
         """Return the kernel's entries of the VXLAN device, the bridge and the neighbour tables."""
         found: set[KernelFact] = set()
         for message in self._channel.dump(rtnl.get_neighbours(rtnl.AF_BRIDGE)):
@@ -283,7 +299,7 @@ class Overlay:
     def destroy(self) -> None:
         """Remove the overlay. The VXLAN device goes first, so that its VNI is free at once."""
         self._channel.send([rtnl.del_link("vxlan0")], GONE)
-        netns.forget(Path(self.record.netns))
+        netns.unmount(Path(self.record.netns))
         self.close()
 
     def close(self) -> None:
@@ -292,16 +308,16 @@ class Overlay:
         os.close(self.descriptor)
 
 
-def _prepare(ipv6: bool) -> Channel:
+def _prepare(ipv6: bool) -> NetlinkSocket:
     """Prepare the namespace of an overlay, and return a netlink connection into it.
 
     The links get no addresses. With `ipv6`, IPv6 is on, because neighbour entries need it.
     """
     for name in ("iptables", "ip6tables", "arptables"):
-        netns.try_sysctl(f"net.bridge.bridge-nf-call-{name}", "0")
+        netns.try_write_sysctl(f"net.bridge.bridge-nf-call-{name}", "0")
     for scope in ("all", "default"):
-        netns.try_sysctl(f"net.ipv6.conf.{scope}.disable_ipv6", str(int(not ipv6)))
+        netns.try_write_sysctl(f"net.ipv6.conf.{scope}.disable_ipv6", str(int(not ipv6)))
     if ipv6:
-        netns.try_sysctl("net.ipv6.conf.default.addr_gen_mode", "1")
-        netns.try_sysctl("net.ipv6.conf.default.accept_ra", "0")
-    return Channel.open(ROUTE)
+        netns.try_write_sysctl("net.ipv6.conf.default.addr_gen_mode", "1")
+        netns.try_write_sysctl("net.ipv6.conf.default.accept_ra", "0")
+    return NetlinkSocket.open(ROUTE)

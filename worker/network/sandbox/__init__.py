@@ -1,4 +1,4 @@
 """Sandboxes: the network namespaces of containers, with their interfaces, routes and rules.
 
-Start with `sandboxes.py`, then `sandbox.py`. `isolation.py` keeps networks apart.
+Start with `sandbox_manager.py`, then `sandbox.py`. `isolation_rules.py` keeps networks apart.
 """

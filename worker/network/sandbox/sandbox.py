@@ -26,30 +26,30 @@ from msgspec.structs import replace
 
 from common.errors import Invalid, Unavailable
 from worker.network import drift, netns
+from worker.network.conntrack_cleanup import PreexistingFlows, StaleConnections
 from worker.network.drift import KernelFact
 from worker.network.ipam import Address, Range
 from worker.network.loadbalancer import nft_maps
-from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, Groups, TableLayout
+from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, BackendGroups, TableLayout
 from worker.network.model import Sandbox, SandboxSpec
 from worker.network.netlink import conntrack, nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, Channel
-from worker.network.netns import NamespaceHelper
-from worker.network.sandbox.rules import (
+from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, NetlinkSocket
+from worker.network.netns import NetnsThread
+from worker.network.sandbox.nft_rules import (
     BALANCED,
     CALLED,
     RESOLVER,
     TABLE,
     TABLE6,
-    Step,
-    balancing,
-    redirects,
-    refusals,
-    steps,
-    table_of,
+    BalancerUpdate,
+    balancer_updates,
+    dns_redirect_rules,
+    load_balancing_rules,
+    table_name,
+    update_rejected_addresses,
 )
-from worker.network.sandbox.way_back import WayBack, ways_back
-from worker.network.stale_flows import Earlier, Stale
+from worker.network.sandbox.reply_routing import ReturnPath, return_paths
 
 _FIRST_INDEX = 10  # first interface number in a sandbox, except for links that use `rtnl.AWAY`
 _ANYWHERE = IPv4Network("0.0.0.0/0")
@@ -99,13 +99,13 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     away: bool = False
 
     @property
-    def index(self) -> int:
+    def ifindex(self) -> int:
         """Return the interface number of the link in the sandbox."""
         first = _FIRST_INDEX if self.near and not self.away else rtnl.AWAY
         return first + int(self.name.removeprefix("eth"))
 
     @property
-    def ways_out(self) -> list[tuple[str, str]]:
+    def default_routes(self) -> list[tuple[str, str]]:
         """Return (own address, gateway) for each default route that uses this endpoint."""
         pairs = ((self.address, self.gateway), (self.address6, self.gateway6))
         return [(cidr.partition("/")[0], gateway) for cidr, gateway in pairs if gateway]
@@ -139,7 +139,7 @@ class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, sandbox=replace(self.sandbox, netns=str(namespace)))
 
     @property
-    def layouts(self) -> tuple[TableLayout, ...]:
+    def table_layouts(self) -> tuple[TableLayout, ...]:
         """Return the table layouts for load balancing: one for each IP version used on overlays."""
         overlays = [
             endpoint for endpoint in self.legs if endpoint.network_id and not endpoint.local
@@ -149,7 +149,7 @@ class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
         return (BY_ADDRESS,) if overlays else ()
 
     @property
-    def node_endpoint(self) -> Endpoint | None:
+    def node_bridge_endpoint(self) -> Endpoint | None:
         """Return the endpoint on the node's own bridge, if the sandbox has one."""
         return next((endpoint for endpoint in self.legs if not endpoint.network_id), None)
 
@@ -170,15 +170,15 @@ class EndpointLink(NamedTuple):
     mtu: int
 
 
-def link_requests(links: Sequence[EndpointLink]) -> list[Message]:
+def link_setup_messages(links: Sequence[EndpointLink]) -> list[Message]:
     """Return netlink messages to create a sandbox's links, with their IPv4 addresses and routes."""
-    found = [rtnl.set_up(1)]
+    found = [rtnl.set_link_up(1)]
     for endpoint, namespace, mtu in links:
         if namespace >= 0:
             found.append(
                 rtnl.add_veth(
                     endpoint.name,
-                    endpoint.index,
+                    endpoint.ifindex,
                     endpoint.near,
                     mac=endpoint.mac,
                     mtu=mtu,
@@ -186,27 +186,31 @@ def link_requests(links: Sequence[EndpointLink]) -> list[Message]:
                 )
             )
         addresses = map(IPv4Interface, filter(None, (endpoint.address, *endpoint.link_local)))
-        found += (rtnl.add_address(endpoint.index, address) for address in addresses)
+        found += (rtnl.add_address(endpoint.ifindex, address) for address in addresses)
         if endpoint.gateway:
-            found.append(rtnl.route(_ANYWHERE, endpoint.index, IPv4Address(endpoint.gateway)))
+            found.append(
+                rtnl.route_message(_ANYWHERE, endpoint.ifindex, IPv4Address(endpoint.gateway))
+            )
         found += _subnet_routes(endpoint, ipv6=False)
     return found
 
 
-def requests6(endpoints: Sequence[Endpoint]) -> list[Message]:
+def ipv6_setup_messages(endpoints: Sequence[Endpoint]) -> list[Message]:
     """Return the netlink messages that set the IPv6 addresses and routes of endpoints."""
     found = []
     for endpoint in endpoints:
-        found.append(rtnl.add_address(endpoint.index, IPv6Interface(endpoint.address6)))
+        found.append(rtnl.add_address(endpoint.ifindex, IPv6Interface(endpoint.address6)))
         if endpoint.gateway6:
-            found.append(rtnl.route(_ANYWHERE6, endpoint.index, IPv6Address(endpoint.gateway6)))
+            found.append(
+                rtnl.route_message(_ANYWHERE6, endpoint.ifindex, IPv6Address(endpoint.gateway6))
+            )
         found += _subnet_routes(endpoint, ipv6=True)
     return found
 
 
 def _subnet_routes(endpoint: Endpoint, *, ipv6: bool) -> list[Message]:
     return [
-        rtnl.route(ip_network(subnet), endpoint.index)
+        rtnl.route_message(ip_network(subnet), endpoint.ifindex)
         for subnet in endpoint.routes
         if (":" in subnet) is ipv6
     ]
@@ -217,11 +221,11 @@ class EmptyNamespace(NamedTuple):
 
     path: Path
     descriptor: int
-    route: Channel
-    filter: Channel
+    route: NetlinkSocket
+    filter: NetlinkSocket
 
     @classmethod
-    def make(cls, helper: NamespaceHelper, path: Path, sysctls: dict[str, str]) -> "EmptyNamespace":
+    def create(cls, helper: NetnsThread, path: Path, sysctls: dict[str, str]) -> "EmptyNamespace":
         """Create a namespace.
 
         Raises OSError, or Invalid if the kernel refuses one of `sysctls`.
@@ -236,16 +240,16 @@ class EmptyNamespace(NamedTuple):
         return empty
 
     def remove(self) -> None:
-        netns.forget(self.path)
+        netns.unmount(self.path)
         self.route.close()
         self.filter.close()
         os.close(self.descriptor)
 
 
-class Namespace:
+class SandboxNamespace:
     """The network namespace of one sandbox.
 
-    Use it only on the thread of `NamespaceHelper`, except the DNS sockets `udp` and `tcp`, which
+    Use it only on the thread of `NetnsThread`, except the DNS sockets `udp` and `tcp`, which
     the event loop uses.
 
     `layouts` has a table layout for each IP version that the sandbox uses on overlays. If the
@@ -256,7 +260,7 @@ class Namespace:
 
     def __init__(
         self,
-        helper: NamespaceHelper,
+        helper: NetnsThread,
         path: Path,
         descriptor: int,
         *,
@@ -267,23 +271,23 @@ class Namespace:
         self._descriptor = descriptor
         self._layouts = layouts
         self._kept = {NETFILTER} if layouts else set()
-        self._open: dict[int, Channel] = {}
+        self._open: dict[int, NetlinkSocket] = {}
         self._chains: dict[TableLayout, set[int]] = {}
         self._new = False  # whether nftables has no tables in this namespace yet
         # addresses of removed tasks, to which connections are refused
         self.refused: set[str] = set()
-        self._subnets: tuple[Range, ...] = ()  # of the overlays, at the last `load`
-        self._ways_back: list[WayBack] = []  # at the last `load`
-        self.earlier = Earlier()
-        # table of `isolation.py` -> its number of rules; None if that is not known
+        self._subnets: tuple[Range, ...] = ()  # of the overlays, at the last `load_rules`
+        self._ways_back: list[ReturnPath] = []  # at the last `load_rules`
+        self.earlier = PreexistingFlows()
+        # table of `isolation_rules.py` -> its number of rules; None if that is not known
         self.isolating_rules: dict[str, int | None] = {}
         self.is_adopted = True  # whether an earlier daemon has created the namespace
         self.udp: socket.socket | None = None
         self.tcp: socket.socket | None = None
 
     @classmethod
-    def of(
-        cls, helper: NamespaceHelper, empty: EmptyNamespace, *, layouts: tuple[TableLayout, ...]
+    def from_empty(
+        cls, helper: NetnsThread, empty: EmptyNamespace, *, layouts: tuple[TableLayout, ...]
     ) -> Self:
         """Return the sandbox's namespace, made from the empty one."""
         namespace = cls(helper, empty.path, empty.descriptor, layouts=layouts)
@@ -293,69 +297,69 @@ class Namespace:
 
     @classmethod
     def adopt(
-        cls, helper: NamespaceHelper, path: Path, *, layouts: tuple[TableLayout, ...]
+        cls, helper: NetnsThread, path: Path, *, layouts: tuple[TableLayout, ...]
     ) -> Self | None:
         """Return the namespace that an earlier daemon mounted at `path`; None if it is gone."""
-        descriptor = netns.reopen(path)
+        descriptor = netns.open_persisted(path)
         return None if descriptor is None else cls(helper, path, descriptor, layouts=layouts)
 
     @contextmanager
-    def channel(self, family: int) -> Iterator[Channel]:
+    def borrow_netlink(self, family: int) -> Iterator[NetlinkSocket]:
         """Lend a netlink connection in the sandbox to a `with` block."""
         if family not in self._open:
-            self._open[family] = self.open_channel(family)
+            self._open[family] = self.open_netlink(family)
         try:
             yield self._open[family]
         finally:
             if family not in self._kept:
                 self._open.pop(family).close()
 
-    def inside(self) -> AbstractContextManager[None]:
+    def enter(self) -> AbstractContextManager[None]:
         """Run a `with` block in the sandbox's namespace."""
-        return self._helper.inside(self._descriptor)
+        return self._helper.enter(self._descriptor)
 
-    def open_channel(self, family: int) -> Channel:
+    def open_netlink(self, family: int) -> NetlinkSocket:
         """Open a netlink connection in the sandbox. The caller closes it."""
-        with self._helper.inside(self._descriptor):
-            return Channel.open(family)
+        with self._helper.enter(self._descriptor):
+            return NetlinkSocket.open(family)
 
-    def close_unneeded_channels(self) -> None:
+    def close_idle_netlink(self) -> None:
         """Close the netlink connections that do not have to stay open."""
         for family in self._open.keys() - self._kept:
             self._open.pop(family).close()
 
-    def connect(self, links: Sequence[EndpointLink]) -> None:
+    def create_links(self, links: Sequence[EndpointLink]) -> None:
         """Create the links of these endpoints unless they exist, and set their addresses.
 
         The outer ends of new links are still down, and on no bridge.
         """
-        with self.channel(ROUTE) as route:
-            route.send(link_requests(links))
+        with self.borrow_netlink(ROUTE) as route:
+            route.send(link_setup_messages(links))
         if endpoints := [link.endpoint for link in links if link.endpoint.address6]:
-            self.connect6(endpoints)
+            self.configure_ipv6(endpoints)
 
-    def connect6(self, endpoints: Sequence[Endpoint]) -> None:
+    def configure_ipv6(self, endpoints: Sequence[Endpoint]) -> None:
         """Set the IPv6 addresses and routes of existing links. Raises Unavailable, NetlinkError."""
-        with self._helper.inside(self._descriptor):
+        with self._helper.enter(self._descriptor):
             for endpoint in endpoints:
                 for name, value in _SYSCTLS6.items():
                     _enable(f"net.ipv6.conf.{endpoint.name}.{name}", value)
-        with self.channel(ROUTE) as route:
-            route.send(requests6(endpoints))
+        with self.borrow_netlink(ROUTE) as route:
+            route.send(ipv6_setup_messages(endpoints))
 
     @property
-    def descriptor(self) -> int:
+    def netns_fd(self) -> int:
         return self._descriptor
 
     @property
-    def cookie(self) -> int:
+    def netns_cookie(self) -> int:
         """Return the kernel's unique number of this namespace; 0 if it has no DNS resolver.
 
         Raises OSError before Linux 5.14, which does not report the number.
         """
-        return 0 if self.udp is None else netns.cookie(self.udp)
+        return 0 if self.udp is None else netns.netns_cookie(self.udp)
 
-    def reroute(self, endpoints: Sequence[Endpoint]) -> None:
+    def set_default_routes(self, endpoints: Sequence[Endpoint]) -> None:
         """Set the default routes for IPv4 and IPv6 to the gateways in `endpoints`.
 
         If no endpoint has a gateway for an IP version, remove the default route of this version.
@@ -364,53 +368,58 @@ class Namespace:
         wanted6 = next((endpoint for endpoint in endpoints if endpoint.gateway6), None)
         gone, made = [], []
         if wanted is None:
-            gone = [rtnl.route(_ANYWHERE, endpoint.index, delete=True) for endpoint in endpoints]
+            gone = [
+                rtnl.route_message(_ANYWHERE, endpoint.ifindex, delete=True)
+                for endpoint in endpoints
+            ]
         else:
-            made.append(rtnl.route(_ANYWHERE, wanted.index, IPv4Address(wanted.gateway)))
+            made.append(rtnl.route_message(_ANYWHERE, wanted.ifindex, IPv4Address(wanted.gateway)))
         # For IPv6, a new default route through another link does not replace the old one. So remove
         # the old one.
         gone += [
-            rtnl.route(_ANYWHERE6, endpoint.index, delete=True)
+            rtnl.route_message(_ANYWHERE6, endpoint.ifindex, delete=True)
             for endpoint in endpoints
             if endpoint.address6 and endpoint is not wanted6
         ]
         if wanted6 is not None:
-            made.append(rtnl.route(_ANYWHERE6, wanted6.index, IPv6Address(wanted6.gateway6)))
-        with self.channel(ROUTE) as route:
+            made.append(
+                rtnl.route_message(_ANYWHERE6, wanted6.ifindex, IPv6Address(wanted6.gateway6))
+            )
+        with self.borrow_netlink(ROUTE) as route:
             route.send(gone, GONE)
             route.send(made)
 
-    def route_subnets(self, endpoint: Endpoint) -> None:
+    def set_subnet_routes(self, endpoint: Endpoint) -> None:
         """Set the routes to the other IPv4 subnets of the endpoint's network."""
-        with self.channel(ROUTE) as route:
+        with self.borrow_netlink(ROUTE) as route:
             # The container may have deleted its link, or switched it off.
             route.send(_subnet_routes(endpoint, ipv6=False), GONE | {errno.ENETDOWN})
 
-    def disconnect(self, names: Sequence[str]) -> None:
+    def remove_links(self, names: Sequence[str]) -> None:
         """Remove the network interfaces `names` of the sandbox, if they exist.
 
         Of a veth pair, both ends are removed.
         """
-        with self.channel(ROUTE) as route:
+        with self.borrow_netlink(ROUTE) as route:
             route.send([rtnl.del_link(name) for name in names], GONE)
 
-    def tune(self, endpoints: Sequence[Endpoint]) -> None:
+    def set_link_sysctls(self, endpoints: Sequence[Endpoint]) -> None:
         """Set the sysctls of these endpoints' links. Raises Invalid if the kernel refuses one."""
         if not any(endpoint.sysctls for endpoint in endpoints):
             return
-        with self._helper.inside(self._descriptor):
+        with self._helper.enter(self._descriptor):
             for endpoint in endpoints:
                 _set_sysctls(endpoint.sysctls)
 
-    def links(self) -> set[str]:
+    def link_names(self) -> set[str]:
         """Return the names of the sandbox's links that are named eth0, eth1 and so on."""
-        with self.channel(ROUTE) as route:
+        with self.borrow_netlink(ROUTE) as route:
             found = [rtnl.parse_link(message) for message in route.dump(rtnl.get_links())]
         return {link.name for link in found if link.name.startswith("eth")}
 
     def addresses(self) -> list[Address]:
         """Return the addresses of the sandbox's links, except loopback and link-local ones."""
-        with self.channel(ROUTE) as route:
+        with self.borrow_netlink(ROUTE) as route:
             found = [
                 rtnl.parse_address(message)
                 for family in (socket.AF_INET, socket.AF_INET6)
@@ -419,8 +428,8 @@ class Namespace:
         addresses = (item.interface.ip for item in found)
         return [one for one in addresses if not one.is_loopback and not one.is_link_local]
 
-    def set_layouts(self, layouts: tuple[TableLayout, ...]) -> None:
-        """Set the table layouts for load balancing. This takes effect at the next `load`.
+    def set_table_layouts(self, layouts: tuple[TableLayout, ...]) -> None:
+        """Set the table layouts for load balancing. This takes effect at the next `load_rules`.
 
         The nftables table for IPv6 is removed at once if it is not needed any more.
         """
@@ -428,91 +437,96 @@ class Namespace:
             self.remove_ipv6_table()
         self._layouts = layouts
         self._kept = {NETFILTER} if layouts else set()
-        self.close_unneeded_channels()
+        self.close_idle_netlink()
 
     def remove_ipv6_table(self) -> None:
         """Remove the sandbox's nftables table for IPv6, if there is one."""
-        with self.channel(NETFILTER) as channel:
-            nft.remove_table(channel, TABLE6)
+        with self.borrow_netlink(NETFILTER) as channel:
+            nft.delete_table_if_exists(channel, TABLE6)
 
-    def open_resolver(self) -> None:
+    def open_dns_sockets(self) -> None:
         """Open the sockets for the sandbox's DNS resolver."""
-        with self._helper.inside(self._descriptor):
-            self.udp, self.tcp = netns.udp_and_tcp(RESOLVER)
+        with self._helper.enter(self._descriptor):
+            self.udp, self.tcp = netns.open_dns_sockets(RESOLVER)
 
-    def load(self, groups: Groups, endpoints: Sequence[Endpoint], gone: Sequence[str] = ()) -> None:
+    def load_rules(
+        self, groups: BackendGroups, endpoints: Sequence[Endpoint], gone: Sequence[str] = ()
+    ) -> None:
         """Replace Shoal's nftables tables in the sandbox. `gone`: addresses that stay refused."""
         assert self.udp is not None
         assert self.tcp is not None
-        requests = redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
+        requests = dns_redirect_rules(self.udp.getsockname()[1], self.tcp.getsockname()[1])
         subnets = tuple(subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets)
         for shape in self._layouts:
-            requests += balancing(shape, subnets)
-        requests += refusals(self._layouts, gone, ())
-        ways = [way for way in ways_back(endpoints) if way.shape in self._layouts]
+            requests += load_balancing_rules(shape, subnets)
+        requests += update_rejected_addresses(self._layouts, gone, ())
+        ways = [way for way in return_paths(endpoints) if way.table_layout in self._layouts]
         for way in ways:
-            requests += way.udp_rules()
+            requests += way.udp_snat_rules()
         wanted = {}
-        for shape, counts, ready in self._own(steps(groups.everything())):
+        for shape, counts, ready in self._own(balancer_updates(groups.initial_edits())):
             wanted[shape] = counts
-            requests += [*nft_maps.chains(table_of(shape), shape, counts), *ready]
+            requests += [*nft_maps.add_backend_chains(table_name(shape), shape, counts), *ready]
         tables = (TABLE, TABLE6) if BY_ADDRESS6 in self._layouts else (TABLE,)
-        with self.channel(NETFILTER) as channel:
+        with self.borrow_netlink(NETFILTER) as channel:
             if self._new:  # there is nothing to read or to delete, which saves time
-                nft.transaction(channel, [*map(nft.add_table, tables), *requests])
+                nft.send_transaction(channel, [*map(nft.add_table, tables), *requests])
             else:
                 for table in tables:
-                    own = [one for one in requests if one.body[0] == nft.family(table)]
-                    nft_reload.load(channel, table, own)
-        self.earlier = Earlier(set() if self._new else None)
+                    own = [one for one in requests if one.body[0] == nft.table_family(table)]
+                    nft_reload.reload_table(channel, table, own)
+        self.earlier = PreexistingFlows(set() if self._new else None)
         self._chains, self._subnets, self._new = wanted, subnets, False
         self._ways_back = ways
         self.refused = set(gone)
 
-    def balance(self, changes: Sequence[Step]) -> None:
+    def update_backends(self, changes: Sequence[BalancerUpdate]) -> None:
         """Apply changes of the load balancing to the sandbox's nftables tables.
 
-        Raises NetlinkError if the kernel's tables are not as expected; then call `load`.
+        Raises NetlinkError if the kernel's tables are not as expected; then call `load_rules`.
         """
         requests: list[Message] = []
         changes = self._own(changes)
         for shape, counts, ready in changes:
             missing = counts - self._chains.get(shape, set())
-            requests += [*nft_maps.chains(table_of(shape), shape, missing), *ready]
-        with self.channel(NETFILTER) as channel:
-            nft.transaction(channel, requests)
+            requests += [*nft_maps.add_backend_chains(table_name(shape), shape, missing), *ready]
+        with self.borrow_netlink(NETFILTER) as channel:
+            nft.send_transaction(channel, requests)
         for shape, counts, _ in changes:
             self._chains[shape] = self._chains.get(shape, set()) | counts
 
-    def _own(self, changes: Sequence[Step]) -> list[Step]:
+    def _own(self, changes: Sequence[BalancerUpdate]) -> list[BalancerUpdate]:
         """Return the load balancing changes for the IP versions that the sandbox's overlays use."""
         return [step for step in changes if step.shape in self._layouts]
 
-    def facts(self) -> set[KernelFact]:
+    def actual_state(self) -> set[KernelFact]:
         """Return the VIPs with their backends, and the number of rules, as the kernel has them.
 
         The result is empty if the tables do not exist.
         """
-        with self.channel(NETFILTER) as channel:
-            found = nft_maps.facts(channel, TABLE, maps=bool(self._layouts))
+        with self.borrow_netlink(NETFILTER) as channel:
+            found = nft_maps.read_table_state(channel, TABLE, maps=bool(self._layouts))
             if BY_ADDRESS6 in self._layouts:
-                found |= {("ipv6", *fact) for fact in nft_maps.facts(channel, TABLE6)}
+                found |= {("ipv6", *fact) for fact in nft_maps.read_table_state(channel, TABLE6)}
         return found
 
-    def wanted(self, groups: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
+    def desired_state(self, groups: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
         """Return the content that the sandbox's tables should have with these VIPs."""
-        rules = {shape: nft_maps.rules(balancing(shape, self._subnets)) for shape in self._layouts}
+        rules = {
+            shape: nft_maps.count_rules(load_balancing_rules(shape, self._subnets))
+            for shape in self._layouts
+        }
         for shape, chains in self._chains.items():
             rules[shape] += len(chains)
         for way in self._ways_back:
-            if way.shape in rules:
-                rules[way.shape] += len(way.subnets)
+            if way.table_layout in rules:
+                rules[way.table_layout] += len(way.subnets)
         ipv4 = {key: value for key, value in groups.items() if len(key) == 4}
-        own = nft_maps.rules(redirects(0, 0)) + rules.get(BY_ADDRESS, 0)
-        found = drift.groups(ipv4) | {("rules", own)}
+        own = nft_maps.count_rules(dns_redirect_rules(0, 0)) + rules.get(BY_ADDRESS, 0)
+        found = drift.backend_group_state(ipv4) | {("rules", own)}
         if BY_ADDRESS6 in rules:
             ipv6 = {key: value for key, value in groups.items() if len(key) > 4}
-            more = drift.groups(ipv6) | {("rules", rules[BY_ADDRESS6])}
+            more = drift.backend_group_state(ipv6) | {("rules", rules[BY_ADDRESS6])}
             found |= {("ipv6", *fact) for fact in more}
         return found
 
@@ -521,7 +535,7 @@ class Namespace:
 
         NDP entries are returned only if an overlay of the sandbox has IPv6.
         """
-        with self.channel(ROUTE) as route:
+        with self.borrow_netlink(ROUTE) as route:
             found = route.dump(rtnl.get_neighbours(socket.AF_INET))
             if BY_ADDRESS6 in self._layouts:
                 found += route.dump(rtnl.get_neighbours(socket.AF_INET6))
@@ -532,55 +546,56 @@ class Namespace:
             if entry.mac and entry.state & _VALID and not entry.is_permanent
         ]
 
-    def give_up(self, idle: Sequence[str], gone: Sequence[str]) -> Stale:
+    def retire_backends(self, idle: Sequence[str], gone: Sequence[str]) -> StaleConnections:
         """Return the connections to certain tasks that conntrack may have, and has to forget.
 
         `idle`: addresses of tasks that get no new connections. Only UDP connections to them are
         stale. `gone`: addresses of removed tasks. If the sandbox has used such an address, it
-        refuses TCP connections to it until `accept` or `load` is called: the next packet of a
-        forgotten connection looks like a new one.
+        refuses TCP connections to it until `unblock_addresses` or `load_rules` is called: the next
+        packet of a forgotten connection looks like a new one.
         """
-        with self.channel(NETFILTER) as channel:
+        with self.borrow_netlink(NETFILTER) as channel:
             # Each sandbox of a network is asked for each batch, so most get only this question.
             used = self._noted(channel, CALLED, [*idle, *gone])
             earlier = {at for at in (*idle, *gone) if at in self.earlier}
-            if not (used or earlier) or not conntrack.count(channel):
-                return Stale()
+            if not (used or earlier) or not conntrack.count_flows(channel):
+                return StaleConnections()
             balanced, called = self._noted(channel, BALANCED, [*used]), used.intersection(gone)
             left = called | earlier.intersection(gone)
-            requests = refusals(self._layouts, left, ())
+            requests = update_rejected_addresses(self._layouts, left, ())
             for name, noted in ((CALLED, called), (BALANCED, balanced & {*gone})):
                 for key in map(nft_maps.address_key, noted):
                     requests += nft.delete_elements(_table_for(key), name, [key])
-            nft.transaction(channel, requests)
+            nft.send_transaction(channel, requests)
         self.refused |= left
-        return Stale(left, balanced | earlier)
+        return StaleConnections(left, balanced | earlier)
 
-    def _noted(self, channel: Channel, name: str, addresses: Sequence[str]) -> set[str]:
+    def _noted(self, channel: NetlinkSocket, name: str, addresses: Sequence[str]) -> set[str]:
         """Return those of `addresses` that are in the nftables set `name`."""
         keys = {nft_maps.address_key(at): at for at in addresses}
         found: set[str] = set()
         for table in (TABLE, TABLE6):
             if own := [key for key in keys if _table_for(key) is table]:
-                found |= {keys[key] for key in nft.elements_among(channel, table, name, own)}
+                found |= {keys[key] for key in nft.existing_elements(channel, table, name, own)}
         return found
 
-    def accept(self, back: Sequence[str]) -> None:
+    def unblock_addresses(self, back: Sequence[str]) -> None:
         """Allow connections to the addresses `back`, which belong to tasks again."""
-        with self.channel(NETFILTER) as channel:
-            nft.transaction(channel, refusals(self._layouts, (), back))
+        with self.borrow_netlink(NETFILTER) as channel:
+            nft.send_transaction(channel, update_rejected_addresses(self._layouts, (), back))
         self.refused -= set(back)
 
-    def forget_neighbours(self, found: Sequence[tuple[int, str, str]]) -> None:
+    def flush_neighbours(self, found: Sequence[tuple[int, str, str]]) -> None:
         """Remove ARP and NDP entries, so that the kernel asks for the MAC addresses again.
 
         `found` has the form that `neighbours` returns.
         """
         requests = [
-            rtnl.neighbour(index, address, mac, delete=True) for index, address, mac in found
+            rtnl.neighbour_message(index, address, mac, delete=True)
+            for index, address, mac in found
         ]
         if requests:
-            with self.channel(ROUTE) as route:
+            with self.borrow_netlink(ROUTE) as route:
                 route.send(requests, GONE)
 
     def close(self) -> None:
@@ -592,20 +607,20 @@ class Namespace:
             channel.close()
         os.close(self._descriptor)
 
-    def may_linger(self) -> bool:
+    def has_lingering_sockets(self) -> bool:
         """Whether TCP sockets other than the resolver's may keep the namespace after `destroy`.
 
         A closed connection whose peer does not answer does so for minutes.
         """
         try:
-            with self.inside():
+            with self.enter():
                 return netns.count_tcp_sockets() > (self.tcp is not None)
         except OSError:
             return True
 
     def destroy(self) -> None:
         """Remove the namespace. The kernel deletes its links when no process or socket is left."""
-        netns.forget(self._path)
+        netns.unmount(self._path)
         self.close()
 
 
@@ -617,14 +632,14 @@ def _table_for(address: bytes) -> str:
     return TABLE if len(address) == 4 else TABLE6
 
 
-def _prepare(sysctls: dict[str, str]) -> tuple[Channel, Channel]:
+def _prepare(sysctls: dict[str, str]) -> tuple[NetlinkSocket, NetlinkSocket]:
     for name, value in _SYSCTLS.items():
-        netns.try_sysctl(name, value)
-    route = Channel.open(ROUTE)
-    route.send([rtnl.set_up(1)])
+        netns.try_write_sysctl(name, value)
+    route = NetlinkSocket.open(ROUTE)
+    route.send([rtnl.set_link_up(1)])
     try:
         _set_sysctls(sysctls)
-        return route, Channel.open(NETFILTER)
+        return route, NetlinkSocket.open(NETFILTER)
     except BaseException:
         route.close()
         raise
@@ -661,7 +676,7 @@ def network_sysctls(wanted: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in wanted.items() if name.startswith("net.")}
 
 
-def hosts(hostname: str, addresses: Sequence[str]) -> str:
+def render_hosts(hostname: str, addresses: Sequence[str]) -> str:
     """Return /etc/hosts for a sandbox."""
     lines = [
         "127.0.0.1\tlocalhost",

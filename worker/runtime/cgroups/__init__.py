@@ -9,11 +9,20 @@ mount point, such as "shoal/<id>". This package needs no third-party packages, b
 import errno
 import os
 
-from worker.runtime.cgroups.base import ROOT, Hierarchy, Supported, Usage
-from worker.runtime.cgroups.v1 import LISTING, V1
-from worker.runtime.cgroups.v2 import V2
+from worker.runtime.cgroups.base import ROOT, CgroupUsage, Hierarchy, SupportedLimits
+from worker.runtime.cgroups.v1 import LISTING, CgroupV1
+from worker.runtime.cgroups.v2 import CgroupV2
 
-__all__ = ["ROOT", "V1", "V1_CONTROLLERS", "V2", "Hierarchy", "Supported", "Usage", "detect"]
+__all__ = [
+    "ROOT",
+    "V1_CONTROLLERS",
+    "CgroupUsage",
+    "CgroupV1",
+    "CgroupV2",
+    "Hierarchy",
+    "SupportedLimits",
+    "detect",
+]
 V1_CONTROLLERS = ("cpu", "cpuacct", "cpuset", "memory", "pids", "freezer", "devices", "blkio")
 
 
@@ -23,10 +32,10 @@ def detect(root: str = ROOT) -> Hierarchy:
     Raises OSError if there are none that Shoal can use.
     """
     if os.path.exists(f"{root}/cgroup.controllers"):
-        return V2(root)
+        return CgroupV2(root)
     controllers = tuple(c for c in V1_CONTROLLERS if os.path.isdir(f"{root}/{c}"))
     if not set(controllers).intersection(LISTING):
         raise OSError(
             errno.ENOENT, f"no cgroup controllers at {root}: mount cgroup2 there, or cgroup v1"
         )
-    return V1(root, controllers)
+    return CgroupV1(root, controllers)

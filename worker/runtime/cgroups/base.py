@@ -12,11 +12,11 @@ ROOT = "/sys/fs/cgroup"
 _KILL_ROUNDS = 50
 
 
-class Unsupported(OSError):
+class UnsupportedLimit(OSError):
     """Raised if the machine's cgroups do not support a limit."""
 
 
-class Write(NamedTuple):
+class CgroupWrite(NamedTuple):
     """A value to write to a file of a cgroup.
 
     If an `optional` file is missing, nothing is written. For example, the file for the swap limit
@@ -31,7 +31,7 @@ class Write(NamedTuple):
     instead: tuple[str, str] | None = None
 
 
-class Disk(NamedTuple):
+class DiskIoStats(NamedTuple):
     """The data read from and written to one block device."""
 
     major: int
@@ -42,7 +42,7 @@ class Disk(NamedTuple):
     writes: int
 
 
-class Usage(NamedTuple):
+class CgroupUsage(NamedTuple):
     """The resources that a cgroup has used. Memory is in bytes.
 
     A limit of 0 means that there is none.
@@ -59,10 +59,10 @@ class Usage(NamedTuple):
     memory_stat: dict[str, int]
     pids: int
     pids_limit: int
-    disks: tuple[Disk, ...] = ()
+    disks: tuple[DiskIoStats, ...] = ()
 
 
-class Supported(NamedTuple):
+class SupportedLimits(NamedTuple):
     """The limits of cgroups that this kernel supports."""
 
     memory: bool
@@ -85,10 +85,10 @@ class Hierarchy(Protocol):
     version: int
 
     @property
-    def filters_devices(self) -> bool:
+    def can_filter_devices(self) -> bool:
         """Whether the hierarchy can restrict the devices that a container opens."""
 
-    def supported(self, parent: str) -> Supported:
+    def supported_limits(self, parent: str) -> SupportedLimits:
         """Return the limits that cgroups below `parent` can have. Raises OSError.
 
         The kernel is asked only once.
@@ -106,7 +106,7 @@ class Hierarchy(Protocol):
     def join(self, path: str) -> None:
         """Move the calling process into the cgroup. The process must have only one thread."""
 
-    def begin_join(self, path: str) -> Callable[[], None]:
+    def join_deferring_memory(self, path: str) -> Callable[[], None]:
         """Move the calling process into the cgroup, but do not count its memory there yet.
 
         Return a function that starts to count the memory. This function opens no file, so it also
@@ -114,14 +114,14 @@ class Hierarchy(Protocol):
         once.
         """
 
-    def clone_fd(self, path: str, beside: int = 0) -> int:
+    def clone_into_cgroup_fd(self, path: str, beside: int = 0) -> int:
         """Return a descriptor for CLONE_INTO_CGROUP, or -1 if the child has to call `join`.
 
         `beside`: the pid of a process of the container. If it is given, the descriptor is for the
         cgroup of this process, which is `path` or a cgroup below it.
         """
 
-    def bind_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
+    def bind_mount_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
         """Return the directories that a container sees at /sys/fs/cgroup, and their names there.
 
         They show the cgroup that the container is in. With `whole` and cgroup version 2, they show
@@ -161,7 +161,7 @@ class Hierarchy(Protocol):
     def kill(self, path: str) -> None:
         """Kill every process in the cgroup, including those that are started meanwhile."""
 
-    def usage(self, path: str) -> Usage:
+    def usage(self, path: str) -> CgroupUsage:
         """Return the resources that the cgroup has used.
 
         Raises FileNotFoundError if the cgroup does not exist.
@@ -170,14 +170,14 @@ class Hierarchy(Protocol):
     def remove(self, path: str) -> bool:
         """Remove the cgroup. Return False if it still has processes; then try again later."""
 
-    def discard_empty(self, path: str) -> None:
+    def remove_unused_parent(self, path: str) -> None:
         """Remove the parent of containers' cgroups, unless it is in use or has limits."""
 
 
 # --- limits that are the same in both cgroup versions ---------------------------------------------
 
 
-def pids_writes(pids: dict[str, Any]) -> list[Write]:
+def pids_limit_writes(pids: dict[str, Any]) -> list[CgroupWrite]:
     """Convert OCI's limit `pids` to the value for the cgroup's file.
 
     A limit of 0 changes nothing; a negative number removes the limit.
@@ -185,13 +185,13 @@ def pids_writes(pids: dict[str, Any]) -> list[Write]:
     limit = pids.get("limit")
     if not limit:
         return []
-    return [Write("pids", "pids.max", "max" if limit < 0 else str(limit))]
+    return [CgroupWrite("pids", "pids.max", "max" if limit < 0 else str(limit))]
 
 
-def cpuset_writes(cpu: dict[str, Any]) -> list[Write]:
+def cpuset_writes(cpu: dict[str, Any]) -> list[CgroupWrite]:
     """Convert the CPUs and memory nodes in OCI's `cpu` to values for the cgroup's files."""
     files = (("cpus", "cpuset.cpus"), ("mems", "cpuset.mems"))
-    return [Write("cpuset", file, cpu[name]) for name, file in files if cpu.get(name)]
+    return [CgroupWrite("cpuset", file, cpu[name]) for name, file in files if cpu.get(name)]
 
 
 # --- files of cgroups ----------------------------------------------------------------------------
@@ -212,7 +212,7 @@ def read(path: str) -> str:
         raise _gone(path) if error.errno == errno.ENODEV else error from None
 
 
-def paths(root: str) -> dict[str, str]:
+def paths_by_name(root: str) -> dict[str, str]:
     """Return the paths of all directories below `root`, by the name of the directory."""
     return {
         name: os.path.relpath(f"{directory}/{name}", root)
@@ -221,7 +221,7 @@ def paths(root: str) -> dict[str, str]:
     }
 
 
-def processes(directory: str) -> list[int]:
+def list_pids(directory: str) -> list[int]:
     """Return the processes of a cgroup and of all cgroups below it.
 
     A container has cgroups below its own if it runs systemd or Docker, for example. Raises
@@ -238,7 +238,7 @@ def processes(directory: str) -> list[int]:
     for entry in os.scandir(directory):
         if entry.is_dir(follow_symlinks=False):
             with contextlib.suppress(FileNotFoundError):
-                found += processes(entry.path)
+                found += list_pids(entry.path)
     # The id 0 stands for a process outside the caller's pid namespace.
     return [pid for pid in found if pid]
 
@@ -247,7 +247,7 @@ def _gone(path: str) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
 
-def read_if(path: str, default: str) -> str:
+def read_or_default(path: str, default: str) -> str:
     """Return the content of a cgroup's file, or `default` if the file does not exist."""
     try:
         return read(path)
@@ -255,12 +255,12 @@ def read_if(path: str, default: str) -> str:
         return default
 
 
-def write(path: str, entry: Write) -> None:
-    """Write to a cgroup's file. Raises OSError, and Unsupported if a required file is missing."""
+def write(path: str, entry: CgroupWrite) -> None:
+    """Write to a cgroup's file. Raises OSError, and UnsupportedLimit for a missing required one."""
     write_all(path, [entry])
 
 
-def write_all(path: str, entries: list[Write]) -> None:
+def write_all(path: str, entries: list[CgroupWrite]) -> None:
     """Write several values to one file, with one write(2) each.
 
     Raises the same errors as `write`.
@@ -283,7 +283,7 @@ def write_all(path: str, entries: list[Write]) -> None:
         if not os.path.isdir(os.path.dirname(path)):
             raise
         text = f"this machine's cgroups have no {entry.file}, so {entry.value} cannot be set"
-        raise Unsupported(errno.ENOENT, text) from None
+        raise UnsupportedLimit(errno.ENOENT, text) from None
     except OSError as error:
         if error.errno == errno.ENODEV:
             raise _gone(path) from None
@@ -313,7 +313,7 @@ def has_limits(path: str) -> bool:
     def value(file: str) -> str:
         return read(f"{path}/{file}").strip().partition(" ")[0] if file in files else ""
 
-    inherited = read_if(f"{os.path.dirname(path)}/cpuset.cpus", "").strip()
+    inherited = read_or_default(f"{os.path.dirname(path)}/cpuset.cpus", "").strip()
     memory = value("memory.limit_in_bytes")  # without a limit, nearly 2**63
     return (
         any(value(file) not in ("", unset) for file, unset in _UNSET.items())
@@ -344,13 +344,13 @@ def _remove_children(path: str) -> None:
             os.rmdir(entry.path)
 
 
-def fields(text: str) -> dict[str, int]:
+def parse_key_values(text: str) -> dict[str, int]:
     """Return the values of a text with lines such as `name number`, by name."""
     pairs = (line.split() for line in text.splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2}
 
 
-def number(text: str) -> int:
+def parse_limit(text: str) -> int:
     """Return the limit in the `text` of a cgroup's file, or 0 if it is "max"."""
     return 0 if text.strip() == "max" else int(text)
 
@@ -371,7 +371,7 @@ def kill_each(pids: Callable[[], list[int]]) -> None:
         told.update(new)
 
 
-def until(attempt: Callable[[], bool], complaint: str, seconds: float = 2.0) -> None:
+def retry_until(attempt: Callable[[], bool], complaint: str, seconds: float = 2.0) -> None:
     """Call `attempt` until it returns True.
 
     After the given number of `seconds`, raise TimeoutError with the text `complaint`.
@@ -383,7 +383,7 @@ def until(attempt: Callable[[], bool], complaint: str, seconds: float = 2.0) -> 
         time.sleep(0.001)
 
 
-def throttles(block: dict[str, Any]) -> list[tuple[str, int, int, int]]:
+def io_throttles(block: dict[str, Any]) -> list[tuple[str, int, int, int]]:
     """Return the rates in OCI's `blockIO` as (kind, major, minor, rate).
 
     The kinds are rbps, wbps, riops and wiops.
@@ -401,7 +401,7 @@ def throttles(block: dict[str, Any]) -> list[tuple[str, int, int, int]]:
     ]
 
 
-def disks(rows: list[tuple[int, int, str, str, int]]) -> tuple[Disk, ...]:
+def collect_disk_stats(rows: list[tuple[int, int, str, str, int]]) -> tuple[DiskIoStats, ...]:
     """Return the usage of each disk.
 
     A row is (major, minor, "bytes" or "ios", "read" or "write", value).
@@ -410,7 +410,7 @@ def disks(rows: list[tuple[int, int, str, str, int]]) -> tuple[Disk, ...]:
     for major, minor, what, direction, value in rows:
         found.setdefault((major, minor), {})[f"{direction} {what}"] = value
     return tuple(
-        Disk(
+        DiskIoStats(
             *device,
             sums.get("read bytes", 0),
             sums.get("write bytes", 0),

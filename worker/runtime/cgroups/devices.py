@@ -2,9 +2,9 @@
 
 The kernel runs the program each time that a process opens a device or creates a device file.
 
-`reduce_rules` and `program` create the program without any I/O; `Programs` loads and attaches it.
-The rules have OCI's form. They apply in their order, as in devices.allow and devices.deny of cgroup
-version 1.
+`reduce_rules` and `device_filter_program` create the program without any I/O; `DeviceFilters` loads
+and attaches it. The rules have OCI's form. They apply in their order, as in devices.allow and
+devices.deny of cgroup version 1.
 """
 
 import os
@@ -35,13 +35,13 @@ USUAL: tuple[dict[str, Any], ...] = (
 TUN: dict[str, Any] = {"allow": True, "type": "c", "major": 10, "minor": 200, "access": "rwm"}
 
 
-def with_tun(resources: dict[str, Any]) -> dict[str, Any]:
+def allow_tun_device(resources: dict[str, Any]) -> dict[str, Any]:
     """If `resources` restricts devices, add the rule `TUN`."""
     rules = resources.get("devices")
     return resources | {"devices": [*rules, TUN]} if rules else resources
 
 
-class Exempt(NamedTuple):
+class DeviceExemption(NamedTuple):
     """Devices that are exceptions from the default rule. A number of -1 stands for all numbers."""
 
     kind: str
@@ -50,7 +50,7 @@ class Exempt(NamedTuple):
     access: int
 
 
-def reduce_rules(rules: "list[dict[str, Any]]") -> tuple[bool, list[Exempt]]:
+def reduce_rules(rules: "list[dict[str, Any]]") -> tuple[bool, list[DeviceExemption]]:
     """Return whether devices are allowed by default, and the exceptions from this."""
     default, found = True, dict[tuple[str, int, int], int]()
     for rule in rules:
@@ -65,10 +65,10 @@ def reduce_rules(rules: "list[dict[str, Any]]") -> tuple[bool, list[Exempt]]:
             found[key] = found.get(key, 0) | access
         elif key in found:
             found[key] &= ~access
-    return default, [Exempt(*key, access) for key, access in found.items() if access]
+    return default, [DeviceExemption(*key, access) for key, access in found.items() if access]
 
 
-def program(rules: "list[dict[str, Any]]") -> str:
+def device_filter_program(rules: "list[dict[str, Any]]") -> str:
     """Return the BPF program. The kernel allows an access if the program returns 1."""
     default, exceptions = reduce_rules(rules)
     parts = [_exception(number, one, default) for number, one in enumerate(exceptions)]
@@ -85,7 +85,7 @@ def program(rules: "list[dict[str, Any]]") -> str:
     """
 
 
-def _exception(number: int, exception: Exempt, default: bool) -> str:
+def _exception(number: int, exception: DeviceExemption, default: bool) -> str:
     """Return code that ends the program if the exception applies.
 
     An exception that allows access must cover all requested kinds of access (read, write, create).
@@ -107,7 +107,7 @@ def _exception(number: int, exception: Exempt, default: bool) -> str:
     """
 
 
-class Programs:
+class DeviceFilters:
     """Loads the BPF programs, one for each set of device rules, and attaches them to cgroups.
 
     An attached program stays in force after this process has ended.
@@ -118,11 +118,11 @@ class Programs:
         self._available: bool | None = None
 
     @property
-    def available(self) -> bool:
+    def is_available(self) -> bool:
         """Whether this process may load BPF programs for devices. This is tested by loading one."""
         if self._available is None:
             try:
-                self._load(program([]))
+                self._load(device_filter_program([]))
             except OSError:
                 self._available = False
             else:
@@ -131,14 +131,14 @@ class Programs:
 
     def attach(self, directory: str, rules: "list[dict[str, Any]]") -> None:
         """Restrict the devices that processes of the cgroup `directory` may use. Raises OSError."""
-        loaded = self._load(program(rules))
+        loaded = self._load(device_filter_program(rules))
         cgroup = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            bpf_syscall.attach(loaded, cgroup, _ATTACH_CGROUP_DEVICE)
+            bpf_syscall.attach_program(loaded, cgroup, _ATTACH_CGROUP_DEVICE)
         finally:
             os.close(cgroup)
 
     def _load(self, text: str) -> int:
         if text not in self._loaded:
-            self._loaded[text] = bpf_syscall.load(bpf_syscall.CGROUP_DEVICE, assemble(text))
+            self._loaded[text] = bpf_syscall.load_program(bpf_syscall.CGROUP_DEVICE, assemble(text))
         return self._loaded[text]

@@ -13,26 +13,26 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from worker.runtime.cgroups.base import (
-    Disk,
-    Supported,
-    Unsupported,
-    Usage,
-    Write,
+    CgroupUsage,
+    CgroupWrite,
+    DiskIoStats,
+    SupportedLimits,
+    UnsupportedLimit,
+    collect_disk_stats,
     cpuset_writes,
-    disks,
-    fields,
     has_limits,
+    io_throttles,
     kill_each,
+    list_pids,
     mkdir,
-    number,
-    paths,
-    pids_writes,
-    processes,
+    parse_key_values,
+    parse_limit,
+    paths_by_name,
+    pids_limit_writes,
     read,
-    read_if,
+    read_or_default,
+    retry_until,
     rmdir,
-    throttles,
-    until,
     write,
     write_all,
 )
@@ -49,7 +49,7 @@ _ONCE_SHARED = ("cpuset", "devices", "freezer")
 _SHARED_NAME = "usual"
 
 
-def writes(resources: dict[str, Any], swap_first: bool = False) -> list[Write]:
+def resource_writes(resources: dict[str, Any], swap_first: bool = False) -> list[CgroupWrite]:
     """Convert OCI's `resources` to files and values, in an order that the kernel accepts.
 
     `swap_first`: write the limit for memory plus swap before the limit for memory alone. This is
@@ -58,44 +58,46 @@ def writes(resources: dict[str, Any], swap_first: bool = False) -> list[Write]:
     return [
         *_memory(resources.get("memory") or {}, swap_first),
         *_cpu(resources.get("cpu") or {}),
-        *pids_writes(resources.get("pids") or {}),
+        *pids_limit_writes(resources.get("pids") or {}),
         *_block(resources.get("blockIO") or {}),
         *_raw(resources.get("unified") or {}),
     ]
 
 
-def _memory(memory: dict[str, Any], swap_first: bool) -> list[Write]:
+def _memory(memory: dict[str, Any], swap_first: bool) -> list[CgroupWrite]:
     limits = []
     limit = memory.get("limit") or 0
     if limit:
-        limits.append(Write("memory", "memory.limit_in_bytes", str(limit)))
+        limits.append(CgroupWrite("memory", "memory.limit_in_bytes", str(limit)))
     # If the memory limit is removed, the limit for memory plus swap has to be removed, too.
     if swap := memory.get("swap") or min(limit, 0):
-        limits.append(Write("memory", "memory.memsw.limit_in_bytes", str(swap), optional=True))
+        limits.append(
+            CgroupWrite("memory", "memory.memsw.limit_in_bytes", str(swap), optional=True)
+        )
     if swap_first:
         limits.reverse()
     if reservation := memory.get("reservation"):
-        limits.append(Write("memory", "memory.soft_limit_in_bytes", str(reservation)))
+        limits.append(CgroupWrite("memory", "memory.soft_limit_in_bytes", str(reservation)))
     if memory.get("disableOOMKiller") is not None:
         value = str(int(memory["disableOOMKiller"]))
-        limits.append(Write("memory", "memory.oom_control", value))
+        limits.append(CgroupWrite("memory", "memory.oom_control", value))
     if memory.get("swappiness") is not None:
-        limits.append(Write("memory", "memory.swappiness", str(memory["swappiness"])))
+        limits.append(CgroupWrite("memory", "memory.swappiness", str(memory["swappiness"])))
     return limits
 
 
-def _cpu(cpu: dict[str, Any]) -> list[Write]:
+def _cpu(cpu: dict[str, Any]) -> list[CgroupWrite]:
     found = []
     if shares := cpu.get("shares"):
-        found.append(Write("cpu", "cpu.shares", str(shares)))
+        found.append(CgroupWrite("cpu", "cpu.shares", str(shares)))
     if period := cpu.get("period"):
-        found.append(Write("cpu", "cpu.cfs_period_us", str(period)))
+        found.append(CgroupWrite("cpu", "cpu.cfs_period_us", str(period)))
     if quota := cpu.get("quota"):
-        found.append(Write("cpu", "cpu.cfs_quota_us", str(quota)))
+        found.append(CgroupWrite("cpu", "cpu.cfs_quota_us", str(quota)))
     return found + cpuset_writes(cpu)
 
 
-def _block(block: dict[str, Any]) -> list[Write]:
+def _block(block: dict[str, Any]) -> list[CgroupWrite]:
     """Convert the weights and rates of disks.
 
     Since Linux 5.0, only the disk scheduler BFQ uses weights. If the weight of one disk is set to
@@ -109,33 +111,37 @@ def _block(block: dict[str, Any]) -> list[Write]:
         for e in block.get("weightDevice") or ()
     ]
     found += [
-        Write("blkio", f"blkio.throttle.{_THROTTLES[kind]}", f"{major}:{minor} {rate}")
-        for kind, major, minor, rate in throttles(block)
+        CgroupWrite("blkio", f"blkio.throttle.{_THROTTLES[kind]}", f"{major}:{minor} {rate}")
+        for kind, major, minor, rate in io_throttles(block)
     ]
     return found
 
 
-def _weight(name: str, value: str) -> Write:
-    return Write("blkio", f"blkio.bfq.{name}", value, instead=(f"blkio.{name}", value))
+def _weight(name: str, value: str) -> CgroupWrite:
+    return CgroupWrite("blkio", f"blkio.bfq.{name}", value, instead=(f"blkio.{name}", value))
 
 
-def _raw(unified: dict[str, str]) -> list[Write]:
+def _raw(unified: dict[str, str]) -> list[CgroupWrite]:
     """Convert OCI's `unified`, which has values for files of cgroup version 2.
 
     Writing to these files will fail, because version 1 does not have them.
     """
-    return [Write("memory", name, value) for name, value in unified.items()]
+    return [CgroupWrite("memory", name, value) for name, value in unified.items()]
 
 
-def device_writes(rules: "list[dict[str, Any]] | tuple[()]") -> list[Write]:
+def device_rule_writes(rules: "list[dict[str, Any]] | tuple[()]") -> list[CgroupWrite]:
     """Convert device rules to values for `devices.deny` and `devices.allow`, in the same order."""
     return [
-        Write("devices", "devices.allow" if rule["allow"] else "devices.deny", device_rule(rule))
+        CgroupWrite(
+            "devices",
+            "devices.allow" if rule["allow"] else "devices.deny",
+            format_device_rule(rule),
+        )
         for rule in rules
     ]
 
 
-def device_rule(rule: dict[str, Any]) -> str:
+def format_device_rule(rule: dict[str, Any]) -> str:
     """Return a rule in the kernel's form: `c 1:3 rwm`, or `a` for all devices."""
     kind = rule.get("type") or "a"
     if kind == "a" and "major" not in rule:
@@ -145,9 +151,9 @@ def device_rule(rule: dict[str, Any]) -> str:
     return f"{kind} {numbers} {rule.get('access') or 'rwm'}"
 
 
-def supported(files: set[str]) -> Supported:
+def detect_supported_limits(files: set[str]) -> SupportedLimits:
     """Return the limits that a machine supports if its top cgroups have these files."""
-    return Supported(
+    return SupportedLimits(
         memory="memory.limit_in_bytes" in files,
         memory_reservation="memory.soft_limit_in_bytes" in files,
         swap="memory.memsw.limit_in_bytes" in files,
@@ -160,7 +166,7 @@ def supported(files: set[str]) -> Supported:
     )
 
 
-class V1:
+class CgroupV1:
     """The cgroup controllers of version 1, each mounted at its own directory below `root`."""
 
     version = 1
@@ -170,22 +176,22 @@ class V1:
         self.controllers = controllers
         self._parents: set[str] = set()
         self._listing = next(name for name in LISTING if name in controllers)
-        self._supported: Supported | None = None
+        self._supported: SupportedLimits | None = None
 
     @property
-    def filters_devices(self) -> bool:
+    def can_filter_devices(self) -> bool:
         return "devices" in self.controllers
 
     def _dir(self, controller: str, path: str) -> str:
         return f"{self._root}/{controller}/{path}"
 
-    def supported(self, parent: str) -> Supported:
+    def supported_limits(self, parent: str) -> SupportedLimits:
         if self._supported is None:
             directories = [f"{self._root}/{controller}" for controller in self.controllers]
             files = {name for directory in directories for name in os.listdir(directory)}
             # The top cgroup of the controller `pids` has no file for its limit.
             files |= {"pids.max"} if "pids" in self.controllers else set()
-            self._supported = supported(files)
+            self._supported = detect_supported_limits(files)
         return self._supported
 
     def create(self, path: str, resources: dict[str, Any]) -> None:
@@ -200,24 +206,24 @@ class V1:
                 mkdir(self._dir(controller, path))
         if not parent and "cpuset" in self.controllers:  # the top cgroup passes on no CPUs
             self._inherit_cpuset(path)
-        self._apply(path, writes(resources))
-        if self.filters_devices:
+        self._apply(path, resource_writes(resources))
+        if self.can_filter_devices:
             self._allow(path, resources.get("devices") or [])
 
     def update(self, path: str, resources: dict[str, Any]) -> None:
         limit = (resources.get("memory") or {}).get("limit") or 0
         file = f"{self._dir('memory', path)}/memory.memsw.limit_in_bytes"
-        both = int(read_if(file, str(_UNLIMITED)))
-        entries = writes(resources, swap_first=limit > both or limit < 0)
+        both = int(read_or_default(file, str(_UNLIMITED)))
+        entries = resource_writes(resources, swap_first=limit > both or limit < 0)
         bound = any(entry.controller == "cpuset" for entry in entries)
         with self._own_cgroup("cpuset", path) if bound else contextlib.nullcontext():
             self._apply(path, entries)
 
-    def _apply(self, path: str, entries: list[Write]) -> None:
+    def _apply(self, path: str, entries: list[CgroupWrite]) -> None:
         for entry in entries:
             if entry.controller not in self.controllers and not entry.optional:
                 text = f"this machine has no {entry.controller} controller for {entry.file}"
-                raise Unsupported(errno.ENOENT, text)
+                raise UnsupportedLimit(errno.ENOENT, text)
             write(f"{self._dir(entry.controller, path)}/{entry.file}", entry)
 
     def _allow(self, path: str, rules: list[dict[str, Any]]) -> None:
@@ -226,7 +232,7 @@ class V1:
         If several rules in a row go to the same file, the file is opened only once, because each
         container has about a dozen rules.
         """
-        for file, entries in itertools.groupby(device_writes(rules), lambda entry: entry.file):
+        for file, entries in itertools.groupby(device_rule_writes(rules), lambda entry: entry.file):
             write_all(f"{self._dir('devices', path)}/{file}", list(entries))
 
     def _make_parent(self, parent: str) -> None:
@@ -250,14 +256,14 @@ class V1:
         for file in ("cpuset.cpus", "cpuset.mems"):
             if not read(f"{directory}/{file}").strip():
                 value = read(f"{os.path.dirname(directory)}/{file}").strip()
-                write(f"{directory}/{file}", Write("cpuset", file, value))
-        inherit = Write("cpuset", "cgroup.clone_children", "1", True)
+                write(f"{directory}/{file}", CgroupWrite("cpuset", file, value))
+        inherit = CgroupWrite("cpuset", "cgroup.clone_children", "1", True)
         write(f"{directory}/cgroup.clone_children", inherit)
 
     def join(self, path: str) -> None:
-        self.begin_join(path)()
+        self.join_deferring_memory(path)()
 
-    def begin_join(self, path: str) -> Callable[[], None]:
+    def join_deferring_memory(self, path: str) -> Callable[[], None]:
         """Move the calling process into the cgroup through the file `tasks`.
 
         With `cgroup.procs`, the kernel would wait about 10 ms for each controller.
@@ -268,7 +274,7 @@ class V1:
         for controller in self.controllers:
             if controller != "memory":
                 directory = self._place(controller, path)
-                write(f"{directory}/tasks", Write(controller, "tasks", "0"))
+                write(f"{directory}/tasks", CgroupWrite(controller, "tasks", "0"))
 
         def finish() -> None:
             if memory >= 0:
@@ -277,10 +283,10 @@ class V1:
 
         return finish
 
-    def clone_fd(self, path: str, beside: int = 0) -> int:
+    def clone_into_cgroup_fd(self, path: str, beside: int = 0) -> int:
         return -1
 
-    def bind_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
+    def bind_mount_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
         return [(self._place(c, path), c) for c in self.controllers]
 
     def watch_oom(self, path: str) -> tuple[int, ...]:
@@ -291,7 +297,7 @@ class V1:
         except OSError:
             os.close(event)
             raise
-        line = Write("memory", "cgroup.event_control", f"{event} {control}")
+        line = CgroupWrite("memory", "cgroup.event_control", f"{event} {control}")
         try:
             write(f"{directory}/cgroup.event_control", line)
         except OSError:
@@ -302,13 +308,15 @@ class V1:
         return (event,)
 
     def oom_kills(self, path: str) -> int:
-        return fields(read(f"{self._dir('memory', path)}/memory.oom_control")).get("oom_kill", 0)
+        return parse_key_values(read(f"{self._dir('memory', path)}/memory.oom_control")).get(
+            "oom_kill", 0
+        )
 
     def pids(self, path: str) -> list[int]:
-        return processes(self._dir(self._listing, path))
+        return list_pids(self._dir(self._listing, path))
 
     def paths(self) -> dict[str, str]:
-        return paths(f"{self._root}/{self._listing}")
+        return paths_by_name(f"{self._root}/{self._listing}")
 
     def freeze(self, path: str, frozen: bool) -> None:
         wanted = "FROZEN" if frozen else "THAWED"
@@ -319,52 +327,54 @@ class V1:
 
         # In the state FREEZING, a second write may be needed (freezer-subsystem.rst).
         def attempt() -> bool:
-            write(f"{own}/freezer.state", Write("freezer", "freezer.state", wanted))
+            write(f"{own}/freezer.state", CgroupWrite("freezer", "freezer.state", wanted))
             # An exec may have started another process in the meantime.
             gathered = self._gather("freezer", path)
             return gathered and read(f"{own}/freezer.state").strip() == wanted
 
         with self._own_cgroup("freezer", path):
             try:
-                until(attempt, f"{path} did not become {wanted}")
+                retry_until(attempt, f"{path} did not become {wanted}")
             except TimeoutError:
-                write(f"{own}/freezer.state", Write("freezer", "freezer.state", "THAWED"))
+                write(f"{own}/freezer.state", CgroupWrite("freezer", "freezer.state", "THAWED"))
                 raise
 
     def is_frozen(self, path: str) -> bool:
-        state = read_if(f"{self._dir('freezer', path)}/freezer.state", "").strip()
+        state = read_or_default(f"{self._dir('freezer', path)}/freezer.state", "").strip()
         return state in ("FROZEN", "FREEZING")
 
     def kill(self, path: str) -> None:
         kill_each(lambda: self.pids(path))
 
-    def usage(self, path: str) -> Usage:
-        cpu = fields(read(f"{self._dir('cpuacct', path)}/cpuacct.stat"))
-        throttle = fields(read(f"{self._dir('cpu', path)}/cpu.stat"))
+    def usage(self, path: str) -> CgroupUsage:
+        cpu = parse_key_values(read(f"{self._dir('cpuacct', path)}/cpuacct.stat"))
+        throttle = parse_key_values(read(f"{self._dir('cpu', path)}/cpu.stat"))
         memory, tick = self._dir("memory", path), 1_000_000_000 // os.sysconf("SC_CLK_TCK")
-        limit = int(read_if(f"{memory}/memory.limit_in_bytes", str(_UNLIMITED)))
-        return Usage(
+        limit = int(read_or_default(f"{memory}/memory.limit_in_bytes", str(_UNLIMITED)))
+        return CgroupUsage(
             cpu_ns=int(read(f"{self._dir('cpuacct', path)}/cpuacct.usage")),
             cpu_user_ns=cpu.get("user", 0) * tick,
             cpu_system_ns=cpu.get("system", 0) * tick,
             throttled_periods=throttle.get("nr_throttled", 0),
             throttled_ns=throttle.get("throttled_time", 0),
             periods=throttle.get("nr_periods", 0),
-            memory=int(read_if(f"{memory}/memory.usage_in_bytes", "0")),
+            memory=int(read_or_default(f"{memory}/memory.usage_in_bytes", "0")),
             memory_limit=0 if limit >= _UNLIMITED else limit,
-            memory_stat=fields(read_if(f"{memory}/memory.stat", "")),
-            pids=int(read_if(f"{self._dir('pids', path)}/pids.current", "0")),
-            pids_limit=number(read_if(f"{self._dir('pids', path)}/pids.max", "max")),
+            memory_stat=parse_key_values(read_or_default(f"{memory}/memory.stat", "")),
+            pids=int(read_or_default(f"{self._dir('pids', path)}/pids.current", "0")),
+            pids_limit=parse_limit(read_or_default(f"{self._dir('pids', path)}/pids.max", "max")),
             disks=self._disks(path),
         )
 
-    def _disks(self, path: str) -> tuple[Disk, ...]:
+    def _disks(self, path: str) -> tuple[DiskIoStats, ...]:
         directory, rows = self._dir("blkio", path), []
         for what, file in (("bytes", "io_service_bytes"), ("ios", "io_serviced")):
-            rows += disk_rows(what, read_if(f"{directory}/blkio.throttle.{file}_recursive", ""))
-        return disks(rows)
+            rows += parse_blkio_stats(
+                what, read_or_default(f"{directory}/blkio.throttle.{file}_recursive", "")
+            )
+        return collect_disk_stats(rows)
 
-    def discard_empty(self, path: str) -> None:
+    def remove_unused_parent(self, path: str) -> None:
         self._parents.discard(path)
         for name in self._hierarchies():
             with contextlib.suppress(OSError):
@@ -408,7 +418,9 @@ class V1:
         try:
             if controller in self.controllers:
                 mkdir(self._dir(controller, path))
-                until(lambda: self._gather(controller, path), f"{path} forks too fast to be moved")
+                retry_until(
+                    lambda: self._gather(controller, path), f"{path} forks too fast to be moved"
+                )
             yield
         except FileNotFoundError:
             rmdir(self._dir(controller, path))  # the container has ended meanwhile
@@ -417,14 +429,14 @@ class V1:
     def _gather(self, controller: str, path: str) -> bool:
         """Move the container's processes to its own cgroup. Return whether all were there."""
         own = self._dir(controller, path)
-        missing = set(self.pids(path)) - set(processes(own))
+        missing = set(self.pids(path)) - set(list_pids(own))
         for pid in missing:
             with contextlib.suppress(ProcessLookupError):
-                write(f"{own}/cgroup.procs", Write(controller, "cgroup.procs", str(pid)))
+                write(f"{own}/cgroup.procs", CgroupWrite(controller, "cgroup.procs", str(pid)))
         return not missing
 
 
-def disk_rows(what: str, text: str) -> list[tuple[int, int, str, str, int]]:
+def parse_blkio_stats(what: str, text: str) -> list[tuple[int, int, str, str, int]]:
     """Parse the reads and writes in a text with lines such as `254:0 Read 4096`."""
     rows = []
     for line in text.splitlines():

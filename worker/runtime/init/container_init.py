@@ -19,12 +19,19 @@ from worker.runtime import user_lookup as users
 from worker.runtime.cgroups import Hierarchy
 from worker.runtime.init import masked_paths, mounts, process_setup, tmpfs_modes
 from worker.runtime.init import pid1 as pid_one
-from worker.runtime.init.exec import NotExecutable, execute, find_executable, tell
-from worker.runtime.plan import RLIMITS, BaseMounts, Capabilities, Plan, Process, base_of
+from worker.runtime.init.exec import NotExecutable, execute, find_executable, report_failure
+from worker.runtime.plan import (
+    RLIMITS,
+    BaseMounts,
+    Capabilities,
+    ContainerPlan,
+    Process,
+    base_mounts,
+)
 
 if TYPE_CHECKING:
     # Imported only for type checks, to save memory: the shim process runs no hooks.
-    from worker.runtime.init.oci_hooks import Gate
+    from worker.runtime.init.oci_hooks import StartGate
 
 _NEVER_RESET = {signal.SIGKILL, signal.SIGSTOP}
 
@@ -44,7 +51,7 @@ class Stdio(NamedTuple):
 class StartContext(NamedTuple):
     """The plan for starting a container, and the descriptors for its child (-1: none)."""
 
-    plan: Plan
+    plan: ContainerPlan
     filter: bytes
     stdio: Stdio
     report: int  # a pipe for errors; it closes when the child executes its program
@@ -54,7 +61,7 @@ class StartContext(NamedTuple):
     join: bool  # whether the child has to join the cgroup itself
 
 
-class MountedBase(NamedTuple):
+class BaseMountFds(NamedTuple):
     """The result of `_mount_base`. The numbers are descriptors."""
 
     namespace: int  # the child's mount namespace
@@ -78,29 +85,29 @@ class Program(NamedTuple):
         `held`: the descriptors that an init process has to close.
         """
         if init:
-            pid_one.become(self.tty, self.environment, held)
+            pid_one.become_init(self.tty, self.environment, held)
         execute(self.path, self.args, self.environment)
 
 
-def _mount_base(plan: Plan, base: BaseMounts) -> MountedBase:
+def _mount_base(plan: ContainerPlan, base: BaseMounts) -> BaseMountFds:
     """Mount the kernel's file systems at /proc and /dev; they are moved into the container later.
 
     Call this in a child that has its own mount namespace, and in which no files of the container
     are visible yet.
     """
-    place = mounts.open_place(plan.root)
+    place = mounts.open_root_mount_point(plan.root)
     sc.make_private("/")
     os.setsid()
     os.umask(0)
     if plan.process.mapping.uids:
-        userns.act_as_root(plan.process.mapping)
+        userns.act_as_container_root(plan.process.mapping)
     root = os.open("/", secure_join.DIRECTORY)
-    parts, covered = mounts.make_base(base.mounts, root)
+    parts, covered = mounts.make_base_mounts(base.mounts, root)
     os.close(root)
     sysctls = os.open("/proc/sys", secure_join.DIRECTORY) if base.read_only else -1
-    masked_paths.hide(base.masked, base.read_only)
+    masked_paths.mask_paths(base.masked, base.read_only)
     namespace = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-    return MountedBase(namespace, place, parts, covered, sysctls)
+    return BaseMountFds(namespace, place, parts, covered, sysctls)
 
 
 def _close_descriptors(held: tuple[int, ...], preserved: int) -> None:
@@ -113,7 +120,7 @@ def _close_descriptors(held: tuple[int, ...], preserved: int) -> None:
     sc.close_on_exec_from(3 + preserved)
 
 
-def run(report: int, body: Callable[[], None]) -> NoReturn:
+def run_child(report: int, body: Callable[[], None]) -> NoReturn:
     """Call `body`, which must execute a program. Runs in a new child.
 
     If this fails, write the reason to the pipe `report`, and exit.
@@ -123,16 +130,16 @@ def run(report: int, body: Callable[[], None]) -> NoReturn:
         sys.meta_path.clear()
         body()
     except NotExecutable as error:
-        tell(report, error.code, str(error))
+        report_failure(report, error.code, str(error))
     except OSError as error:
-        tell(report, 128, error.strerror or str(error))
+        report_failure(report, 128, error.strerror or str(error))
     except BaseException as error:  # noqa: BLE001 - nothing may return into the shim's loop
-        tell(report, 128, str(error) or type(error).__name__)
+        report_failure(report, 128, str(error) or type(error).__name__)
     finally:
         os._exit(127)
 
 
-class Child:
+class ForkedChild:
     """Runs the steps of a forked child, up to the execution of its program.
 
     Data that all children need is read only once, before they are forked.
@@ -149,15 +156,16 @@ class Child:
         )
         with open("/proc/sys/kernel/cap_last_cap") as file:
             self._last_capability = int(file.read())
-        self._available = capabilities.own()  # root does not have all capabilities on every machine
+        # Root does not have all capabilities on every machine.
+        self._available = capabilities.permitted_mask()
         # Containers get the present limit of open files. The shim process raises its own limit
         # later.
         self.open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._machine = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
 
-    def container(self, stage: StartContext, gate: "Gate | None") -> None:
+    def init_container(self, stage: StartContext, gate: "StartGate | None") -> None:
         """Become the first process of a container."""
-        plan, base, process = stage.plan, base_of(stage.plan), stage.plan.process
+        plan, base, process = stage.plan, base_mounts(stage.plan), stage.plan.process
         mounted = _mount_base(plan, base)
         self._reset_process(process, stage.stdio)
         root, sources, finish_join = self._from_outside(stage)
@@ -165,19 +173,19 @@ class Child:
         sc.setns(mounted.namespace, sc.CLONE_NEWNS)
         self._mount(plan, base, mounted, root, sources)
         if gate is not None:
-            gate.await_runtime(stage.report)
-            gate.run("createContainer")
-        mounts.enter(root)
+            gate.await_runtime_hooks(stage.report)
+            gate.run_hooks("createContainer")
+        mounts.pivot_into_root(root)
         if stage.connected >= 0:
             process_setup.await_network(stage.connected)
         if process.tty:
-            process_setup.console(process, stage.stdio.console, bind=True)
+            process_setup.set_up_console(process, stage.stdio.console, bind=True)
         process_setup.write_sysctls(plan, mounted.sysctls)
-        masked_paths.hide(
+        masked_paths.mask_paths(
             tuple(path for path in plan.masked if path not in base.masked),
             tuple(path for path in plan.read_only if path not in base.read_only),
         )
-        account = process_setup.account_in(process)
+        account = process_setup.look_up_user(process)
         directory = process_setup.make_cwd(process.cwd)
         # With cgroup version 1, count this process's memory for the cgroup only from here on. The
         # kernel caches the directories that the steps above have created. If they counted for the
@@ -188,7 +196,7 @@ class Child:
         if plan.root_read_only:
             sc.mount_setattr(root, sc.MOUNT_ATTR_RDONLY)
         os.umask(0o022)
-        apparmor.set()
+        apparmor.apply_on_exec()
         # Do this before the container's seccomp filter and its limit of open files apply.
         held = tuple(
             fd for fd in (stage.report, stage.users, gate.start if gate else -1) if fd >= 0
@@ -200,7 +208,9 @@ class Child:
         else:
             gate.execute_after_start(stage.report, lambda: program.execute(plan.init))
 
-    def _from_outside(self, stage: StartContext) -> tuple[int, mounts.Sources, Callable[[], None]]:
+    def _from_outside(
+        self, stage: StartContext
+    ) -> tuple[int, mounts.MountSources, Callable[[], None]]:
         """Open the container's root and the sources of its mounts, and enter its network namespace.
 
         Return the root, the sources, and a function that completes the move to the cgroup. The root
@@ -210,9 +220,9 @@ class Child:
         """
         plan = stage.plan
         sc.setns(self._machine, sc.CLONE_NEWNS)
-        root = mounts.make_root(plan, stage.users)
-        binds = mounts.open_binds(plan, stage.users)
-        modes = tmpfs_modes.inherited(plan, root)
+        root = mounts.create_rootfs_mount(plan, stage.users)
+        binds = mounts.clone_bind_mounts(plan, stage.users)
+        modes = tmpfs_modes.inherited_modes(plan, root)
         if stage.network >= 0:
             sc.setns(stage.network, sc.CLONE_NEWNET)
         elif plan.namespaces & sc.CLONE_NEWNET:
@@ -221,19 +231,28 @@ class Child:
             sc.sethostname(plan.hostname)
         if plan.domainname:
             sc.setdomainname(plan.domainname)
-        finish_join = self._hierarchy.begin_join(plan.cgroup) if stage.join else lambda: None
-        sources = mounts.Sources(binds, mounts.open_cgroups(plan, self._cgroups(plan)), modes)
+        finish_join = (
+            self._hierarchy.join_deferring_memory(plan.cgroup) if stage.join else lambda: None
+        )
+        sources = mounts.MountSources(
+            binds, mounts.clone_cgroup_mounts(plan, self._cgroups(plan)), modes
+        )
         return root, sources, finish_join
 
     def _mount(
-        self, plan: Plan, base: BaseMounts, mounted: MountedBase, root: int, sources: mounts.Sources
+        self,
+        plan: ContainerPlan,
+        base: BaseMounts,
+        mounted: BaseMountFds,
+        root: int,
+        sources: mounts.MountSources,
     ) -> None:
         sc.move_mount(root, mounted.place)
-        mounts.move_base(mounted.parts, root)
+        mounts.move_base_mounts(mounted.parts, root)
         mounts.mount_all(plan, root, sources, len(base.mounts), mounted.covered)
         mounts.make_devices(plan, root)
 
-    def _cgroups(self, plan: Plan) -> list[tuple[str, str]]:
+    def _cgroups(self, plan: ContainerPlan) -> list[tuple[str, str]]:
         """Return the directories that the container sees at /sys/fs/cgroup, and their names there.
 
         In the machine's cgroup namespace, the container sees all cgroups (version 2 only). The
@@ -241,7 +260,7 @@ class Child:
         """
         known = [join.kind for join in plan.joins]
         own = plan.namespaces & sc.CLONE_NEWCGROUP or sc.CLONE_NEWCGROUP in known
-        return self._hierarchy.bind_sources(plan.cgroup, whole=not own)
+        return self._hierarchy.bind_mount_sources(plan.cgroup, whole=not own)
 
     def exec_process(
         self,
@@ -271,10 +290,10 @@ class Child:
             | sc.CLONE_NEWCGROUP,
         )  # fmt: skip
         if process.tty:
-            process_setup.console(process, stdio.console, bind=False)
+            process_setup.set_up_console(process, stdio.console, bind=False)
         user_ns = container if process.mapping.uids else -1
-        account = process_setup.account_in(process)
-        apparmor.set()
+        account = process_setup.look_up_user(process)
+        apparmor.apply_on_exec()
         _close_descriptors((report, container), preserved)
         program = self._prepare(process, account, process.cwd, filter_, user_ns)
         program.execute(init=False)
@@ -293,7 +312,7 @@ class Child:
     def _prepare(
         self,
         process: Process,
-        account: users.Account,
+        account: users.ResolvedUser,
         directory: str,
         filter_: bytes,
         user_ns: int,
@@ -322,7 +341,7 @@ class Child:
         environment = {**process.env}
         environment["HOME"] = environment.get("HOME") or account.home
         if not process.tty:
-            process_setup.own_stdio(userns.host_id(process.mapping.uids, account.uid))
+            process_setup.chown_stdio(userns.to_host_id(process.mapping.uids, account.uid))
         if user_ns >= 0:
             sc.setns(user_ns, sc.CLONE_NEWUSER)
         if filter_ and not process.no_new_privileges:
@@ -337,7 +356,7 @@ class Child:
         path = find_executable(process.args[0], environment.get("PATH", ""))
         return Program(path, process.args, environment, process.tty)
 
-    def _drop(self, process: Process, account: users.Account, init: bool) -> None:
+    def _drop(self, process: Process, account: users.ResolvedUser, init: bool) -> None:
         caps = Capabilities(*(kind & self._available for kind in process.capabilities))
         for bit in range(self._last_capability + 1):
             if not caps.bounding >> bit & 1:

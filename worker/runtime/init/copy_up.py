@@ -14,7 +14,7 @@ _CHUNK = 1 << 20
 _MAX_DEPTH = 256
 
 
-def fill(covered: int, mount: int, *, keep_mode: bool) -> None:
+def populate_mount(covered: int, mount: int, *, keep_mode: bool) -> None:
     """Copy the content, owner and mode of the directory `covered` to `mount`. Raises OSError.
 
     With `keep_mode`, the owner and mode of `mount` do not change. Both directories are given as

@@ -10,7 +10,7 @@ TRIAL_S = 20  # a trial of a start (`trial.py`) is killed after this many second
 VERDICT = 0  # code of a trial's report about the container; with others, the trial has failed
 
 
-class Failure(NamedTuple):
+class StartFailure(NamedTuple):
     """The reason why a process did not start.
 
     `code` is Docker's exit code for it: 126, 127 or 128.
@@ -26,12 +26,12 @@ class NotExecutable(Exception):
         self.code = code
 
 
-def failure(report: bytes) -> Failure | None:
+def parse_failure(report: bytes) -> StartFailure | None:
     """Return the failure in a child's report, or None if it is empty, as after a success."""
     if not report:
         return None
     code, _, message = report.partition(b"\0")
-    return Failure(int(code), message.decode(errors="replace"))
+    return StartFailure(int(code), message.decode(errors="replace"))
 
 
 def find_executable(name: str, path: str) -> str:
@@ -82,6 +82,6 @@ def execute(path: str, args: tuple[str, ...], environment: dict[str, str]) -> No
         raise NotExecutable(code, f"exec {path}: {text}") from None
 
 
-def tell(report: int, code: int, message: str) -> None:
+def report_failure(report: int, code: int, message: str) -> None:
     with contextlib.suppress(OSError):
         os.write(report, f"{code}\0{message}".encode(errors="replace")[:4000])

@@ -15,7 +15,7 @@ _PT_INTERP = 3
 _PATH_MAX = 4096
 
 
-class Handler(NamedTuple):
+class BinfmtHandler(NamedTuple):
     """A format that is registered with binfmt_misc: by its extension, or by magic bytes."""
 
     extension: str
@@ -23,14 +23,14 @@ class Handler(NamedTuple):
     magic: bytes
     mask: bytes
 
-    def takes(self, path: str, head: bytes) -> bool:
+    def matches(self, path: str, head: bytes) -> bool:
         if self.extension:
             return path.endswith(self.extension)
         part = head.ljust(_HEAD, b"\0")[self.offset :]
         return not any((a ^ b) & m for a, b, m in zip(part, self.magic, self.mask, strict=False))
 
 
-def handlers() -> list[Handler]:
+def binfmt_handlers() -> list[BinfmtHandler]:
     """Return the formats that this machine has in addition to scripts and ELF."""
     found = []
     for name in os.listdir(_REGISTERED) if os.path.isdir(_REGISTERED) else ():
@@ -40,11 +40,11 @@ def handlers() -> list[Handler]:
             magic = bytes.fromhex(fields.get("magic", ""))
             mask = bytes.fromhex(fields.get("mask", "ff" * len(magic)))
             offset = int(fields.get("offset", 0))
-            found.append(Handler(fields.get("extension", ""), offset, magic, mask))
+            found.append(BinfmtHandler(fields.get("extension", ""), offset, magic, mask))
     return found
 
 
-def interpreter(path: str, registered: list[Handler]) -> str:
+def find_interpreter(path: str, registered: list[BinfmtHandler]) -> str:
     """Return the interpreter or dynamic linker of a program; "" if none is known.
 
     Raises NotExecutable if this process cannot execute the file.
@@ -54,7 +54,7 @@ def interpreter(path: str, registered: list[Handler]) -> str:
     # A program need not be readable, and the kernel judges damaged headers.
     with contextlib.suppress(OSError, OverflowError, struct.error), open(path, "rb") as file:
         head = file.read(_HEAD)
-        if any(handler.takes(path, head) for handler in registered):
+        if any(handler.matches(path, head) for handler in registered):
             return ""
         if script := re.match(rb"#![ \t]*([^ \t\n\0]+)", head):
             return os.fsdecode(script[1])

@@ -17,11 +17,11 @@ from worker.runtime import userns
 from worker.runtime.cgroups import Hierarchy
 from worker.runtime.init import container_init
 from worker.runtime.init.container_init import StartContext, Stdio
-from worker.runtime.plan import Plan, Process
+from worker.runtime.plan import ContainerPlan, Process
 
 if TYPE_CHECKING:
     # Imported only for type checks, to save memory: the shim process runs no hooks.
-    from worker.runtime.init.oci_hooks import Gate
+    from worker.runtime.init.oci_hooks import StartGate
 
 
 class Launcher:
@@ -35,19 +35,19 @@ class Launcher:
         self._users = userns.UserNamespaces()
         self._filters: dict[str, bytes] = {}
         self._own_pids = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
-        self._child = container_init.Child(hierarchy)
+        self._child = container_init.ForkedChild(hierarchy)
 
     @property
-    def open_files(self) -> tuple[int, int]:
+    def nofile_limits(self) -> tuple[int, int]:
         """Return the soft and the hard limit of open files that containers have by default."""
         return self._child.open_files
 
-    def start(
+    def start_container(
         self,
-        plan: Plan,
+        plan: ContainerPlan,
         stdio: Stdio,
         report: int,
-        gate: "Gate | None" = None,
+        gate: "StartGate | None" = None,
         connected: int = -1,
     ) -> tuple[int, int]:
         """Start a container in its cgroup, which must exist. Return its pid and pidfd.
@@ -81,24 +81,24 @@ class Launcher:
                 os.close(fd)
 
     def _fork(
-        self, stage: StartContext, others: dict[int, int], gate: "Gate | None"
+        self, stage: StartContext, others: dict[int, int], gate: "StartGate | None"
     ) -> tuple[int, int]:
         def body() -> None:
             for kind, fd in others.items():
                 if kind not in (sc.CLONE_NEWPID, sc.CLONE_NEWNET):
                     sc.setns(fd, kind)
-            self._child.container(stage, gate)
+            self._child.init_container(stage, gate)
 
         flags = stage.plan.namespaces
         if stage.join:
             # The child creates its cgroup namespace later, after it has joined its cgroup.
             flags &= ~sc.CLONE_NEWCGROUP
-        into = self._hierarchy.clone_fd(stage.plan.cgroup)
+        into = self._hierarchy.clone_into_cgroup_fd(stage.plan.cgroup)
         try:
             with self._children_in(others.get(sc.CLONE_NEWPID, -1)):
                 pid, pidfd = sc.clone3(flags, into)
                 if pid == 0:
-                    container_init.run(stage.report, body)
+                    container_init.run_child(stage.report, body)
         finally:
             if into >= 0:
                 os.close(into)
@@ -111,7 +111,7 @@ class Launcher:
         """
         pid, pidfd = sc.clone3(0)
         if pid == 0:
-            container_init.run(report, body)
+            container_init.run_child(report, body)
         return pid, pidfd
 
     @contextlib.contextmanager
@@ -129,7 +129,7 @@ class Launcher:
         finally:
             sc.setns(self._own_pids, sc.CLONE_NEWPID)
 
-    def execute(
+    def exec_in_container(
         self,
         process: Process,
         container: int,
@@ -147,7 +147,7 @@ class Launcher:
         with self._children_in(container):
             pid, pidfd, join = self._clone_beside(container, cgroup)
             if pid == 0:
-                container_init.run(
+                container_init.run_child(
                     report,
                     lambda: self._child.exec_process(
                         process, container, cgroup, stdio, report, filter_, join, preserved
@@ -163,7 +163,7 @@ class Launcher:
         processes in the container's top cgroup. The child is then forked into the cgroup of the
         container's first process.
         """
-        into = self._hierarchy.clone_fd(cgroup, beside)
+        into = self._hierarchy.clone_into_cgroup_fd(cgroup, beside)
         try:
             return *sc.clone3(0, into), into < 0
         except OSError as error:

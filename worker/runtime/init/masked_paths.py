@@ -9,11 +9,11 @@ from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
 
 
-def hide(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
+def mask_paths(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
     """Hide the paths in `masked`, and make those in `read_only` read-only. Skip missing paths."""
     for path in read_only:
         with contextlib.suppress(FileNotFoundError):
-            fd = mounts.clone(path, sc.MOUNT_ATTR_RDONLY, recursive=True)
+            fd = mounts.clone_mount(path, sc.MOUNT_ATTR_RDONLY, recursive=True)
             sc.move_mount(fd, sc.AT_FDCWD, path)
             os.close(fd)
     empty = _empty_directory()
@@ -25,10 +25,12 @@ def hide(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
         if is_directory:
             if empty < 0:
                 # Kernels before 6.15 can copy a mount only if it is attached somewhere.
-                empty = mounts.filesystem("tmpfs", (("nr_blocks", "1"),), sc.MOUNT_ATTR_RDONLY)
+                empty = mounts.create_filesystem(
+                    "tmpfs", (("nr_blocks", "1"),), sc.MOUNT_ATTR_RDONLY
+                )
                 sc.move_mount(empty, sc.AT_FDCWD, path)
                 continue
-            cover = mounts.clone("", sc.MOUNT_ATTR_RDONLY, at=empty)
+            cover = mounts.clone_mount("", sc.MOUNT_ATTR_RDONLY, at=empty)
         else:
             cover = _null()
         sc.move_mount(cover, sc.AT_FDCWD, path)
@@ -39,7 +41,7 @@ def hide(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
 
 def _null() -> int:
     """Return a detached mount of /dev/null. Raises OSError if it has become another file."""
-    cover = mounts.clone("/dev/null")
+    cover = mounts.clone_mount("/dev/null")
     found = os.fstat(cover)
     if not stat.S_ISCHR(found.st_mode) or found.st_rdev != os.makedev(1, 3):
         os.close(cover)

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.init import copy_up
-from worker.runtime.overlayfs import overlay
-from worker.runtime.plan import BASE_DIRECTORIES, Device, Mount, Plan
+from worker.runtime.overlayfs import create_overlay
+from worker.runtime.plan import BASE_DIRECTORIES, ContainerPlan, Device, Mount
 
 Parts = tuple[tuple[Mount, int], ...]
 _COVERED = "/dev/pts"  # the directory that this mount hides can hold the mounts of cgroups
@@ -39,7 +39,7 @@ _LINKS = (
 )
 
 
-def filesystem(kind: str, data: tuple[tuple[str, str | None], ...], attributes: int) -> int:
+def create_filesystem(kind: str, data: tuple[tuple[str, str | None], ...], attributes: int) -> int:
     """Return a descriptor of a new file system of this `kind`, which is mounted nowhere yet."""
     context = sc.fsopen(kind)
     try:
@@ -50,12 +50,12 @@ def filesystem(kind: str, data: tuple[tuple[str, str | None], ...], attributes: 
         sc.fsconfig_create(context)
         return sc.fsmount(context, attributes)
     except OSError as error:
-        raise OSError(error.errno, f"{error.strerror}{sc.complaint(context)}") from error
+        raise OSError(error.errno, f"{error.strerror}{sc.fs_context_error(context)}") from error
     finally:
         os.close(context)
 
 
-def clone_inside(path: str, subpath: str, attributes: int = 0, recursive: bool = False) -> int:
+def clone_subpath(path: str, subpath: str, attributes: int = 0, recursive: bool = False) -> int:
     """Return a detached bind mount of the file or directory at `subpath` in the directory `path`.
 
     Links cannot lead out of the directory, even if a hostile process changes them meanwhile.
@@ -78,12 +78,14 @@ def _clone_part(directory: int, subpath: str, whole: str, attributes: int, recur
         message = f"subpath {subpath!r} does not exist in {whole}"
         raise FileNotFoundError(errno.ENOENT, message) from None
     try:
-        return clone("", attributes, recursive, at=inner)
+        return clone_mount("", attributes, recursive, at=inner)
     finally:
         os.close(inner)
 
 
-def clone(path: str, attributes: int = 0, recursive: bool = False, at: int = sc.AT_FDCWD) -> int:
+def clone_mount(
+    path: str, attributes: int = 0, recursive: bool = False, at: int = sc.AT_FDCWD
+) -> int:
     """Return a detached bind mount of the file or directory at `path`."""
     flags = sc.OPEN_TREE_CLONE | (sc.AT_RECURSIVE if recursive else 0)
     fd = sc.open_tree(at, path, flags | (0 if path else sc.AT_EMPTY_PATH))
@@ -96,14 +98,14 @@ def clone(path: str, attributes: int = 0, recursive: bool = False, at: int = sc.
     return fd
 
 
-def prepare_root(plan: Plan) -> None:
+def mount_rootfs(plan: ContainerPlan) -> None:
     """Mount the container's root at `plan.root`."""
-    mount = make_root(plan)
+    mount = create_rootfs_mount(plan)
     sc.move_mount(mount, sc.AT_FDCWD, plan.root)
     os.close(mount)
 
 
-def open_place(root: str) -> int:
+def open_root_mount_point(root: str) -> int:
     """Open the directory where the container's root will be mounted, before a mount can hide it."""
     try:
         return os.open(root, secure_join.DIRECTORY)
@@ -111,32 +113,32 @@ def open_place(root: str) -> int:
         raise OSError(error.errno, f"root {root}: {error.strerror}") from error
 
 
-def make_root(plan: Plan, users: int = -1) -> int:
+def create_rootfs_mount(plan: ContainerPlan, users: int = -1) -> int:
     """Create a detached mount of the container's root file system, and return its descriptor.
 
     `users`: a descriptor of the user namespace that maps the owners of the layers' files, or -1.
     """
     if plan.lower:
-        return overlay_for_users(plan.lower, plan.upper, plan.work, plan.root_attributes, users)
+        return idmapped_overlay(plan.lower, plan.upper, plan.work, plan.root_attributes, users)
     try:
-        root = clone(plan.root, plan.root_attributes, recursive=True)
+        root = clone_mount(plan.root, plan.root_attributes, recursive=True)
     except OSError as error:
         raise OSError(error.errno, f"root {plan.root}: {error.strerror}") from error
     # With systemd, the machine's mounts are shared. pivot_root(2) refuses a shared mount.
-    sc.mount_propagation(root, sc.MS_PRIVATE, True)
+    sc.set_propagation(root, sc.MS_PRIVATE, True)
     return root
 
 
-def overlay_for_users(
+def idmapped_overlay(
     lower: tuple[str, ...], upper: str, work: str, attributes: int, users: int
 ) -> int:
-    """Return a descriptor of a detached overlay. For `users`, see `make_root`."""
+    """Return a descriptor of a detached overlay. For `users`, see `create_rootfs_mount`."""
     if users < 0:
-        return overlay(lower, upper, work, attributes)
+        return create_overlay(lower, upper, work, attributes)
     held: list[int] = []
 
     def mapped(path: str) -> str:
-        held.append(clone(path))
+        held.append(clone_mount(path))
         _idmap(held[-1], users, path)
         return f"/proc/self/fd/{held[-1]}"
 
@@ -146,7 +148,7 @@ def overlay_for_users(
             # The kernel wants `upper` and `work` in the same mount.
             directory = mapped(os.path.dirname(upper))
             upper, work = (f"{directory}/{os.path.basename(path)}" for path in (upper, work))
-        return overlay(lower, upper, work, attributes)
+        return create_overlay(lower, upper, work, attributes)
     finally:
         for fd in held:
             os.close(fd)
@@ -160,25 +162,25 @@ def _idmap(mount: int, users: int, path: str) -> None:
         raise OSError(error.errno, f"{text}: {error.strerror}") from error
 
 
-class Sources(NamedTuple):
+class MountSources(NamedTuple):
     """Detached mounts of files from outside the container's image, such as volumes."""
 
     binds: dict[int, int]  # descriptors, by the mount's index in the plan
     # Descriptors of cgroups, with their names below /sys/fs/cgroup; "": this directory itself.
     cgroups: list[tuple[int, str]]
-    modes: dict[int, str]  # see `tmpfs_modes.inherited`
+    modes: dict[int, str]  # see `tmpfs_modes.inherited_modes`
 
 
-def open_binds(plan: Plan, users: int = -1) -> dict[int, int]:
+def clone_bind_mounts(plan: ContainerPlan, users: int = -1) -> dict[int, int]:
     found = {}
     for index, mount in enumerate(plan.mounts):
         if mount.kind == "shm-of":
-            found[index] = shared_memory_of(mount.source)
+            found[index] = clone_dev_shm(mount.source)
         elif mount.kind == "bind":
-            found[index] = open_bind(mount, users)
+            found[index] = clone_bind_mount(mount, users)
         elif _is_of_images(mount):
             layers = tuple(layer or "" for _, layer in mount.data)
-            found[index] = overlay_for_users(layers, "", "", mount.attributes, users)
+            found[index] = idmapped_overlay(layers, "", "", mount.attributes, users)
     return found
 
 
@@ -191,40 +193,42 @@ def _is_of_images(mount: Mount) -> bool:
     return mount.kind == "overlay" and len(names) > 1 and set(names) == {"lowerdir"}
 
 
-def open_cgroups(plan: Plan, directories: list[tuple[str, str]]) -> list[tuple[int, str]]:
+def clone_cgroup_mounts(
+    plan: ContainerPlan, directories: list[tuple[str, str]]
+) -> list[tuple[int, str]]:
     """Return a detached mount of each directory, with its name. `directories` are paths and names.
 
     The list is empty if the plan has no mount for cgroups.
     """
     if all(mount.kind != "cgroup" for mount in plan.mounts):
         return []
-    found = [(clone(path), name) for path, name in directories]
+    found = [(clone_mount(path), name) for path, name in directories]
     for mount, _ in found:
         # With systemd, cgroups are shared mounts. The container's own mounts at /sys/fs/cgroup
         # would appear on the machine, and hide the container's cgroup there.
-        sc.mount_propagation(mount, sc.MS_PRIVATE, True)
+        sc.set_propagation(mount, sc.MS_PRIVATE, True)
     return found
 
 
-def open_bind(mount: Mount, users: int) -> int:
+def clone_bind_mount(mount: Mount, users: int) -> int:
     fd = _clone_source(mount)
     if mount.idmapped and users >= 0:
         _idmap(fd, users, mount.source)
-    sc.mount_propagation(fd, *(mount.propagation or (sc.MS_PRIVATE, True)))
+    sc.set_propagation(fd, *(mount.propagation or (sc.MS_PRIVATE, True)))
     return fd
 
 
 def _clone_source(mount: Mount) -> int:
     if mount.subpath:
-        return clone_inside(mount.source, mount.subpath, mount.attributes, mount.recursive)
+        return clone_subpath(mount.source, mount.subpath, mount.attributes, mount.recursive)
     try:
-        return clone(mount.source, mount.attributes, mount.recursive)
+        return clone_mount(mount.source, mount.attributes, mount.recursive)
     except FileNotFoundError:
         message = f"bind source path does not exist: {mount.source}"
         raise FileNotFoundError(errno.ENOENT, message) from None
 
 
-def shared_memory_of(namespace: str) -> int:
+def clone_dev_shm(namespace: str) -> int:
     """Return a detached bind mount of /dev/shm from another container's mount namespace.
 
     The other container may be hostile.
@@ -236,7 +240,7 @@ def shared_memory_of(namespace: str) -> int:
             root = os.open("/", secure_join.DIRECTORY)
             shm = sc.openat2(root, "/dev/shm", os.O_PATH | os.O_DIRECTORY, secure_join.INSIDE)
             os.close(root)
-            tree = clone("", at=shm)
+            tree = clone_mount("", at=shm)
             os.close(shm)
         finally:
             sc.setns(own, sc.CLONE_NEWNS)
@@ -246,7 +250,7 @@ def shared_memory_of(namespace: str) -> int:
     return tree
 
 
-def make_base(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
+def make_base_mounts(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
     """Make the first mounts of a container, at and below /proc and /dev in the directory `root`.
 
     Return the mounts at /proc and /dev, which contain the other ones. Also return a descriptor of
@@ -266,7 +270,7 @@ def make_base(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
                 mount = _make(entry)
             if entry.target == _COVERED:
                 covered = secure_join.open_target(root, entry.target, directory=True)
-            place(mount, root, entry.target)
+            attach_mount(mount, root, entry.target)
         if entry.target in BASE_DIRECTORIES:
             found.append((entry, mount))
         else:
@@ -292,23 +296,25 @@ def _directory_of_dev(root: int, entry: Mount) -> int:
     directory = secure_join.open_target(root, entry.target, directory=True)
     try:
         os.chmod(f"/proc/self/fd/{directory}", int(dict(entry.data)["mode"] or "1777", 8))
-        return clone("", entry.attributes, at=directory)
+        return clone_mount("", entry.attributes, at=directory)
     finally:
         os.close(directory)
 
 
-def move_base(parts: Parts, root: int) -> None:
-    """Move the mounts that `make_base` has made to the container's root."""
+def move_base_mounts(parts: Parts, root: int) -> None:
+    """Move the mounts that `make_base_mounts` has made to the container's root."""
     for entry, mount in parts:
         with _named(entry):
-            place(mount, root, entry.target)
+            attach_mount(mount, root, entry.target)
         os.close(mount)
 
 
-def mount_all(plan: Plan, root: int, sources: Sources, first: int, covered: int) -> None:
+def mount_all(
+    plan: ContainerPlan, root: int, sources: MountSources, first: int, covered: int
+) -> None:
     """Make the plan's mounts below the directory `root`, beginning with the one at index `first`.
 
-    `covered` is the directory that `make_base` returned.
+    `covered` is the directory that `make_base_mounts` returned.
     """
     sealed = []
     for index, entry in enumerate(plan.mounts[first:], first):
@@ -323,7 +329,7 @@ def mount_all(plan: Plan, root: int, sources: Sources, first: int, covered: int)
                 mount = sources.binds[index] if index in sources.binds else _made(full, root)
                 if entry.kind == "overlay" and entry.subpath:
                     mount = _only_part(mount, entry, root)
-                place(mount, root, entry.target)
+                attach_mount(mount, root, entry.target)
                 if late:
                     sealed.append(mount)
                 else:
@@ -367,7 +373,7 @@ def _made(entry: Mount, root: int) -> int:
     mount = _make(entry._replace(attributes=0))
     directory = secure_join.open_target(root, entry.target, directory=True)
     try:
-        copy_up.fill(directory, mount, keep_mode="mode" in dict(entry.data))
+        copy_up.populate_mount(directory, mount, keep_mode="mode" in dict(entry.data))
     finally:
         os.close(directory)
     if entry.attributes:
@@ -376,13 +382,13 @@ def _made(entry: Mount, root: int) -> int:
 
 
 def _make(mount: Mount) -> int:
-    fd = filesystem(mount.kind, mount.data, mount.attributes)
+    fd = create_filesystem(mount.kind, mount.data, mount.attributes)
     if mount.target == "/dev" and mount.kind == "tmpfs":
         _fill_dev(fd)
     return fd
 
 
-def place(mount: int, root: int, target: str) -> None:
+def attach_mount(mount: int, root: int, target: str) -> None:
     """Move a mount to the path `target` in the directory `root`."""
     is_directory = stat.S_ISDIR(os.fstat(mount).st_mode)
     try:
@@ -419,7 +425,7 @@ def _check_links(root: int, target: str, resolved: int) -> None:
 
 
 def _mount_cgroups(mount: Mount, root: int, cgroups: list[tuple[int, str]], covered: int) -> None:
-    """Mount `cgroups`, the result of `open_cgroups`, at the target of `mount`.
+    """Mount `cgroups`, the result of `clone_cgroup_mounts`, at the target of `mount`.
 
     With cgroup version 1, the controllers need a directory for their mounts. If possible, this is
     `covered`, the directory that the mount at /dev/pts hides. A new tmpfs would take about 20 KB,
@@ -429,11 +435,11 @@ def _mount_cgroups(mount: Mount, root: int, cgroups: list[tuple[int, str]], cove
         top = cgroups[0][0]
     else:
         own = covered < 0
-        top = filesystem("tmpfs", (("mode", "755"), ("size", "64k")), 0) if own else covered
+        top = create_filesystem("tmpfs", (("mode", "755"), ("size", "64k")), 0) if own else covered
         for _, name in cgroups:
             os.mkdir(name, 0o555, dir_fd=top)
-        top = top if own else clone("", at=covered)
-    place(top, root, mount.target)
+        top = top if own else clone_mount("", at=covered)
+    attach_mount(top, root, mount.target)
     for tree, name in cgroups:
         if tree != top:
             sc.move_mount(tree, top, name)
@@ -444,14 +450,14 @@ def _mount_cgroups(mount: Mount, root: int, cgroups: list[tuple[int, str]], cove
 
 def _fill_dev(dev: int) -> None:
     for node in _NODES:
-        make_node(dev, os.path.basename(node.path), node)
+        make_device_node(dev, os.path.basename(node.path), node)
     for destination, link in _LINKS:
         os.symlink(destination, os.path.basename(link), dir_fd=dev)
     for name in ("pts", "shm", "mqueue"):
         os.mkdir(name, 0o755, dir_fd=dev)
 
 
-def make_node(directory: int, name: str, node: Device) -> None:
+def make_device_node(directory: int, name: str, node: Device) -> None:
     """Create a device file or a FIFO. The umask of the process must be 0."""
     kind = {"b": stat.S_IFBLK, "p": stat.S_IFIFO}.get(node.kind, stat.S_IFCHR)
     os.mknod(name, node.mode | kind, os.makedev(node.major, node.minor), dir_fd=directory)
@@ -459,7 +465,7 @@ def make_node(directory: int, name: str, node: Device) -> None:
         os.chown(name, node.uid, node.gid, dir_fd=directory)
 
 
-def make_devices(plan: Plan, root: int) -> None:
+def make_devices(plan: ContainerPlan, root: int) -> None:
     """Create the plan's device files. With other numbers, they replace the usual ones."""
     kinds = {mount.target: mount.kind for mount in plan.mounts}
     own_dev = kinds.get("/dev") == "tmpfs"
@@ -472,12 +478,12 @@ def make_devices(plan: Plan, root: int) -> None:
                 os.unlink(name, dir_fd=directory)
             with contextlib.suppress(FileExistsError):
                 # A descriptor that was opened with O_PATH can be used as `dir_fd`.
-                make_node(directory, name, device)
+                make_device_node(directory, name, device)
         finally:
             os.close(directory)
 
 
-def enter(root: int) -> None:
+def pivot_into_root(root: int) -> None:
     """Make `root` the root directory of this process, and unmount the old root with its mounts."""
     old = os.open("/", secure_join.DIRECTORY)
     try:

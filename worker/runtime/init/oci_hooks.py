@@ -16,7 +16,7 @@ CREATED = b"0\0"  # the child reports this when it is ready to execute its progr
 Hooks = dict[str, list[dict[str, Any]]]
 
 
-class Gate(NamedTuple):
+class StartGate(NamedTuple):
     """Separates the creation of a container from its start.
 
     The child reports MOUNTED, and waits for a byte in the pipe `go`. Then it reports CREATED, and
@@ -29,7 +29,7 @@ class Gate(NamedTuple):
     state: dict[str, Any]
     preserved: int = 0  # number of descriptors after stderr that the process inherits
 
-    def await_runtime(self, report: int) -> None:
+    def await_runtime_hooks(self, report: int) -> None:
         """Wait for the hooks that run outside the container. They may mount a GPU's libraries."""
         os.write(report, MOUNTED)
         if not os.read(self.go, 1):
@@ -47,7 +47,7 @@ class Gate(NamedTuple):
         os.close(report)
         os.read(self.start, 1)
         try:
-            self.run("startContainer")
+            self.run_hooks("startContainer")
             execute()
         except (OSError, NotExecutable) as error:
             text = error.strerror if isinstance(error, OSError) else str(error)
@@ -55,7 +55,7 @@ class Gate(NamedTuple):
                 os.write(2, f"shoal-runtime: {text}\n".encode(errors="replace"))
             os._exit(error.code if isinstance(error, NotExecutable) else 127)
 
-    def run(self, kind: str) -> None:
+    def run_hooks(self, kind: str) -> None:
         """Run the container's hooks of one kind.
 
         The hooks get the container's state as input. The process id in it is the one that the
@@ -65,7 +65,7 @@ class Gate(NamedTuple):
         run(self.hooks, kind, self.state | {"status": status, "pid": os.getpid()})
 
 
-def check(hooks: Hooks) -> None:
+def validate(hooks: Hooks) -> None:
     """Check the hooks of a configuration. Raises ValueError."""
     for kind, entries in hooks.items():
         for entry in entries or ():
@@ -84,7 +84,7 @@ def run(hooks: Hooks, kind: str, state: dict[str, Any]) -> None:
         _run_one(hook, kind, json.dumps(state))
 
 
-def run_leniently(hooks: Hooks, kind: str, state: dict[str, Any]) -> list[str]:
+def run_collecting_errors(hooks: Hooks, kind: str, state: dict[str, Any]) -> list[str]:
     """Run all hooks of a kind, and return the errors of those that failed.
 
     OCI 1.1 demands this for the hooks `poststart` and `poststop`.

@@ -19,7 +19,7 @@ _NAME = b"shoal-init\0"
 _MFD_EXEC = 0x10
 
 
-def program(child: int, busy: int) -> bytes:
+def build_init_binary(child: int, busy: int) -> bytes:
     """Return the ELF file of an init process for x86-64. Does no I/O.
 
     `child` is the pid of the init process's child. The process that executes the file must block
@@ -113,7 +113,7 @@ class _Code:
         return bytes(self._code)
 
 
-def become(tty: bool, environment: dict[str, str], held: tuple[int, ...]) -> None:
+def become_init(tty: bool, environment: dict[str, str], held: tuple[int, ...]) -> None:
     """Fork, and return in the child. The calling process becomes the init process.
 
     The child first waits until the init process is ready. `held` are all open descriptors after
@@ -137,7 +137,7 @@ def become(tty: bool, environment: dict[str, str], held: tuple[int, ...]) -> Non
         return
     with contextlib.suppress(OSError):
         if os.uname().machine == "x86_64" and sys.maxsize > 1 << 32:
-            _execute(program(child, busy), busy, environment)
+            _execute(build_init_binary(child, busy), busy, environment)
     _serve(child, (*held, ready, busy))
 
 
@@ -160,7 +160,7 @@ def _execute(file: bytes, kept: int, environment: dict[str, str]) -> None:
 
 
 def _serve(child: int, held: tuple[int, ...]) -> None:
-    sc.set_name("shoal-init")
+    sc.set_process_name("shoal-init")
     for fd in held:
         os.close(fd)
     waited = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}

@@ -15,7 +15,7 @@ import termios
 from worker.runtime import capabilities, secure_join, user_lookup, userns
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
-from worker.runtime.plan import Plan, Process
+from worker.runtime.plan import ContainerPlan, Process
 
 _TIOCSPTLCK, _TIOCGPTPEER = 0x40045431, 0x5441
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
@@ -45,7 +45,7 @@ class AppArmorSwitch:
                 return
         raise OSError(errno.ENOENT, f"AppArmor profile {self._name!r}: the kernel has no AppArmor")
 
-    def set(self) -> None:
+    def apply_on_exec(self) -> None:
         """Let the profile apply from this process's next exec on. Raises OSError."""
         if not self._name:
             return
@@ -62,7 +62,7 @@ def bring_up_loopback() -> None:
         fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
 
-def account_in(process: Process, root: str = "/") -> user_lookup.Account:
+def look_up_user(process: Process, root: str = "/") -> user_lookup.ResolvedUser:
     """Return the user and groups of the process, from the passwd and group files at `root`.
 
     Raises UserError.
@@ -76,8 +76,8 @@ def account_in(process: Process, root: str = "/") -> user_lookup.Account:
     )
 
 
-def account_before_mounts(plan: Plan) -> user_lookup.Account:
-    """Like `account_in`, for a root on which another runtime has yet to make the bind mounts."""
+def look_up_user_before_mounts(plan: ContainerPlan) -> user_lookup.ResolvedUser:
+    """Like `look_up_user`, for a root on which another runtime has yet to make the bind mounts."""
 
     def read(path: str) -> str:
         for mount in reversed(plan.mounts):
@@ -100,9 +100,9 @@ def keeps_capabilities(process: Process, init: bool) -> bool:
     return not (init or process.no_new_privileges)
 
 
-def available_names() -> list[str]:
+def available_capabilities() -> list[str]:
     """Return the names of the capabilities that this machine can give."""
-    own = capabilities.own()
+    own = capabilities.permitted_mask()
     return [name for bit, name in enumerate(capabilities.NAMES) if own >> bit & 1]
 
 
@@ -157,7 +157,7 @@ def enter_cwd(directory: str) -> None:
         raise OSError(errno.ENOENT, f"the working directory {directory} is outside the root")
 
 
-def write_sysctls(plan: Plan, directory: int) -> None:
+def write_sysctls(plan: ContainerPlan, directory: int) -> None:
     """Write the container's sysctls.
 
     `directory` is a descriptor of /proc/sys that was opened before it became read-only, or -1.
@@ -175,7 +175,7 @@ def write_sysctls(plan: Plan, directory: int) -> None:
             raise OSError(error.errno, text) from error
 
 
-def console(process: Process, channel: int, bind: bool) -> None:
+def set_up_console(process: Process, channel: int, bind: bool) -> None:
     """Create a terminal in the container, and connect this process's stdio to it.
 
     The terminal becomes the controlling terminal of this process. Its master is sent through the
@@ -191,21 +191,21 @@ def console(process: Process, channel: int, bind: bool) -> None:
         # If the container uses the machine's /dev, /dev/console already exists.
         with contextlib.suppress(FileExistsError):
             os.mknod("/dev/console", stat.S_IFREG | 0o600)
-        tree = mounts.clone("", at=slave)
+        tree = mounts.clone_mount("", at=slave)
         sc.move_mount(tree, sc.AT_FDCWD, "/dev/console")
         os.close(tree)
     with socket.socket(fileno=os.dup(channel)) as peer:
         socket.send_fds(peer, [b"tty"], [master])
     os.close(master)
-    account = account_in(process)
-    os.fchown(slave, userns.host_id(process.mapping.uids, account.uid), -1)
+    account = look_up_user(process)
+    os.fchown(slave, userns.to_host_id(process.mapping.uids, account.uid), -1)
     for target in range(3):
         os.dup2(slave, target)
     os.close(slave)
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
-def own_stdio(uid: int) -> None:
+def chown_stdio(uid: int) -> None:
     """Make the process's user the owner of its stdin, stdout and stderr, except /dev/null.
 
     Otherwise, programs could not open /dev/stdout again.

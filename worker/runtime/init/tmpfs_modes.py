@@ -6,10 +6,10 @@ import stat
 
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
-from worker.runtime.plan import Plan
+from worker.runtime.plan import ContainerPlan
 
 
-def inherited(plan: Plan, root: int) -> dict[int, str]:
+def inherited_modes(plan: ContainerPlan, root: int) -> dict[int, str]:
     """Return octal modes for the mounts without one, by their index in the plan.
 
     `root` is the container's root. Call this where the machine's files are visible.

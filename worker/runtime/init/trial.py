@@ -14,66 +14,75 @@ from typing import Any, NamedTuple
 from worker.runtime import capabilities, oci_plan, secure_join, userns
 from worker.runtime import syscalls as sc
 from worker.runtime.init import executable_format, mounts, process_setup, tmpfs_modes
-from worker.runtime.init.exec import TRIAL_S, VERDICT, NotExecutable, find_executable, tell
-from worker.runtime.plan import RLIMITS, Plan, Process
+from worker.runtime.init.exec import (
+    TRIAL_S,
+    VERDICT,
+    NotExecutable,
+    find_executable,
+    report_failure,
+)
+from worker.runtime.plan import RLIMITS, ContainerPlan, Process
 
 _KERNELS = ("/proc", "/sys", "/dev")
-_FILE_ACCESS = capabilities.mask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
+_FILE_ACCESS = capabilities.to_bitmask(["CAP_DAC_OVERRIDE", "CAP_DAC_READ_SEARCH"])
 _STRING_MAX = 32 * resource.getpagesize()  # the kernel's limit for one argument or variable
 
 
-class Question(NamedTuple):
+class DryRunRequest(NamedTuple):
     """An OCI configuration, and the targets of its mounts whose contents are not known yet."""
 
     configuration: dict[str, Any]
     unknown: list[str]
 
 
-class _Undecided(Exception):
+class _Inconclusive(Exception):
     """The next step depends on files that only the real start has."""
 
 
-def answer(asked: int, report: int) -> None:
-    """Answer the `Question` that the file `asked` has as JSON. Runs in a new child.
+def dry_run(asked: int, report: int) -> None:
+    """Answer the `DryRunRequest` that the file `asked` has as JSON. Runs in a new child.
 
     `report` gets the code `VERDICT`, with the reason if the start would fail.
     """
     sc.close_all_but(asked, report)
     signal.alarm(TRIAL_S)
     with open(asked, "rb") as file:
-        question = Question(*json.load(file))
-    plan = oci_plan.plan(question.configuration)
-    handlers = executable_format.handlers()
+        question = DryRunRequest(*json.load(file))
+    plan = oci_plan.plan_container(question.configuration)
+    handlers = executable_format.binfmt_handlers()
     root = _private_root(plan)
     reason = ""
     try:
-        with contextlib.suppress(_Undecided):
+        with contextlib.suppress(_Inconclusive):
             _try(plan, root, (*_KERNELS, *question.unknown), handlers)
     except (OSError, ValueError, NotExecutable) as error:
         reason = getattr(error, "strerror", "") or str(error)
-    tell(report, VERDICT, reason)
+    report_failure(report, VERDICT, reason)
 
 
-def _private_root(plan: Plan) -> int:
+def _private_root(plan: ContainerPlan) -> int:
     sc.unshare(sc.CLONE_NEWNS | sc.CLONE_NEWIPC | sc.CLONE_NEWUTS)
-    sc.mount_propagation(os.open("/", secure_join.DIRECTORY), sc.MS_SLAVE, True)
+    sc.set_propagation(os.open("/", secure_join.DIRECTORY), sc.MS_SLAVE, True)
     os.umask(0)
-    sc.move_mount(mounts.filesystem("tmpfs", (), 0), sc.AT_FDCWD, plan.work)
+    sc.move_mount(mounts.create_filesystem("tmpfs", (), 0), sc.AT_FDCWD, plan.work)
     upper, work = f"{plan.work}/upper", f"{plan.work}/work"
     for directory in (upper, work):
         os.mkdir(directory, 0o755)
-    root = mounts.make_root(plan._replace(upper=upper, work=work))
+    root = mounts.create_rootfs_mount(plan._replace(upper=upper, work=work))
     sc.move_mount(root, sc.AT_FDCWD, plan.root)
     return root
 
 
 def _try(
-    plan: Plan, root: int, unknown: tuple[str, ...], handlers: list[executable_format.Handler]
+    plan: ContainerPlan,
+    root: int,
+    unknown: tuple[str, ...],
+    handlers: list[executable_format.BinfmtHandler],
 ) -> None:
     def need(*paths: str) -> None:
         forms = (*map(os.path.abspath, paths), *map(os.path.realpath, paths))
         if any(_is_below(path, unknown) for path in forms):
-            raise _Undecided
+            raise _Inconclusive
 
     process = plan.process
     _try_strings(process)
@@ -82,20 +91,22 @@ def _try(
     own = tuple(pair for pair in plan.sysctls if pair[0].startswith(("kernel/", "fs/mqueue/")))
     process_setup.write_sysctls(plan._replace(sysctls=own), -1)
     known = plan._replace(mounts=tuple(m for m in plan.mounts if not _is_below(m.target, unknown)))
-    sources = mounts.Sources(mounts.open_binds(known), [], tmpfs_modes.inherited(known, root))
+    sources = mounts.MountSources(
+        mounts.clone_bind_mounts(known), [], tmpfs_modes.inherited_modes(known, root)
+    )
     mounts.mount_all(known, root, sources, 0, -1)
-    mounts.enter(root)
+    mounts.pivot_into_root(root)
     # A link in the image may lead a mount to another place.
     unknown = (*unknown, *map(os.path.realpath, unknown))
     need("/etc/passwd", "/etc/group")
-    account = process_setup.account_in(process)
+    account = process_setup.look_up_user(process)
     need(process.cwd)
     if not os.path.isdir(process.cwd):  # it must not be created in a volume that is in use
         unknown = (*unknown, *(os.path.realpath(mount.target) for mount in plan.mounts))
         need(process.cwd)
     process_setup.make_cwd(process.cwd)
     if account.uid and not os.access(process.cwd, os.X_OK):
-        raise _Undecided  # NFS may refuse root, but admit the user
+        raise _Inconclusive  # NFS may refuse root, but admit the user
     os.chdir(process.cwd)
     # In a user namespace, files have other owners. Other runtimes have their own rules.
     if not (process.mapping.uids or plan.runtime):
@@ -110,7 +121,7 @@ def _try(
     path = find_executable(name, search)
     if plan.runtime and plan.init:
         return  # that init program has its own rules, and gives unknown formats to a shell
-    if interpreter := executable_format.interpreter(path, handlers):
+    if interpreter := executable_format.find_interpreter(path, handlers):
         need(interpreter)
         if not os.path.exists(interpreter):
             text = f"no such file or directory (its interpreter {interpreter!r} is missing)"

@@ -3,7 +3,7 @@
 import os
 
 
-def sockets() -> int:
+def listen_fd_count() -> int:
     """Return how many sockets systemd has passed to this process.
 
     Their descriptors begin after stderr.
@@ -14,6 +14,6 @@ def sockets() -> int:
     return int(text) if text.isdecimal() and len(text) < 5 else 0
 
 
-def variables(count: int) -> list[str]:
+def listen_environment(count: int) -> list[str]:
     """Return the environment variables that tell the container's process about the sockets."""
     return [f"LISTEN_FDS={count}", "LISTEN_PID=1"] if count else []

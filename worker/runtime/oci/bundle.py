@@ -8,8 +8,8 @@ from typing import Any
 
 from worker.runtime import capabilities, mount_options
 from worker.runtime.cgroups.devices import DENY_ALL, TUN, USUAL
-from worker.runtime.oci_plan import PREFIX, PlanError, refusing_wrong_fields
-from worker.runtime.sysctls import namespace_of
+from worker.runtime.oci_plan import PREFIX, PlanError, translate_field_errors
+from worker.runtime.sysctls import sysctl_namespace
 
 VERSION = "1.1.0"
 _REFUSED_LINUX = ("intelRdt", "personality", "timeOffsets", "mountLabel", "uidMappings",
@@ -39,8 +39,10 @@ def check_id(identity: str) -> str:
     return identity
 
 
-@refusing_wrong_fields()
-def convert(config: dict[str, Any], bundle: str, identity: str, filter_: str) -> dict[str, Any]:
+@translate_field_errors()
+def convert_config(
+    config: dict[str, Any], bundle: str, identity: str, filter_: str
+) -> dict[str, Any]:
     """Return `config` for the built-in runtime, with absolute paths. Raises PlanError.
 
     `filter_` is the path of the file with the compiled seccomp filter.
@@ -69,7 +71,7 @@ def convert(config: dict[str, Any], bundle: str, identity: str, filter_: str) ->
         "annotations": notes,
         "linux": linux
         | {
-            "cgroupsPath": cgroup(linux.get("cgroupsPath") or "", identity),
+            "cgroupsPath": cgroup_path(linux.get("cgroupsPath") or "", identity),
             "resources": _with_usual_devices(linux.get("resources") or {}),
         },
     }
@@ -87,7 +89,7 @@ def _check_namespaces(config: dict[str, Any], linux: dict[str, Any]) -> None:
     own = {entry.get("type") for entry in linux.get("namespaces") or ()}
     settings = [(name, "uts") for name in ("hostname", "domainname") if config.get(name)]
     settings += [
-        (f"linux.sysctl {name}", namespace_of(name.replace("/", ".")))
+        (f"linux.sysctl {name}", sysctl_namespace(name.replace("/", ".")))
         for name in linux.get("sysctl") or {}
     ]
     for name, kind in settings:
@@ -119,7 +121,7 @@ def _mount(entry: dict[str, Any], bundle: str) -> dict[str, Any]:
     return entry | {"source": source, "type": kind}
 
 
-def cgroup(path: str, identity: str) -> str:
+def cgroup_path(path: str, identity: str) -> str:
     """Return the path of the container's cgroup below the mount point.
 
     Raises PlanError for a path in systemd's form.
@@ -132,7 +134,7 @@ def cgroup(path: str, identity: str) -> str:
     return path.strip("/") or f"shoal-runtime/{identity}"
 
 
-def state(
+def oci_state(
     identity: str, status: str, pid: int, bundle: str, notes: dict[str, str]
 ) -> dict[str, Any]:
     """Return the container's state in the format of OCI."""
@@ -151,7 +153,7 @@ def features() -> dict[str, Any]:
             "prestart", "createRuntime", "createContainer", "startContainer", "poststart",
             "poststop",
         ],
-        "mountOptions": mount_options.names(),
+        "mountOptions": mount_options.supported_options(),
         "linux": {
             "namespaces": ["cgroup", "ipc", "mount", "network", "pid", "uts"],
             "capabilities": list(capabilities.NAMES),
@@ -165,7 +167,7 @@ def features() -> dict[str, Any]:
     }  # fmt: skip
 
 
-def template(rootfs: str = "rootfs") -> dict[str, Any]:
+def example_config(rootfs: str = "rootfs") -> dict[str, Any]:
     """Return an example configuration: a shell with the usual isolation."""
     safe = ["nosuid", "noexec", "nodev"]
     caps = ["CAP_AUDIT_WRITE", "CAP_KILL", "CAP_NET_BIND_SERVICE"]

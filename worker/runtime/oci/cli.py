@@ -7,7 +7,7 @@ container.
 import os
 import sys
 
-from worker.runtime.syscalls import read_only_copy
+from worker.runtime.syscalls import open_on_read_only_mount
 
 
 def main() -> None:
@@ -17,7 +17,7 @@ def main() -> None:
     write to this copy (CVE-2019-5736).
     """
     binary = os.path.realpath(sys.executable)
-    copy = read_only_copy(binary)
+    copy = open_on_read_only_mount(binary)
     path = binary if copy < 0 else f"/proc/self/fd/{copy}"
     if copy >= 0:
         os.set_inheritable(copy, True)

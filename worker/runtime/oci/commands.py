@@ -28,7 +28,7 @@ from common.version import VERSION
 from worker.runtime import cgroups
 from worker.runtime.oci import activation, processes, signal_proxy
 from worker.runtime.oci import bundle as bundles
-from worker.runtime.oci.containers import Console, Containers, RuntimeFailure
+from worker.runtime.oci.containers import Containers, ProcessOptions, RuntimeFailure
 
 _ROOT = "/run/shoal-runtime"
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
@@ -36,7 +36,7 @@ _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 def run(arguments: list[str]) -> int:
     """Execute one command, and return its exit code."""
-    options = parser().parse_args(arguments)
+    options = build_parser().parse_args(arguments)
     try:
         if options.systemd_cgroup:
             raise RuntimeFailure(
@@ -72,7 +72,7 @@ def _complain(options: argparse.Namespace, text: str) -> None:
         file.write(line + "\n")
 
 
-def parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     """Return the parser for the command line of `shoal-runtime`."""
     top = argparse.ArgumentParser(
         prog="shoal-runtime", description="Run containers from OCI bundles."
@@ -284,14 +284,14 @@ def _console_options(command: argparse.ArgumentParser) -> None:
     )
 
 
-def _console(options: argparse.Namespace) -> Console:
-    return Console(options.console_socket, options.pid_file, options.preserve_fds)
+def _console(options: argparse.Namespace) -> ProcessOptions:
+    return ProcessOptions(options.console_socket, options.pid_file, options.preserve_fds)
 
 
 def _create(containers: Containers, options: argparse.Namespace) -> None:
     if options.no_pivot:
         raise RuntimeFailure("--no-pivot is not supported: the container could leave its root")
-    console = _console(options)._replace(sockets=activation.sockets())
+    console = _console(options)._replace(sockets=activation.listen_fd_count())
     containers.create(options.id, os.path.abspath(options.bundle), console)
 
 
@@ -301,13 +301,13 @@ def _start(containers: Containers, options: argparse.Namespace) -> None:
 
 
 def _run(containers: Containers, options: argparse.Namespace) -> int:
-    waiting = signal_proxy.Forwarding()
+    waiting = signal_proxy.SignalProxy()
     _create(containers, options)
-    pid = containers.living(options.id).pid
+    pid = containers.require_alive(options.id).pid
     _start(containers, options)
     if options.detach:
         return 0
-    code = waiting.until_end(pid)
+    code = waiting.forward_until_exit(pid)
     _delete(containers, options)
     return code
 
@@ -342,15 +342,15 @@ def _exec(containers: Containers, options: argparse.Namespace) -> int:
         with open(options.process) as file:
             process = json.load(file)
     else:
-        process = containers.process(options.id) | {
+        process = containers.process_spec(options.id) | {
             "args": options.args,
             "terminal": options.tty,
         }
         process["env"] = [*(process.get("env") or ()), *options.env]
         process["cwd"] = options.cwd or process.get("cwd") or "/"
-    waiting = signal_proxy.Forwarding()
-    pid, _ = containers.execute(options.id, process, _console(options))
-    return 0 if options.detach else waiting.until_end(pid)
+    waiting = signal_proxy.SignalProxy()
+    pid, _ = containers.exec_process(options.id, process, _console(options))
+    return 0 if options.detach else waiting.forward_until_exit(pid)
 
 
 def _pause(containers: Containers, options: argparse.Namespace) -> None:
@@ -369,7 +369,7 @@ def _ps(containers: Containers, options: argparse.Namespace) -> None:
     done = subprocess.run(
         ["ps", *(options.args or ["-ef"])], stdout=subprocess.PIPE, text=True, check=False
     )
-    print("\n".join(processes.rows_of(done.stdout, pids)))  # noqa: T201
+    print("\n".join(processes.filter_ps_rows(done.stdout, pids)))  # noqa: T201
 
 
 def _features(containers: Containers, options: argparse.Namespace) -> None:
@@ -380,7 +380,7 @@ def _events(containers: Containers, options: argparse.Namespace) -> None:
     pause = _seconds(options.interval)
     while True:
         print(json.dumps(containers.statistics(options.id)), flush=True)  # noqa: T201
-        if options.stats or containers.ended_within(options.id, pause):
+        if options.stats or containers.wait_for_exit(options.id, pause):
             return
 
 
@@ -423,7 +423,7 @@ def _list(containers: Containers, options: argparse.Namespace) -> None:
 
 def _spec(containers: Containers, options: argparse.Namespace) -> None:
     with open(f"{options.bundle}/config.json", "x") as file:
-        json.dump(bundles.template(), file, indent=2)
+        json.dump(bundles.example_config(), file, indent=2)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, launcher, oci_hooks
 from worker.runtime.oci import activation, statistics
 from worker.runtime.oci import bundle as bundles
-from worker.runtime.plan import Plan
+from worker.runtime.plan import ContainerPlan
 from worker.runtime.seccomp import profile as seccomp_profile
 
 _STATE, _CONFIG, _FIFO, _FILTER = "state.json", "config.json", "start.fifo", "filter.bpf"
@@ -54,15 +54,15 @@ class RuntimeState(NamedTuple):
     created_ns: int
 
     @property
-    def _record(self) -> state_file.Record:
-        return state_file.Record(self.pid, self.start_time, self.boot_id, self.created_ns)
+    def _record(self) -> state_file.ProcessRecord:
+        return state_file.ProcessRecord(self.pid, self.start_time, self.boot_id, self.created_ns)
 
     @property
-    def lives(self) -> bool:
-        return bool(self.pid) and state_file.lives(self._record)
+    def is_alive(self) -> bool:
+        return bool(self.pid) and state_file.is_alive(self._record)
 
 
-class Console(NamedTuple):
+class ProcessOptions(NamedTuple):
     """Settings for a new process: its terminal, its descriptors, and the file that gets its pid."""
 
     socket: str = ""
@@ -83,7 +83,7 @@ class Containers:
 
     # --- creating and starting containers
 
-    def create(self, identity: str, bundle: str, console: Console) -> int:
+    def create(self, identity: str, bundle: str, console: ProcessOptions) -> int:
         """Create a container, and return the id of its process, which waits for `start`.
 
         If this fails, the container's files and its cgroup are removed again. Raises
@@ -135,10 +135,10 @@ class Containers:
     def _read_bundle(self, directory: str, bundle: str, identity: str) -> dict[str, Any]:
         with open(f"{bundle}/config.json") as file:
             given = json.load(file)
-        config = bundles.convert(given, bundle, identity, f"{directory}/{_FILTER}")
-        with plan.refusing_wrong_fields():
-            oci_hooks.check(config.get("hooks") or {})
-        self._check_cgroup(plan.plan(config).cgroup)
+        config = bundles.convert_config(given, bundle, identity, f"{directory}/{_FILTER}")
+        with plan.translate_field_errors():
+            oci_hooks.validate(config.get("hooks") or {})
+        self._check_cgroup(plan.plan_container(config).cgroup)
         if profile := config["linux"].get("seccomp"):
             with open(f"{directory}/{_FILTER}", "wb") as file_:
                 file_.write(seccomp_profile.compile_oci(profile))
@@ -153,27 +153,34 @@ class Containers:
                 raise RuntimeFailure(f"cgroup {path} has processes already: use an empty one")
 
     def _create(
-        self, directory: str, identity: str, bundle: str, config: dict[str, Any], console: Console
+        self,
+        directory: str,
+        identity: str,
+        bundle: str,
+        config: dict[str, Any],
+        console: ProcessOptions,
     ) -> int:
-        steps = plan.plan(config)
+        steps = plan.plan_container(config)
         if console.sockets:
-            told = plan.environment(activation.variables(console.sockets))
+            told = plan.parse_environment(activation.listen_environment(console.sockets))
             process = steps.process._replace(env=steps.process.env | told)
             steps = steps._replace(process=process)
         if steps.process.tty and not console.socket:
             raise RuntimeFailure("process.terminal is true: give --console-socket")
         os.mkfifo(f"{directory}/{_FIFO}", 0o600)
-        known = hooks_of(config)
-        shown = bundles.state(identity, "creating", 0, bundle, notes_of(config))
+        known = configured_hooks(config)
+        shown = bundles.oci_state(identity, "creating", 0, bundle, user_annotations(config))
         with contextlib.ExitStack() as stack:
             ready, go = _pipe(stack)
             report, reported = _pipe(stack)
             start = stack.enter_context(_opened(f"{directory}/{_FIFO}", os.O_RDWR))
             stdio = _stdio(stack, steps.process.tty, console.socket)
             preserved = console.preserved + console.sockets
-            gate = oci_hooks.Gate(ready, start, known, shown, preserved)
+            gate = oci_hooks.StartGate(ready, start, known, shown, preserved)
             self._hierarchy.create(steps.cgroup, steps.resources)
-            pid, pidfd = launcher.Launcher(self._hierarchy).start(steps, stdio, reported, gate)
+            pid, pidfd = launcher.Launcher(self._hierarchy).start_container(
+                steps, stdio, reported, gate
+            )
             stack.callback(os.close, pidfd)
             os.close(reported)
             try:
@@ -189,15 +196,20 @@ class Containers:
                 with contextlib.suppress(ProcessLookupError):
                     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 os.waitpid(pid, 0)
-                ended = bundles.state(identity, "stopped", 0, bundle, notes_of(config))
+                ended = bundles.oci_state(identity, "stopped", 0, bundle, user_annotations(config))
                 # The poststop hooks undo the work of the earlier hooks.
-                oci_hooks.run_leniently(known, "poststop", ended)
+                oci_hooks.run_collecting_errors(known, "poststop", ended)
                 raise
         return pid
 
     def _save(self, directory: str, identity: str, bundle: str, pid: int) -> None:
         kept = RuntimeState(
-            identity, bundle, pid, state_file.start_time(pid), state_file.boot_id(), time.time_ns()
+            identity,
+            bundle,
+            pid,
+            state_file.process_start_ticks(pid),
+            state_file.boot_id(),
+            time.time_ns(),
         )
         _write_whole(f"{directory}/{_STATE}", json.dumps(kept._asdict()))
 
@@ -217,7 +229,9 @@ class Containers:
         os.close(fifo)
         os.unlink(f"{directory}/{_FIFO}")
         config = self._config(identity)
-        return oci_hooks.run_leniently(hooks_of(config), "poststart", self._shown(kept, config))
+        return oci_hooks.run_collecting_errors(
+            configured_hooks(config), "poststart", self._oci_state(kept, config)
+        )
 
     # --- showing containers
 
@@ -235,7 +249,9 @@ class Containers:
         pids: list[int] = []
         with contextlib.suppress(FileNotFoundError, RuntimeFailure):
             pids = self.pids(identity)
-        process = first_process.first(first_process.running(pids), None, missing=False)
+        process = first_process.find_first_process(
+            first_process.running_processes(pids), None, missing=False
+        )
         if process is None:
             return RuntimeState(identity, "", 0, 0, "", 0)
         return RuntimeState(identity, "", process.pid, process.start_time, state_file.boot_id(), 0)
@@ -248,30 +264,32 @@ class Containers:
             raise RuntimeFailure(f"container {identity} does not exist") from None
         return config
 
-    def process(self, identity: str) -> dict[str, Any]:
+    def process_spec(self, identity: str) -> dict[str, Any]:
         """Return the member `process` of the container's configuration."""
         process: dict[str, Any] = self._config(identity).get("process") or {}
         return process
 
-    def plan(self, identity: str) -> Plan:
-        return plan.plan(self._config(identity))
+    def load_plan(self, identity: str) -> ContainerPlan:
+        return plan.plan_container(self._config(identity))
 
     def _status(self, kept: RuntimeState) -> str:
-        if not kept.lives:
+        if not kept.is_alive:
             return "stopped"
         if os.path.exists(f"{self._directory(kept.id)}/{_FIFO}"):
             return "created"
-        return "paused" if self._hierarchy.is_frozen(self.plan(kept.id).cgroup) else "running"
+        return "paused" if self._hierarchy.is_frozen(self.load_plan(kept.id).cgroup) else "running"
 
-    def _shown(self, kept: RuntimeState, config: dict[str, Any]) -> dict[str, Any]:
-        return bundles.state(kept.id, self._status(kept), kept.pid, kept.bundle, notes_of(config))
+    def _oci_state(self, kept: RuntimeState, config: dict[str, Any]) -> dict[str, Any]:
+        return bundles.oci_state(
+            kept.id, self._status(kept), kept.pid, kept.bundle, user_annotations(config)
+        )
 
     def state(self, identity: str) -> dict[str, Any]:
         """Return the container's state in the format of OCI.
 
         Raises RuntimeFailure if the container does not exist.
         """
-        return self._shown(self._kept(identity), self._config(identity))
+        return self._oci_state(self._kept(identity), self._config(identity))
 
     def all(self) -> list[dict[str, Any]]:
         found = []
@@ -284,37 +302,39 @@ class Containers:
                         "created_ns": nanoseconds,
                         # The time has the same format as in runc.
                         "created": time.strftime("%Y-%m-%dT%H:%M:%SZ", seconds),
-                        "rootfs": self.plan(entry.name).root,
+                        "rootfs": self.load_plan(entry.name).root,
                     }
                     found.append(self.state(entry.name) | more)
         return found
 
-    def living(self, identity: str) -> RuntimeState:
+    def require_alive(self, identity: str) -> RuntimeState:
         """Return the state of a container. Raises RuntimeFailure if its process has ended."""
         kept = self._kept(identity)
-        if not kept.lives:
+        if not kept.is_alive:
             # When containerd stops a container, it looks for these words, and treats them as
             # success.
             raise RuntimeFailure(f"container not running: {identity}")
         return kept
 
     def pids(self, identity: str) -> "list[int]":
-        return self._hierarchy.pids(self.plan(identity).cgroup)
+        return self._hierarchy.pids(self.load_plan(identity).cgroup)
 
     def statistics(self, identity: str) -> dict[str, Any]:
         """Return the resource usage of a container, in the form that the command `events` prints.
 
         Raises RuntimeFailure if the container does not run.
         """
-        self.living(identity)
-        return statistics.event(identity, self._hierarchy.usage(self.plan(identity).cgroup))
+        self.require_alive(identity)
+        return statistics.stats_event(
+            identity, self._hierarchy.usage(self.load_plan(identity).cgroup)
+        )
 
-    def ended_within(self, identity: str, seconds: float) -> bool:
+    def wait_for_exit(self, identity: str, seconds: float) -> bool:
         """Wait at most `seconds` for the container's end. Return whether it has ended."""
         kept = self._kept(identity)
-        if kept.lives:
+        if kept.is_alive:
             with contextlib.suppress(ProcessGone), _pidfd(kept.pid) as pidfd:
-                return bool(select.select([pidfd], [], [], seconds)[0]) or not kept.lives
+                return bool(select.select([pidfd], [], [], seconds)[0]) or not kept.is_alive
         return True
 
     # --- changing and stopping containers
@@ -329,43 +349,50 @@ class Containers:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
         else:
-            kept = self.living(identity)
+            kept = self.require_alive(identity)
             with _pidfd(kept.pid) as pidfd:
-                if kept.lives:  # the pid still belongs to this container
+                if kept.is_alive:  # the pid still belongs to this container
                     signal.pidfd_send_signal(pidfd, number)
         if number == signal.SIGKILL:  # with cgroup version 1, a paused process cannot end
             with contextlib.suppress(RuntimeFailure, OSError):  # it may be deleted by now
-                if self._hierarchy.is_frozen(cgroup := self.plan(identity).cgroup):
+                if self._hierarchy.is_frozen(cgroup := self.load_plan(identity).cgroup):
                     self._hierarchy.freeze(cgroup, False)
 
     def freeze(self, identity: str, frozen: bool) -> None:
-        self.living(identity)
-        self._hierarchy.freeze(self.plan(identity).cgroup, frozen)
+        self.require_alive(identity)
+        self._hierarchy.freeze(self.load_plan(identity).cgroup, frozen)
 
     def update(self, identity: str, resources: dict[str, Any]) -> None:
-        self.living(identity)
-        self._hierarchy.update(self.plan(identity).cgroup, resources)
+        self.require_alive(identity)
+        self._hierarchy.update(self.load_plan(identity).cgroup, resources)
 
-    def execute(self, identity: str, process: dict[str, Any], console: Console) -> tuple[int, int]:
+    def exec_process(
+        self, identity: str, process: dict[str, Any], console: ProcessOptions
+    ) -> tuple[int, int]:
         """Start another process in the container, and return its pid and pidfd."""
-        kept, config = self.living(identity), self._config(identity)
+        kept, config = self.require_alive(identity), self._config(identity)
         if self._status(kept) == "paused":  # the new process would be paused at once
             raise RuntimeFailure(f"container {identity} is paused: resume it first")
-        with plan.refusing_wrong_fields():
+        with plan.translate_field_errors():
             missing = [name for name in _INHERITED if process.get(name) in (None, "", [])]
             process = process | {name: config["process"].get(name) for name in missing}
-        steps = plan.process(process, config["annotations"])
+        steps = plan.plan_process(process, config["annotations"])
         if steps.tty and not console.socket:
             raise RuntimeFailure("the process wants a terminal: give --console-socket")
         with contextlib.ExitStack() as stack:
             report, reported = _pipe(stack)
             stdio = _stdio(stack, steps.tty, console.socket)
             container = stack.enter_context(_pidfd(kept.pid))
-            pid, pidfd = launcher.Launcher(self._hierarchy).execute(
-                steps, container, self.plan(identity).cgroup, stdio, reported, console.preserved
+            pid, pidfd = launcher.Launcher(self._hierarchy).exec_in_container(
+                steps,
+                container,
+                self.load_plan(identity).cgroup,
+                stdio,
+                reported,
+                console.preserved,
             )
             os.close(reported)
-            failure = exec.failure(os.read(report, 4096))
+            failure = exec.parse_failure(os.read(report, 4096))
             if failure is not None:
                 os.waitpid(pid, 0)
                 raise RuntimeFailure(failure.message, failure.code)
@@ -388,17 +415,17 @@ class Containers:
                     self._clear_left_over(directory)
             return []
         kept = self._kept(identity)
-        if kept.lives:
+        if kept.is_alive:
             status = self._status(kept)
             if not force:
                 raise RuntimeFailure(f"container {identity} is {status}: stop it, or use --force")
             if status == "paused":  # with cgroup version 1, a paused process cannot end
-                self._hierarchy.freeze(self.plan(identity).cgroup, False)
+                self._hierarchy.freeze(self.load_plan(identity).cgroup, False)
             self._kill(kept)
         config = self._config(identity)
-        shown = self._shown(kept, config) | {"status": "stopped"}
+        shown = self._oci_state(kept, config) | {"status": "stopped"}
         self._clear(directory, config)
-        return oci_hooks.run_leniently(hooks_of(config), "poststop", shown)
+        return oci_hooks.run_collecting_errors(configured_hooks(config), "poststop", shown)
 
     def _kill(self, kept: RuntimeState) -> None:
         with contextlib.suppress(ProcessGone, ProcessLookupError), _pidfd(kept.pid) as pidfd:
@@ -412,7 +439,7 @@ class Containers:
             deadline = time.monotonic() + _GONE_S
             while not self._remove(path) and time.monotonic() < deadline:
                 time.sleep(0.01)
-            self._hierarchy.discard_empty(os.path.dirname(path))
+            self._hierarchy.remove_unused_parent(os.path.dirname(path))
         # Delete the state first. If this process is then killed, a new container can replace the
         # directory.
         with contextlib.suppress(FileNotFoundError):
@@ -428,12 +455,12 @@ class Containers:
         return False
 
 
-def hooks_of(config: dict[str, Any]) -> oci_hooks.Hooks:
+def configured_hooks(config: dict[str, Any]) -> oci_hooks.Hooks:
     found: oci_hooks.Hooks = config.get("hooks") or {}
     return found
 
 
-def notes_of(config: dict[str, Any]) -> dict[str, str]:
+def user_annotations(config: dict[str, Any]) -> dict[str, str]:
     """Return the annotations in a configuration that are not Shoal's own."""
     notes = config.get("annotations") or {}
     return {name: value for name, value in notes.items() if not name.startswith(plan.PREFIX)}
@@ -444,7 +471,7 @@ def _await(report: int, wanted: bytes) -> None:
     text = os.read(report, 4096)
     if text == wanted:
         return
-    failure = exec.failure(text)
+    failure = exec.parse_failure(text)
     if failure is None:
         raise RuntimeFailure("the container's process ended before the container was created")
     raise RuntimeFailure(failure.message, failure.code)

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 
-def rows_of(table: str, pids: Collection[int]) -> list[str]:
+def filter_ps_rows(table: str, pids: Collection[int]) -> list[str]:
     """Return the heading of `table`, and the rows whose PID is one of `pids`.
 
     Raises ValueError if the table has no column PID.

@@ -7,18 +7,18 @@ import signal
 _NOT_HANDED_ON = {signal.SIGCHLD, signal.SIGKILL, signal.SIGSTOP, signal.SIGPIPE}
 
 
-class Forwarding:
+class SignalProxy:
     """Forwards the signals of this process to its child.
 
     Create this object before the child, so that no signal is lost: it blocks all signals until
-    `until_end` reads them. The child has to unblock its own signals.
+    `forward_until_exit` reads them. The child has to unblock its own signals.
     """
 
     def __init__(self) -> None:
         self._signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
         signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
 
-    def until_end(self, pid: int) -> int:
+    def forward_until_exit(self, pid: int) -> int:
         """Forward signals until the child ends, and return its exit code as a shell does."""
         while True:
             ended, status = os.waitpid(pid, os.WNOHANG)

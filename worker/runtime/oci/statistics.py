@@ -5,10 +5,10 @@ Does no I/O.
 
 from typing import Any
 
-from worker.runtime.cgroups import Usage
+from worker.runtime.cgroups import CgroupUsage
 
 
-def event(identity: str, usage: Usage) -> dict[str, Any]:
+def stats_event(identity: str, usage: CgroupUsage) -> dict[str, Any]:
     """Return the event "stats" of container `identity`. A limit of 0 means that there is none."""
     memory = usage.memory_stat
     return {
@@ -41,7 +41,7 @@ def event(identity: str, usage: Usage) -> dict[str, Any]:
     }
 
 
-def _rows(usage: Usage, read: str, write: str) -> list[dict[str, Any]]:
+def _rows(usage: CgroupUsage, read: str, write: str) -> list[dict[str, Any]]:
     return [
         {"major": disk.major, "minor": disk.minor, "op": operation, "value": getattr(disk, field)}
         for disk in usage.disks

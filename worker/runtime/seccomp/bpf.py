@@ -21,7 +21,7 @@ Instruction = tuple[int, int, int, int]  # opcode, jump if true, jump if false, 
 Block = tuple[Instruction, ...]
 
 
-def result(action: int) -> Block:
+def return_action(action: int) -> Block:
     return ((RETURN, 0, 0, action),)
 
 
@@ -59,7 +59,7 @@ def _search(ranges: list[tuple[int, Block]]) -> list[Instruction]:
     return [*far, *left, *right]
 
 
-def ranges(
+def syscall_ranges(
     by_number: dict[int, Block], newest: int, default: Block, beyond: Block
 ) -> list[tuple[int, Block]]:
     """Return the ranges of system calls that have the same block of instructions.

@@ -163,7 +163,10 @@ def default_filter(capabilities: frozenset[str], machine: str = "") -> bytes:
         [
             (
                 architecture.audit,
-                [(first, _block(action)) for first, action in actions(architecture, capabilities)],
+                [
+                    (first, _block(action))
+                    for first, action in syscall_actions(architecture, capabilities)
+                ],
             )
             for architecture in _MACHINES[machine]
         ]
@@ -179,9 +182,9 @@ def default_profile(capabilities: frozenset[str], machine: str = "") -> dict[str
     rules: list[dict[str, Any]] = []
     allowed: set[str] = set()
     denied: set[str] = set()
-    names = seccomp_profile.architectures_of(machine)
+    names = seccomp_profile.compatible_architectures(machine)
     for architecture, name in zip(_MACHINES[machine], names, strict=True):
-        table = seccomp_profile.numbers(name)
+        table = seccomp_profile.syscall_numbers(name)
         refused = set(_denied(architecture, capabilities))
         denied |= refused
         first, last = architecture.private or (0, 0)
@@ -220,7 +223,9 @@ def _rule(names: list[str], **more: Any) -> dict[str, Any]:
     return {"names": names, "action": "SCMP_ACT_ALLOW", **more}
 
 
-def actions(architecture: Architecture, capabilities: frozenset[str]) -> list[tuple[int, int]]:
+def syscall_actions(
+    architecture: Architecture, capabilities: frozenset[str]
+) -> list[tuple[int, int]]:
     """Return the ranges of system calls that have the same action, as (first number, action)."""
     special = {
         number: _DENY for name, number in _denied(architecture, capabilities).items() if name
@@ -252,7 +257,7 @@ def _denied(architecture: Architecture, capabilities: frozenset[str]) -> dict[st
 
 
 def _block(action: int) -> bpf.Block:
-    allow, deny = bpf.result(bpf.ALLOW), bpf.result(_DENY)
+    allow, deny = bpf.return_action(bpf.ALLOW), bpf.return_action(_DENY)
     load = (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT)
     if action == _CLONE:
         return (load, (bpf.JUMP_SET, 0, 1, _NAMESPACES), *deny, *allow)
@@ -260,7 +265,7 @@ def _block(action: int) -> bpf.Block:
         return (load, *_any_of(_REFUSED_FAMILIES), *allow, *deny)
     if action == _PERSONALITY:
         return (load, *_any_of(_PERSONALITIES), *deny, *allow)
-    return bpf.result(action)
+    return bpf.return_action(action)
 
 
 def _any_of(values: tuple[int, ...]) -> bpf.Block:
@@ -311,7 +316,7 @@ def _program(capabilities: frozenset[str], profile: str) -> bytes:
     if not profile:
         return default_filter(capabilities)
     return seccomp_profile.compile_oci(
-        seccomp_profile.resolve(profile, capabilities, kernel_version())
+        seccomp_profile.to_oci_profile(profile, capabilities, kernel_version())
     )
 
 

@@ -37,7 +37,7 @@ _ACTIONS = {
     "SCMP_ACT_ALLOW": bpf.ALLOW,
 }
 _WITH_VALUE = ("SCMP_ACT_ERRNO", "SCMP_ACT_TRACE")
-_LETS_RUN = (bpf.result(bpf.ALLOW), bpf.result(_ACTIONS["SCMP_ACT_LOG"]))
+_LETS_RUN = (bpf.return_action(bpf.ALLOW), bpf.return_action(_ACTIONS["SCMP_ACT_LOG"]))
 # 32-bit x86 programs can also make these calls through socketcall(2) or ipc(2), whose first
 # argument is the position in this list (linux/net.h, linux/ipc.h).
 _MULTIPLEXED = {
@@ -73,13 +73,13 @@ def _refusing_wrong_values() -> Iterator[None]:
         raise ProfileError(f"a value has a wrong type or form: {error}") from error
 
 
-def architectures_of(machine: str) -> list[str]:
+def compatible_architectures(machine: str) -> list[str]:
     """Return `machine`, and the architecture of the 32-bit programs that it also runs."""
     return [machine, *_COMPAT.get(machine, ())]
 
 
 @functools.cache
-def numbers(machine: str) -> dict[str, int]:
+def syscall_numbers(machine: str) -> dict[str, int]:
     """Return the numbers of an architecture's system calls, by name."""
     with open(os.path.join(os.path.dirname(__file__), "calls.json")) as file:
         table = json.load(file)
@@ -88,7 +88,7 @@ def numbers(machine: str) -> dict[str, int]:
 
 
 @_refusing_wrong_values()
-def resolve(
+def to_oci_profile(
     text: str, capabilities: frozenset[str], kernel: tuple[int, int], machine: str = ""
 ) -> dict[str, Any]:
     """Convert a profile in Docker's format to OCI's `linux.seccomp`, for these `capabilities`.
@@ -184,8 +184,8 @@ def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
         raise ProfileError("flags and listenerPath are not supported")
     named = profile.get("architectures") or []
     machines = [machine, *(m for m in _COMPAT.get(machine, ()) if OURS[m] in named)]
-    default = bpf.result(_action(profile, "defaultAction", "defaultErrnoRet"))
-    rules, unknown = profile.get("syscalls") or [], bpf.result(bpf.ERRNO | errno.ENOSYS)
+    default = bpf.return_action(_action(profile, "defaultAction", "defaultErrnoRet"))
+    rules, unknown = profile.get("syscalls") or [], bpf.return_action(bpf.ERRNO | errno.ENOSYS)
     refuses = default not in _LETS_RUN and profile["defaultAction"] != "SCMP_ACT_TRACE"
     tables = []
     for name in machines:
@@ -193,8 +193,10 @@ def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
         # As in runc, calls that are newer than the profile seem not to exist. Only then do
         # libraries use older calls instead, such as clone for clone3.
         calls = (call for rule in rules for call in rule.get("names") or ())
-        newest = max((numbers(name).get(call, 0) for call in calls), default=0)
-        ranges = bpf.ranges(blocks, newest, default, unknown if refuses and newest else default)
+        newest = max((syscall_numbers(name).get(call, 0) for call in calls), default=0)
+        ranges = bpf.syscall_ranges(
+            blocks, newest, default, unknown if refuses and newest else default
+        )
         if name == "x86_64":
             ranges.append((_X32, unknown))
         tables.append((_AUDIT[name], ranges))
@@ -210,7 +212,7 @@ def _blocks(rules: list[dict[str, Any]], machine: str, default: bpf.Block) -> di
     If rules contradict each other, the one that refuses the call wins. In libseccomp, a rule
     without conditions wins even if it allows, and the order of the others is not defined.
     """
-    table = numbers(machine)
+    table = syscall_numbers(machine)
     found: dict[str, list[tuple[bpf.Block, bpf.Block]]] = {}  # conditions with action, and action
     derived: dict[str, list[tuple[bpf.Block, bpf.Block]]] = {}
     plain: dict[str, bpf.Block] = {}
@@ -243,7 +245,7 @@ def _single_rules(
     """Yield a call's name, the tests that must all succeed, and the action, as runc reads rules."""
     count = 0
     for rule in rules:
-        action = bpf.result(_action(rule, "action", "errnoRet"))
+        action = bpf.return_action(_action(rule, "action", "errnoRet"))
         tests, names = rule.get("args") or [], rule.get("names") or ()
         if isinstance(names, str):
             raise ProfileError(f"names: {names[:80]!r} is not a list")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from worker.runtime import state_file
 from worker.runtime.init import exec
-from worker.runtime.plan import Log
+from worker.runtime.plan import LogSettings
 from worker.runtime.shim import oom_events
 from worker.runtime.shim import stdio as relay
 from worker.runtime.shim.handover import ContainerState, ProcessState
@@ -37,15 +37,15 @@ class Process:
         self.report = report
         self.number = 0  # id of the request that waits for the start of this process
         self.session = 0  # id of the daemon connection that sent the request
-        self.failure: exec.Failure | None = None
+        self.failure: exec.StartFailure | None = None
         self.attempts = 0  # how often the shim process has tried to get the process's exit code
         self.mine = True  # False: not a child of this shim process, so another process reaps it
 
-    def hand_over(self) -> ProcessState:
+    def export_state(self) -> ProcessState:
         return ProcessState(self.pid, self.pidfd, self.mine)
 
 
-def taken_over(state: ProcessState) -> Process:
+def restore_process(state: ProcessState) -> Process:
     """Return the process that `state` describes.
 
     The shim process stored `state` before its code was replaced.
@@ -56,14 +56,15 @@ def taken_over(state: ProcessState) -> Process:
 
 
 class Container:
-    def __init__(self, identity: str, directory: str, stdio: relay.Relay) -> None:
+    def __init__(self, identity: str, directory: str, stdio: relay.StdioRelay) -> None:
         self.id = identity
         self.directory = directory
         self.relay = stdio
         self.process: Process | None = None
-        self.record: state_file.Record | None = None
+        self.record: state_file.ProcessRecord | None = None
         self.cgroup = ""
-        self.log: Log | None = None  # how the container's output is stored; None: not at all
+        # How the container's output is stored; None: not at all.
+        self.log: LogSettings | None = None
         self.oom: tuple[int, ...] = ()
         # Number of processes killed for lack of memory, as last read (cgroup version 2).
         self.oom_count = 0
@@ -73,7 +74,7 @@ class Container:
         self.oom_named = False
         self.oom_told = False  # whether the lack of memory was reported to the daemon
         # The process that was last killed for lack of memory.
-        self.victim: oom_events.Killed | None = None
+        self.victim: oom_events.OomVictim | None = None
         self.runtime = ""  # path of the OCI runtime of the container; "": the built-in one
         # `on_end(finish)` is called when the container has ended. It cleans up, and then calls
         # `finish`, which tells the daemon.
@@ -84,8 +85,8 @@ class Container:
         self.followed = False
         self.execs: dict[str, Process] = {}
 
-    def hand_over(self) -> ContainerState:
-        """Return the container's state, for `take_over` after this process's code is replaced.
+    def export_state(self) -> ContainerState:
+        """Return the container's state, for `import_state` after this process's code is replaced.
 
         The container must have a record.
         """
@@ -95,9 +96,9 @@ class Container:
             record=self.record,
             cgroup=self.cgroup,
             own_pids=self.own_pids,
-            stdio=self.relay.hand_over(),
-            process=self.process.hand_over() if self.process is not None else None,
-            execs=tuple((name, process.hand_over()) for name, process in self.execs.items()),
+            stdio=self.relay.export_state(),
+            process=self.process.export_state() if self.process is not None else None,
+            execs=tuple((name, process.export_state()) for name, process in self.execs.items()),
             log=self.log,
             runtime=self.runtime,
             oom=self.oom,
@@ -105,14 +106,14 @@ class Container:
             oom_told=self.oom_told,
         )
 
-    def take_over(self, state: ContainerState) -> None:
+    def import_state(self, state: ContainerState) -> None:
         """Continue with `state`, from before this process's code was replaced.
 
         The caller must restore the stdio and the log, and follow the container's processes again.
         """
         self.record, self.cgroup, self.own_pids = state.record, state.cgroup, state.own_pids
-        self.process = taken_over(state.process) if state.process is not None else None
-        self.execs = {name: taken_over(process) for name, process in state.execs}
+        self.process = restore_process(state.process) if state.process is not None else None
+        self.execs = {name: restore_process(process) for name, process in state.execs}
         self.runtime = state.runtime
         self.oom, self.oom_count, self.oom_told = state.oom, state.oom_count, state.oom_told
 
@@ -120,23 +121,23 @@ class Container:
 class ChildPipes:
     """The descriptors that are needed to start a child process.
 
-    After the fork, `close` closes them in the parent, except those that were passed to `keep`.
+    After the fork, `close` closes them in the parent, except those that were passed to `keep_open`.
     """
 
     def __init__(self) -> None:
         self._fds: list[int] = []
         self.last = -1
 
-    def add(self, fd: int) -> int:
+    def track_fd(self, fd: int) -> int:
         self._fds.append(fd)
         self.last = fd
         return fd
 
-    def pipe(self) -> tuple[int, int]:
+    def create_pipe(self) -> tuple[int, int]:
         ours, theirs = os.pipe()
-        return self.add(ours), self.add(theirs)
+        return self.track_fd(ours), self.track_fd(theirs)
 
-    def keep(self, fd: int) -> None:
+    def keep_open(self, fd: int) -> None:
         self._fds.remove(fd)
 
     def close(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts, tmpfs_modes
-from worker.runtime.plan import Mount, Plan
+from worker.runtime.plan import ContainerPlan, Mount
 
 _RESTRICTIONS = {
     "ro": os.ST_RDONLY,
@@ -35,20 +35,22 @@ def _propagation(mount: Mount) -> int:
     return mount.propagation[0] if mount.propagation else sc.MS_PRIVATE
 
 
-def open_sources(plan: Plan) -> dict[int, int]:
+def open_sources(plan: ContainerPlan) -> dict[int, int]:
     """Return detached mounts by their index in the plan. Call it in the machine's namespace."""
     found = {}
     for index, mount in enumerate(plan.mounts):
         if mount.kind == "shm-of":
-            found[index] = mounts.shared_memory_of(mount.source)
+            found[index] = mounts.clone_dev_shm(mount.source)
         elif mount.kind == "bind" and (
             _propagation(mount) != sc.MS_PRIVATE or (mount.recursive and mount.attributes)
         ):
-            found[index] = mounts.open_bind(mount, -1)
+            found[index] = mounts.clone_bind_mount(mount, -1)
     return found
 
 
-def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directory: str) -> None:
+def prepare(
+    config: dict[str, Any], plan: ContainerPlan, sources: dict[int, int], directory: str
+) -> None:
     """Mount `sources` below `directory`, and change `config` to fit.
 
     Call this only in the private namespace, after the container's root is mounted. In the machine's
@@ -56,7 +58,7 @@ def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directo
     """
     base, root = (os.open(path, secure_join.DIRECTORY) for path in (directory, plan.root))
     for index, source in sources.items():
-        mounts.place(source, base, f"/source-{index}")
+        mounts.attach_mount(source, base, f"/source-{index}")
         config["mounts"][index]["source"] = f"{directory}/source-{index}"
         if plan.mounts[index].kind == "shm-of":
             config["mounts"][index] |= {"type": "bind", "options": ["bind"]}
@@ -67,7 +69,7 @@ def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directo
         # runc uses the first mount of cgroups that it finds, and newer kernels list mounts by age.
         # In a copy of the namespace, /sys/fs/cgroup is older than a read-only source that has it.
         sc.unshare(sc.CLONE_NEWNS)
-    for index, mode in tmpfs_modes.inherited(plan, root).items():
+    for index, mode in tmpfs_modes.inherited_modes(plan, root).items():
         config["mounts"][index]["options"].append(f"mode={mode}")
     kinds = {_propagation(mount) for mount in plan.mounts}
     if kinds - {sc.MS_PRIVATE}:  # otherwise, the runtime would cut the sources off at its start

@@ -20,8 +20,8 @@ from worker.runtime import state_file, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, mounts, process_setup
 from worker.runtime.init import launcher as launch
-from worker.runtime.oci_plan import PREFIX, environment
-from worker.runtime.plan import Plan
+from worker.runtime.oci_plan import PREFIX, parse_environment
+from worker.runtime.plan import ContainerPlan
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import external_mounts
 from worker.runtime.shim.container import ChildPipes, Container, Process
@@ -35,9 +35,9 @@ _VERSION = "1.0.2"
 _NOFILE = "RLIMIT_NOFILE"
 
 
-def configuration(
+def standard_oci_config(
     config: dict[str, Any],
-    account: user_lookup.Account,
+    account: user_lookup.ResolvedUser,
     available: list[str],
     open_files: tuple[int, int],
 ) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def configuration(
         "gid": account.gid,
         "additionalGids": list(account.groups),
     }
-    variables = environment(process.get("env") or ())
+    variables = parse_environment(process.get("env") or ())
     variables["HOME"] = variables.get("HOME") or account.home
     process["env"] = [f"{name}={value}" for name, value in variables.items()]
     held = process.get("capabilities") or {}
@@ -89,7 +89,7 @@ def configuration(
     return plain | {"ociVersion": _VERSION, "mounts": mounts, "process": process, "linux": linux}
 
 
-def reported_failure(log: str) -> exec.Failure:
+def parse_runtime_error(log: str) -> exec.StartFailure:
     """Return the error in a runtime's log, with Docker's exit code for it. Does no I/O."""
     messages = []
     for line in log.splitlines():
@@ -106,7 +106,7 @@ def reported_failure(log: str) -> exec.Failure:
         words in lower for words in ("permission denied", "is a directory", "open executable")
     ):
         code = 126
-    return exec.Failure(code, text)
+    return exec.StartFailure(code, text)
 
 
 class ExternalRuntime:
@@ -131,17 +131,17 @@ class ExternalRuntime:
         self._link = link
         self._tools: dict[int, int] = {}  # pid -> pidfd of runtimes that are deleting a container
         sc.prctl(sc.PR_SET_CHILD_SUBREAPER, 1)
-        reactor.later(_STRAYS_S, self._reap_strays)
+        reactor.call_later(_STRAYS_S, self._reap_strays)
 
     @property
-    def busy(self) -> bool:
+    def is_deleting(self) -> bool:
         """Whether a runtime is deleting a container."""
         return bool(self._tools)
 
     def start(
         self,
         container: Container,
-        steps: Plan,
+        steps: ContainerPlan,
         stdio: container_init.Stdio,
         number: int,
         connected: int,
@@ -160,15 +160,15 @@ class ExternalRuntime:
         ends = ChildPipes()
         try:
             command = self._command(steps.runtime, container.id, directory, console)
-            report, reported = ends.pipe()
-            shim, files = os.getpid(), self._launcher.open_files
+            report, reported = ends.create_pipe()
+            shim, files = os.getpid(), self._launcher.nofile_limits
             pid, pidfd = self._launcher.run_in_child(
                 lambda: _execute_runtime(
                     container.directory, steps, stdio, command, connected, shim, files
                 ),
                 reported,
             )
-            ends.keep(report)
+            ends.keep_open(report)
         except BaseException:
             self._close_console(container)
             raise
@@ -180,11 +180,11 @@ class ExternalRuntime:
         self._reactor.watch(pidfd, READ, lambda _: self._done(container, steps))
         # If this shim process is killed, the next one uses this record to look for the container.
         try:
-            born = state_file.start_time(pid)
-            begun = state_file.Record(pid, born, state_file.boot_id(), time.time_ns())
+            born = state_file.process_start_ticks(pid)
+            begun = state_file.ProcessRecord(pid, born, state_file.boot_id(), time.time_ns())
             state_file.save(container.directory, begun)
         except OSError as error:
-            starter.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
+            starter.failure = exec.StartFailure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
 
     def _listen(self, container: Container) -> str:
@@ -218,7 +218,7 @@ class ExternalRuntime:
     def _close_console(self, container: Container) -> None:
         server = self._consoles.pop(container.id, None)
         if server is not None:
-            self._reactor.forget(server.fileno())
+            self._reactor.unwatch(server.fileno())
             with contextlib.suppress(OSError):
                 os.unlink(server.getsockname())
             server.close()
@@ -236,68 +236,72 @@ class ExternalRuntime:
             words += ["--console-socket", console]
         return [*words, identity]
 
-    def _done(self, container: Container, steps: Plan) -> None:
+    def _done(self, container: Container, steps: ContainerPlan) -> None:
         starter = container.process
         assert starter is not None
         status = os.waitpid(starter.pid, os.WNOHANG)
         if status[0] == 0:
             return
-        self._reactor.forget(starter.pidfd)
+        self._reactor.unwatch(starter.pidfd)
         os.close(starter.pidfd)
         starter.pidfd = -1  # another process's pidfd may get this number; do not send it signals
-        failure = starter.failure or exec.failure(os.read(starter.report, 4096))
+        failure = starter.failure or exec.parse_failure(os.read(starter.report, 4096))
         os.close(starter.report)
         starter.report = -1
         directory = f"{container.directory}/{DIRECTORY}"
         if failure is None and os.waitstatus_to_exitcode(status[1]) != 0:
-            failure = reported_failure(_text(f"{directory}/{_LOG}"))
+            failure = parse_runtime_error(_text(f"{directory}/{_LOG}"))
         process = None
         if failure is None:
             try:
                 process = _open(f"{directory}/{_PID}")
             except (ValueError, FileNotFoundError, ProcessLookupError):
-                failure = exec.Failure(128, "the runtime started no process")
+                failure = exec.StartFailure(128, "the runtime started no process")
             except OSError as error:
-                failure = exec.Failure(128, f"cannot follow its process: {error.strerror}")
+                failure = exec.StartFailure(128, f"cannot follow its process: {error.strerror}")
         if process is None or failure is not None:
-            self._failed(container, steps, starter, failure or exec.Failure(128, ""))
+            self._failed(container, steps, starter, failure or exec.StartFailure(128, ""))
             return
         process.number, process.session = starter.number, starter.session
-        self.adopt(container, steps.runtime)
-        self._supervisor.begin(container, process)
+        self.delete_on_exit(container, steps.runtime)
+        self._supervisor.track_container(container, process)
         with contextlib.suppress(OSError):
             self._supervisor.watch_oom(container, steps)
-        # If `begin` has failed, the daemon gets the error when the process has ended.
+        # If `track_container` has failed, the daemon gets the error when the process has ended.
         if process.failure is None and starter.session == self._link.session:
-            answer = self._supervisor.describe("started", container)
+            answer = self._supervisor.state_event("started", container)
             self._link.send({"n": starter.number, "ok": answer})
 
     def _failed(
-        self, container: Container, steps: Plan, starter: Process, failure: exec.Failure
+        self,
+        container: Container,
+        steps: ContainerPlan,
+        starter: Process,
+        failure: exec.StartFailure,
     ) -> None:
         self._close_console(container)
         starter.failure = failure  # the start is not over until the runtime has cleaned up
 
         def told() -> None:
             container.process = None
-            state_file.forget(container.directory)
+            state_file.delete(container.directory)
             self._supervisor.kill_all(container)  # the runtime may have failed to do that
-            container.relay.finish()
-            self._supervisor.leave_cgroup(container)
+            container.relay.drain_output()
+            self._supervisor.release_cgroup(container)
             self._supervisor.containers.pop(container.id, None)
             if starter.session == self._link.session:
-                self._link.fail(starter.number, failure.message, failure.code)
+                self._link.send_error(starter.number, failure.message, failure.code)
 
         self._delete(container, steps.runtime, told)
 
     # --- after the end of a container
 
-    def adopt(self, container: Container, runtime: str) -> None:
+    def delete_on_exit(self, container: Container, runtime: str) -> None:
         """Let `runtime` delete its files about the container as soon as the container ends."""
         container.runtime = runtime
         container.on_end = lambda then: self._delete(container, runtime, then)
 
-    def discard(self, identity: str, steps: Plan) -> None:
+    def delete_state(self, identity: str, steps: ContainerPlan) -> None:
         """Delete what the runtime has stored about a container that has ended.
 
         This is needed if the container ended while no shim process ran.
@@ -327,7 +331,7 @@ class ExternalRuntime:
 
         def ended(_: int) -> None:
             sc.reap(pidfd)
-            self._reactor.forget(pidfd)
+            self._reactor.unwatch(pidfd)
             os.close(pidfd)
             del self._tools[pid]
             then()
@@ -347,9 +351,9 @@ class ExternalRuntime:
     def _reap_strays(self) -> None:
         """Reap orphans regularly. As a subreaper, the shim process becomes their parent."""
         # During a start, a dead child may be the first process of the new container.
-        if not self._supervisor.is_starting:
-            self._supervisor.reap_strays(self._tools)
-        self._reactor.later(_STRAYS_S, self._reap_strays)
+        if not self._supervisor.has_pending_starts:
+            self._supervisor.reap_orphans(self._tools)
+        self._reactor.call_later(_STRAYS_S, self._reap_strays)
 
 
 def _remove(directory: str) -> None:
@@ -358,7 +362,9 @@ def _remove(directory: str) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def find_left(container: Container, cgroup_pids: list[int]) -> state_file.Record | None:
+def find_orphaned_container(
+    container: Container, cgroup_pids: list[int]
+) -> state_file.ProcessRecord | None:
     """Return a record for a container whose shim process died during the container's start.
 
     Return None if the runtime has stored no process id, or if that process has ended.
@@ -366,13 +372,15 @@ def find_left(container: Container, cgroup_pids: list[int]) -> state_file.Record
     with contextlib.suppress(ValueError, OSError):
         pid = int(_text(f"{container.directory}/{DIRECTORY}/{_PID}"))
         if pid in cgroup_pids:
-            return state_file.Record(pid, state_file.start_time(pid), state_file.boot_id(), 0)
+            return state_file.ProcessRecord(
+                pid, state_file.process_start_ticks(pid), state_file.boot_id(), 0
+            )
     return None
 
 
 def _execute_runtime(
     directory: str,
-    steps: Plan,
+    steps: ContainerPlan,
     stdio: container_init.Stdio,
     command: list[str],
     connected: int,
@@ -400,11 +408,11 @@ def _execute_runtime(
     # controllers.
     with contextlib.suppress(OSError):
         sc.unmount("/sys/fs/cgroup/unified", sc.MNT_DETACH)
-    mounts.prepare_root(steps)
-    account = process_setup.account_before_mounts(steps)
+    mounts.mount_rootfs(steps)
+    account = process_setup.look_up_user_before_mounts(steps)
     with open(f"{directory}/config.json") as file:
-        config = configuration(
-            json.load(file), account, process_setup.available_names(), open_files
+        config = standard_oci_config(
+            json.load(file), account, process_setup.available_capabilities(), open_files
         )
     external_mounts.prepare(config, steps, sources, f"{directory}/{DIRECTORY}")
     with open(f"{directory}/{DIRECTORY}/{_CONFIG}", "w") as file:

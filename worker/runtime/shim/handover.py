@@ -12,8 +12,8 @@ reads the state may be of a later release than the code that wrote it:
 import json
 from typing import Any, NamedTuple, get_args
 
-from worker.runtime.plan import Log
-from worker.runtime.state_file import Record
+from worker.runtime.plan import LogSettings
+from worker.runtime.state_file import ProcessRecord
 
 VERSION = 1
 
@@ -22,7 +22,7 @@ class UnknownVersion(ValueError):
     """Raised if the state of the shim process has a version that this release does not know."""
 
 
-class Output(NamedTuple):
+class OutputChunk(NamedTuple):
     """A piece of a container's output that is not in its log yet."""
 
     stream: int
@@ -30,16 +30,16 @@ class Output(NamedTuple):
     time_ns: int
 
 
-class WaitingLog(NamedTuple):
+class BufferedLog(NamedTuple):
     """The output that waits in memory for a log with the option `mode=non-blocking`."""
 
-    queue: tuple[Output, ...] = ()
+    queue: tuple[OutputChunk, ...] = ()
     dropped: int = 0  # number of bytes that were dropped after the queue was full
     dropped_ns: int = 0  # time of the first dropped byte
     line_open: bool = False
 
 
-class ViewerState(NamedTuple):
+class AttachedClientState(NamedTuple):
     """The state of an attached client."""
 
     connection: int
@@ -58,8 +58,8 @@ class StdioState(NamedTuple):
     input_queue: bytes = b""
     close_input_at_end: bool = False
     input_ending: bool = False
-    viewers: tuple[ViewerState, ...] = ()
-    waiting_log: WaitingLog | None = None
+    viewers: tuple[AttachedClientState, ...] = ()
+    waiting_log: BufferedLog | None = None
 
 
 class ProcessState(NamedTuple):
@@ -70,14 +70,14 @@ class ProcessState(NamedTuple):
 
 class ContainerState(NamedTuple):
     id: str
-    record: Record
+    record: ProcessRecord
     cgroup: str
     own_pids: bool
     stdio: StdioState
     # None: the container has ended, and the daemon has not confirmed that yet.
     process: ProcessState | None = None
     execs: tuple[tuple[str, ProcessState], ...] = ()
-    log: Log | None = None
+    log: LogSettings | None = None
     runtime: str = ""
     oom: tuple[int, ...] = ()
     oom_count: int = 0
@@ -158,7 +158,7 @@ def _read(kind: Any, value: Any) -> Any:
     return value
 
 
-def descriptors(state: ShimState) -> list[int]:
+def inherited_fds(state: ShimState) -> list[int]:
     """Return the descriptors that must stay open when the code of the shim process is replaced.
 
     Does no I/O.

@@ -38,10 +38,10 @@ class LogCompressor:
         self.busy = False  # whether a child is compressing a file
         self._child = -1  # pidfd of the child that compresses a file
 
-    def add(self, log: str) -> None:
+    def enqueue(self, log: str) -> None:
         """Compress the rotated files of a log in the background."""
         self._waiting[log] = None
-        self._reactor.later(0, self._next)
+        self._reactor.call_later(0, self._next)
 
     def interrupt(self) -> None:
         """Kill the child that compresses a file, if there is one.
@@ -59,7 +59,7 @@ class LogCompressor:
                 del self._waiting[log]
 
     def _begin(self, log: str, source: int) -> bool:
-        discard(log)
+        remove_temp_file(log)
         target = -1
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -69,7 +69,7 @@ class LogCompressor:
                 _compress(source, target)
         except OSError:  # the disk is full, or the container is being removed
             os.close(source)
-            discard(log)
+            remove_temp_file(log)
             return False
         finally:
             if target >= 0:
@@ -80,31 +80,31 @@ class LogCompressor:
         return True
 
     def _ended(self, work: _Work) -> None:
-        self._reactor.forget(work.pidfd)
+        self._reactor.unwatch(work.pidfd)
         code = sc.reap(work.pidfd)
         os.close(work.pidfd)
         self._child = -1
         try:
             if code:
                 raise OSError("the child has failed")
-            replace(work.log, work.source)
+            replace_with_compressed(work.log, work.source)
         except OSError:
             # Remove the log from the queue. Otherwise, the shim process would try again
             # immediately, forever.
             self._waiting.pop(work.log, None)
-        discard(work.log)
+        remove_temp_file(work.log)
         os.close(work.source)
         self.busy = False
         self._next()
 
 
-def discard(log: str) -> None:
+def remove_temp_file(log: str) -> None:
     """Remove the log's temporary file, which a killed shim process may have left."""
     with contextlib.suppress(OSError):
         os.unlink(_temporary(log))
 
 
-def replace(log: str, source: int) -> None:
+def replace_with_compressed(log: str, source: int) -> None:
     """Replace a log file by the compressed one, unless it was removed meanwhile. Raises OSError.
 
     `source` is a descriptor of the original file.
@@ -131,7 +131,7 @@ def _oldest_plain(log: str) -> int:
     with contextlib.suppress(OSError):  # there is no file with this number
         while True:
             fd = os.open(f"{log}.{number}", os.O_RDONLY | os.O_CLOEXEC)
-            if logfile.is_packed(fd) or not _is_plain(fd):
+            if logfile.is_compressed(fd) or not _is_plain(fd):
                 os.close(fd)
             else:
                 if found >= 0:
@@ -143,7 +143,7 @@ def _oldest_plain(log: str) -> int:
 
 def _is_plain(fd: int) -> bool:
     """Whether the file begins with a frame. If not, it is damaged, and is not compressed."""
-    return logfile.read_frame(logfile.reader(fd), 0) is not None
+    return logfile.read_frame(logfile.file_reader(fd), 0) is not None
 
 
 def _compress(source: int, target: int) -> NoReturn:
@@ -153,7 +153,7 @@ def _compress(source: int, target: int) -> NoReturn:
         # This also closes the lock file of the shim process. Otherwise, no new shim process
         # could start until this child has ended.
         sc.close_all_but(source, target)
-        sc.set_name("shoal-packer")
+        sc.set_process_name("shoal-packer")
         os.nice(19)
         import zlib  # imported in the child only, to keep the shim process small
 

@@ -15,11 +15,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from worker.runtime.logfile import STDERR, Writer
-from worker.runtime.shim.handover import Output, WaitingLog
+from worker.runtime.logfile import STDERR, LogWriter
+from worker.runtime.shim.handover import BufferedLog, OutputChunk
 
 _SLOW_S = 0.05  # a write that takes longer than this is slow; usually, it takes about 10 µs
-_PATIENCE_S = 1.0  # slow writes may take this many seconds at once
+_MAX_STALL_S = 1.0  # slow writes may take this many seconds at once
 _REST = 10  # in the long run, slow writes may take 1/10 of the time
 _LONGEST_REST_S = 10.0
 _FULL_REST_S = 1.0
@@ -50,7 +50,7 @@ class NonBlockingLog:
 
     def __init__(
         self,
-        log: Writer,
+        log: LogWriter,
         size: int,
         later: Callable[[float, Callable[[], None]], None],
         on_written: Callable[[], None],
@@ -73,7 +73,7 @@ class NonBlockingLog:
         self._told = False  # whether the log ends with `_WAITS`
         self._line_open = False  # whether the last line on stderr is incomplete
 
-    def widen(self, pipe: int) -> None:
+    def enlarge_pipe(self, pipe: int) -> None:
         """Enlarge the buffer of the container's `pipe`.
 
         So the container need not wait while the shim process writes the logs of other containers.
@@ -96,7 +96,7 @@ class NonBlockingLog:
         while self._queue or self._dropped:
             begun = self._clock()
             try:
-                if not self._closed and not self._log.has_room():
+                if not self._closed and not self._log.has_disk_space():
                     self._wait_for_room()
                     return
                 self._write_next()
@@ -120,7 +120,7 @@ class NonBlockingLog:
         now = self._clock()
         self._held_s = max(self._held_s - (now - self._held_at) / _REST, 0.0) + took
         self._held_at = now
-        return self._held_s > _PATIENCE_S
+        return self._held_s > _MAX_STALL_S
 
     def _write_next(self) -> None:
         if self._queue:
@@ -150,15 +150,15 @@ class NonBlockingLog:
             self._flush()
             self._on_written()
 
-    def hand_over(self) -> WaitingLog:
+    def export_state(self) -> BufferedLog:
         """Return the output that is not written yet.
 
-        `take_over` gets it after this process's code is replaced.
+        `import_state` gets it after this process's code is replaced.
         """
-        queue = tuple(Output(*entry) for entry in self._queue)
-        return WaitingLog(queue, self._dropped, self._dropped_ns, self._line_open)
+        queue = tuple(OutputChunk(*entry) for entry in self._queue)
+        return BufferedLog(queue, self._dropped, self._dropped_ns, self._line_open)
 
-    def take_over(self, left: WaitingLog) -> None:
+    def import_state(self, left: BufferedLog) -> None:
         """Continue with the output that was waiting when this process's code was replaced."""
         self._queue.extend(left.queue)
         self._waiting = sum(len(entry.data) for entry in left.queue)

@@ -24,14 +24,14 @@ _LINE = re.compile(
 _ESCAPED = re.compile(r"\\x([0-9a-f]{2})")
 
 
-class Killed(NamedTuple):
+class OomVictim(NamedTuple):
     """A process that was killed for lack of memory. `pid` is its id on the machine."""
 
     name: str
     pid: int
 
 
-def parse(record: str) -> tuple[str, Killed] | None:
+def parse_kmsg_record(record: str) -> tuple[str, OomVictim] | None:
     """Return the cgroup and the killed process from a record of /dev/kmsg.
 
     Return None if the record does not report a kill.
@@ -39,7 +39,7 @@ def parse(record: str) -> tuple[str, Killed] | None:
     match = _LINE.search(record)
     if match is None:
         return None
-    return match[1], Killed(_printable(match[2]), int(match[3]))
+    return match[1], OomVictim(_printable(match[2]), int(match[3]))
 
 
 def _printable(name: str) -> str:
@@ -56,14 +56,14 @@ class OomLog:
 
     def __init__(self, path: str = KMSG) -> None:
         self._fd = -1
-        self._killed: deque[tuple[str, Killed]] = deque(maxlen=_KEPT)
+        self._killed: deque[tuple[str, OomVictim]] = deque(maxlen=_KEPT)
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             os.lseek(self._fd, 0, os.SEEK_END)
         except OSError:
             self.close()
 
-    def take(self, cgroup: str) -> list[Killed]:
+    def take_victims(self, cgroup: str) -> list[OomVictim]:
         """Return the processes that were killed in `cgroup` and below since the last call."""
         self._read()
         inside = f"/{cgroup}/"
@@ -85,7 +85,7 @@ class OomLog:
                 return
             if not record:
                 return
-            found = parse(record.decode(errors="replace"))
+            found = parse_kmsg_record(record.decode(errors="replace"))
             if found is not None:
                 self._killed.append(found)
 

@@ -36,26 +36,26 @@ class Program(NamedTuple):
     arguments: list[str]
 
 
-class Renewable(Protocol):
+class Upgradable(Protocol):
     """The methods of the shim process that a renewal calls."""
 
-    def is_quiet(self) -> bool:
+    def can_upgrade(self) -> bool:
         """Whether the shim process can change to the newly installed code now."""
 
-    def hand_over(self) -> handover.ShimState:
+    def export_state(self) -> handover.ShimState:
         """Return the state with which the newly installed code continues."""
 
-    def stop_work(self) -> None:
+    def prepare_for_upgrade(self) -> None:
         """Stop work that cannot continue after the code of the shim process is replaced."""
 
-    def report_refusal(self, reason: str) -> None:
+    def report_upgrade_refused(self, reason: str) -> None:
         """Tell the daemon the `reason` why the shim process continues with its present code."""
 
 
-class Renewal:
+class LiveUpgrade:
     """One attempt to replace the code of the shim process."""
 
-    def __init__(self, reactor: Reactor, program: Program, shim: Renewable) -> None:
+    def __init__(self, reactor: Reactor, program: Program, shim: Upgradable) -> None:
         self._reactor = reactor
         self._program = program
         self._shim = shim
@@ -66,10 +66,10 @@ class Renewal:
         """Start a child that tests the newly installed code.
 
         If the test succeeds, the shim process changes to this code at the next moment in which
-        `is_quiet` allows it, or gives up after some seconds without such a moment.
+        `can_upgrade` allows it, or gives up after some seconds without such a moment.
         """
         told = os.memfd_create("keeper-check")
-        state = _in_memory(self._shim.hand_over())
+        state = _in_memory(self._shim.export_state())
         command = [*self._program.arguments, CHECK, str(state)]
         output = [(os.POSIX_SPAWN_DUP2, told, fd) for fd in (1, 2)]
         try:
@@ -82,14 +82,14 @@ class Renewal:
             os.close(state)
         self._child = sc.pidfd_open(pid)
         self._reactor.watch(self._child, READ, lambda _: self._checked(told))
-        self._reactor.later(_CHECK_S, self._give_up_check)
+        self._reactor.call_later(_CHECK_S, self._give_up_check)
 
     def _give_up_check(self) -> None:
         if self._child >= 0:
             signal.pidfd_send_signal(self._child, signal.SIGKILL)
 
     def _checked(self, told: int) -> None:
-        self._reactor.forget(self._child)
+        self._reactor.unwatch(self._child)
         code = sc.reap(self._child)
         os.close(self._child)
         self._child = -1
@@ -102,22 +102,22 @@ class Renewal:
             self._refuse(text.rpartition("\n")[2] or f"the new code ended with code {code}")
 
     def _execute_when_quiet(self, attempts: int) -> None:
-        if self._shim.is_quiet():
+        if self._shim.can_upgrade():
             try:
                 self._execute()
             except OSError as error:
                 self._refuse(str(error))
         elif attempts:
             left = attempts - 1
-            self._reactor.later(_QUIET_RETRY_S, lambda: self._execute_when_quiet(left))
+            self._reactor.call_later(_QUIET_RETRY_S, lambda: self._execute_when_quiet(left))
         else:
             self._refuse("containers or commands in them are being started all the time")
 
     def _execute(self) -> NoReturn:
         """Replace this process's program by the newly installed code. Raises OSError."""
-        self._shim.stop_work()
-        state = self._shim.hand_over()
-        inherited, data = handover.descriptors(state), _in_memory(state)
+        self._shim.prepare_for_upgrade()
+        state = self._shim.export_state()
+        inherited, data = handover.inherited_fds(state), _in_memory(state)
         try:
             for fd in inherited:
                 os.set_inheritable(fd, True)
@@ -131,7 +131,7 @@ class Renewal:
 
     def _refuse(self, reason: str) -> None:
         os.close(self._program.binary)
-        self._shim.report_refusal(reason)
+        self._shim.report_upgrade_refused(reason)
 
 
 def _in_memory(state: handover.ShimState) -> int:
@@ -145,6 +145,6 @@ def _in_memory(state: handover.ShimState) -> int:
     return fd
 
 
-def read(fd: int) -> handover.ShimState:
+def read_handover_state(fd: int) -> handover.ShimState:
     """Return the state in a file that `_in_memory` has written. Raises ValueError."""
     return handover.decode(os.pread(fd, os.fstat(fd).st_size, 0))

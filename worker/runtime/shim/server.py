@@ -46,7 +46,7 @@ class DaemonConnection:
         return self._daemon is not None
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether messages wait until the daemon has read earlier ones."""
         return bool(self._outbox)
 
@@ -63,14 +63,14 @@ class DaemonConnection:
             connection.close()
             return
         self._drop()
-        self._daemon, self.left = ipc.configure(connection), False
+        self._daemon, self.left = ipc.configure_socket(connection), False
         self.session += 1
         self._reactor.watch(connection.fileno(), READ, self._on_daemon)
 
     def _drop(self) -> None:
         if self._daemon is None:
             return
-        self._reactor.forget(self._daemon.fileno())
+        self._reactor.unwatch(self._daemon.fileno())
         self._daemon.close()
         self._daemon, self._outbox = None, []
         self._on_gone()
@@ -98,10 +98,10 @@ class DaemonConnection:
         try:
             answer = self._handle(request, fds)
         except OperationError as error:
-            self.fail(number, str(error), error.code)
+            self.send_error(number, str(error), error.code)
         except Exception as error:  # noqa: BLE001 - no request may end the parent of all containers
             text = error.strerror if isinstance(error, OSError) else None
-            self.fail(number, text or str(error) or type(error).__name__, 128)
+            self.send_error(number, text or str(error) or type(error).__name__, 128)
         else:
             if answer is not None:
                 self.send({"n": number, "ok": answer})
@@ -110,7 +110,7 @@ class DaemonConnection:
                 with contextlib.suppress(OSError):
                     os.close(fd)
 
-    def fail(self, number: int, message: str, code: int) -> None:
+    def send_error(self, number: int, message: str, code: int) -> None:
         self.send({"n": number, "error": message[:_LONGEST_ERROR], "code": code})
 
     def send(self, message: dict[str, Any]) -> None:
@@ -136,9 +136,9 @@ class DaemonConnection:
                 sent += 1
         except BlockingIOError:
             del self._outbox[:sent]
-            self._reactor.change(self._daemon.fileno(), READ | select.EPOLLOUT)
+            self._reactor.modify(self._daemon.fileno(), READ | select.EPOLLOUT)
         except OSError:
             self._drop()
         else:
             self._outbox.clear()
-            self._reactor.change(self._daemon.fileno(), READ)
+            self._reactor.modify(self._daemon.fileno(), READ)

@@ -24,10 +24,10 @@ from collections.abc import Callable
 from typing import Any
 
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
-from worker.runtime.cgroups.devices import with_tun
+from worker.runtime.cgroups.devices import allow_tun_device
 from worker.runtime.init import container_init, launcher, trial
 from worker.runtime.init.exec import TRIAL_S
-from worker.runtime.plan import Plan
+from worker.runtime.plan import ContainerPlan
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import renewal, restore
 from worker.runtime.shim import stdio as relay
@@ -74,44 +74,44 @@ class Shim:
         self._containers = self._supervisor.containers
         self._unlogged = UnwrittenOutput(f"{run_dir}/keeper.output")
         # Container id -> stdio with clients that have attached before the container's start.
-        self._waiting_viewers: dict[str, relay.Relay] = {}
+        self._waiting_viewers: dict[str, relay.StdioRelay] = {}
         # Containers with new output that was not reported to the daemon yet.
         self._grown: set[str] = set()
         # Number and session of the last request for a renewal; None if none is in progress.
         self._renewal_asked: tuple[int, int] | None = None
 
-    def adopt(self) -> None:
+    def adopt_containers(self) -> None:
         """Continue to follow the containers of a shim process that has ended."""
-        restore.write_left(self._directory, self._unlogged)
+        restore.recover_unlogged_output(self._directory, self._unlogged)
         restore.adopt_all(
             self._directory, self._supervisor, self._new_relay, self._others, self._packer
         )
 
-    def take_over(self, containers: tuple[ContainerState, ...]) -> None:
+    def import_state(self, containers: tuple[ContainerState, ...]) -> None:
         """Continue with this process's containers after its code was replaced (`renewal.py`)."""
         if self._given.subreaper:
             self._others()
         for left in containers:
             self._resume(left)
         for seconds in (_STRAYS_S, TRIAL_S + _STRAYS_S):  # a trial of the old code may still run
-            self._reactor.later(seconds, self._supervisor.reap_strays)
+            self._reactor.call_later(seconds, self._supervisor.reap_orphans)
 
     def _resume(self, left: ContainerState) -> None:
         container = Container(left.id, f"{self._directory}/{left.id}", self._new_relay(left.id))
-        container.take_over(left)
+        container.import_state(left)
         if left.process is not None:
             restore.open_log(container, left.log, self._packer)
-        container.relay.take_over(left.stdio)
+        container.relay.import_state(left.stdio)
         if left.runtime:
-            self._others().adopt(container, left.runtime)
-        self._supervisor.resume(container)
+            self._others().delete_on_exit(container, left.runtime)
+        self._supervisor.resume_tracking(container)
 
     def run(self) -> None:
         """Serve the daemon until no container runs and no daemon needs this shim process."""
         self._link.open()
-        self._reactor.later(_LONELY_S, self._check_lonely)
+        self._reactor.call_later(_LONELY_S, self._check_lonely)
         self._reactor.run(self._after_turn)
-        self._supervisor.discard_parents()
+        self._supervisor.remove_parent_cgroups()
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{self._run_dir}/{ipc.SOCKET}")
 
@@ -125,24 +125,24 @@ class Shim:
     def _on_daemon_gone(self) -> None:
         for container in self._containers.values():
             container.followed = False
-        self._reactor.later(_LONELY_S, self._check_lonely)
+        self._reactor.call_later(_LONELY_S, self._check_lonely)
 
     def _after_turn(self) -> None:
         # One event for each line of output would soon fill the queue, which ends the connection.
-        if not self._link.is_behind:
+        if not self._link.has_backlog:
             for identity in self._grown:
                 self._link.send({"event": "log", "container": identity})
             self._grown.clear()
-        if self._link.left and self._supervisor.idle:
+        if self._link.left and self._supervisor.is_idle:
             self._reactor.running = False
 
     def _check_lonely(self) -> None:
         if self._link.connected:
             return
-        if self._supervisor.idle:
+        if self._supervisor.is_idle:
             self._reactor.running = False
         else:
-            self._reactor.later(_LONELY_S, self._check_lonely)
+            self._reactor.call_later(_LONELY_S, self._check_lonely)
 
     # --- the daemon's requests
 
@@ -161,7 +161,7 @@ class Shim:
         if under_way is not None:
             return  # a renewal is already in progress, for a daemon that has disconnected
         program = renewal.Program(os.dup(fds[0]), request["program"])
-        renewal.Renewal(self._reactor, program, self).begin()
+        renewal.LiveUpgrade(self._reactor, program, self).begin()
 
     def op_bye(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:
         """Note that the daemon stops as planned.
@@ -184,22 +184,22 @@ class Shim:
     def _list(self, number: int, session: int, until: float) -> None:
         if session != self._link.session:
             return
-        if self._supervisor.is_starting and time.monotonic() < until + _BREAK_OFF_S:
+        if self._supervisor.has_pending_starts and time.monotonic() < until + _BREAK_OFF_S:
             if time.monotonic() >= until:
-                self._supervisor.break_off()
-            self._reactor.later(_LIST_RETRY_S, lambda: self._list(number, session, until))
+                self._supervisor.abort_pending_starts()
+            self._reactor.call_later(_LIST_RETRY_S, lambda: self._list(number, session, until))
             return
         for container in self._containers.values():
             if container.record is not None:
-                self._link.send(self._supervisor.describe("container", container))
+                self._link.send(self._supervisor.state_event("container", container))
         self._link.send({"n": number, "ok": {}})
 
     def op_start(self, request: dict[str, Any], fds: list[int]) -> None:
         """Start a container.
 
         `container`: its id. Descriptor, if the network is not ready yet: a pipe (see
-        `Launcher.start`). The reply comes when the container's process has executed its program,
-        and contains `pid` and `started_ns`.
+        `Launcher.start_container`). The reply comes when the container's process has executed its
+        program, and contains `pid` and `started_ns`.
         """
         identity = request["container"]
         present = self._containers.get(identity)
@@ -211,17 +211,17 @@ class Shim:
         # A client may have attached before the start.
         stdio = self._waiting_viewers.pop(identity, None) or self._new_relay(identity)
         container = Container(identity, directory, stdio)
-        restore.set_from_plan(container, steps)
+        restore.copy_plan_settings(container, steps)
         self._containers[identity] = container
         try:
             self._start(container, steps, request["n"], fds[0] if fds else -1)
         except Exception:
-            stdio.finish()
-            self._supervisor.leave_cgroup(container)
+            stdio.drain_output()
+            self._supervisor.release_cgroup(container)
             del self._containers[identity]
             raise
 
-    def _check_required(self, steps: Plan) -> None:
+    def _check_required(self, steps: ContainerPlan) -> None:
         """Check that the containers whose namespaces this one enters still run.
 
         The path of such a namespace contains the pid of a container's first process. If that
@@ -239,7 +239,9 @@ class Shim:
                     "try again"
                 )
 
-    def _start(self, container: Container, steps: Plan, number: int, connected: int) -> None:
+    def _start(
+        self, container: Container, steps: ContainerPlan, number: int, connected: int
+    ) -> None:
         self._supervisor.parents.add(os.path.dirname(steps.cgroup))
         restore.open_log(container, steps.log, self._packer)
         ends = ChildPipes()
@@ -248,22 +250,27 @@ class Shim:
                 self._start_foreign(container, steps, number, ends, connected)
                 return
             stdio = self._stdio(container, steps, ends)
-            report, reported = ends.pipe()
-            self._hierarchy.create(steps.cgroup, with_tun(steps.resources))
+            report, reported = ends.create_pipe()
+            self._hierarchy.create(steps.cgroup, allow_tun_device(steps.resources))
             self._supervisor.watch_oom(container, steps)
-            pid, pidfd = self._launcher.start(steps, stdio, reported, connected=connected)
-            ends.keep(report)
+            pid, pidfd = self._launcher.start_container(steps, stdio, reported, connected=connected)
+            ends.keep_open(report)
         finally:
             ends.close()
         process = Process(pid, pidfd, report)
         process.number, process.session = number, self._link.session
-        self._supervisor.begin(container, process)
+        self._supervisor.track_container(container, process)
 
     def _start_foreign(
-        self, container: Container, steps: Plan, number: int, ends: ChildPipes, connected: int
+        self,
+        container: Container,
+        steps: ContainerPlan,
+        number: int,
+        ends: ChildPipes,
+        connected: int,
     ) -> None:
         if steps.process.tty:
-            null = ends.add(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
+            null = ends.track_fd(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
             stdio = container_init.Stdio(null, null, null)
         else:
             stdio = self._stdio(container, steps, ends)
@@ -277,7 +284,9 @@ class Shim:
             )  # fmt: skip
         return self._foreign
 
-    def _stdio(self, container: Container, steps: Plan, ends: ChildPipes) -> container_init.Stdio:
+    def _stdio(
+        self, container: Container, steps: ContainerPlan, ends: ChildPipes
+    ) -> container_init.Stdio:
         """Create the child's stdio.
 
         `ends` closes the child's descriptors after the fork. `container.relay` gets the other ends
@@ -285,25 +294,25 @@ class Shim:
         """
         once = steps.stdin == "once"
         if steps.process.tty:
-            null = ends.add(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
+            null = ends.track_fd(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            ends.add(theirs.detach())
+            ends.track_fd(theirs.detach())
             self._reactor.watch(ours.fileno(), READ, lambda _: self._take_terminal(container, ours))
             return container_init.Stdio(null, null, null, ends.last)
         fifos = relay.make_fifos(container.directory)
         for fd in fifos.values():
-            ends.add(fd)
-        container.relay.connect(relay.open_fifos(container.directory))
+            ends.track_fd(fd)
+        container.relay.connect_outputs(relay.open_fifos(container.directory))
         if steps.stdin:
             theirs_in, ours_in = os.pipe()
-            ends.add(theirs_in)
+            ends.track_fd(theirs_in)
             container.relay.connect_input(ours_in, once)
         else:
-            theirs_in = ends.add(os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC))
+            theirs_in = ends.track_fd(os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC))
         return container_init.Stdio(theirs_in, fifos[logfile.STDOUT], fifos[logfile.STDERR])
 
     def _take_terminal(self, container: Container, channel: socket.socket) -> None:
-        self._reactor.forget(channel.fileno())
+        self._reactor.unwatch(channel.fileno())
         _, fds, _, _ = socket.recv_fds(channel, 16, 1)
         channel.close()
         if fds:
@@ -311,9 +320,9 @@ class Shim:
             container.relay.connect_terminal(fds[0])
 
     def op_try(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:
-        """Begin the trial of a start. Descriptors: the arguments of `trial.answer`."""
+        """Begin the trial of a start. Descriptors: the arguments of `trial.dry_run`."""
         question, report = fds
-        _, pidfd = self._launcher.run_in_child(lambda: trial.answer(question, report), report)
+        _, pidfd = self._launcher.run_in_child(lambda: trial.dry_run(question, report), report)
         self._reactor.reap(pidfd)
         return {}
 
@@ -330,24 +339,24 @@ class Shim:
             raise OperationError(f"container {container.id} is still starting; try again")
         if container.process.failure is not None or container.process.pidfd < 0:
             raise OperationError(f"container {container.id} is not running")
-        steps = oci_plan.process(request["process"], request.get("notes") or {})
+        steps = oci_plan.plan_process(request["process"], request.get("notes") or {})
         ends = ChildPipes()
         try:
             if steps.tty:
-                null = ends.add(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
+                null = ends.track_fd(os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC))
                 stdio = container_init.Stdio(null, null, null, fds[0])
             else:
                 stdio = container_init.Stdio(*fds[:3])
-            report, reported = ends.pipe()
-            pid, pidfd = self._launcher.execute(
+            report, reported = ends.create_pipe()
+            pid, pidfd = self._launcher.exec_in_container(
                 steps, container.process.pidfd, container.cgroup, stdio, reported
             )
-            ends.keep(report)
+            ends.keep_open(report)
         finally:
             ends.close()
         process = Process(pid, pidfd, report)
         process.number, process.session = request["n"], self._link.session
-        self._supervisor.begin_exec(container, request["exec"], process)
+        self._supervisor.track_exec(container, request["exec"], process)
 
     def op_signal(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:
         """Send a signal to a container's first process, or to an exec.
@@ -380,11 +389,11 @@ class Shim:
         if container is not None and container.process is not None:
             stdio = container.relay
         else:
-            left = [name for name, r in self._waiting_viewers.items() if not r.attached]
+            left = [name for name, r in self._waiting_viewers.items() if not r.client_count]
             for name in left:
                 del self._waiting_viewers[name]
             stdio = self._waiting_viewers.setdefault(identity, self._new_relay(identity))
-            stdio.keep_input()
+            stdio.pause_input()
         stdio.attach(connection, frozenset(request["streams"]), bool(request.get("stdin")))
         return {}
 
@@ -411,9 +420,9 @@ class Shim:
         container = self._containers.get(identity)
         if container is not None and container.process is None:
             del self._containers[identity]
-            state_file.forget(container.directory)
+            state_file.delete(container.directory)
         if request.get("removed") and (stdio := self._waiting_viewers.pop(identity, None)):
-            stdio.finish()
+            stdio.drain_output()
         return {}
 
     def _running(self, identity: str) -> Container:
@@ -422,8 +431,8 @@ class Shim:
             raise OperationError(f"container {identity} is not running")
         return container
 
-    def _new_relay(self, identity: str) -> relay.Relay:
-        return relay.Relay(
+    def _new_relay(self, identity: str) -> relay.StdioRelay:
+        return relay.StdioRelay(
             identity, self._reactor, self._unlogged, lambda: self._on_output(identity)
         )
 
@@ -432,9 +441,9 @@ class Shim:
         if container is not None and container.followed:
             self._grown.add(identity)
 
-    # --- the methods of `renewal.Renewable`
+    # --- the methods of `renewal.Upgradable`
 
-    def is_quiet(self) -> bool:
+    def can_upgrade(self) -> bool:
         """Whether the shim process can change to the newly installed code now.
 
         It cannot while a container or an exec is being started, while a cleanup is in progress, or
@@ -442,22 +451,26 @@ class Shim:
         """
         assert self._renewal_asked is not None
         expected = not self._link.connected or self._link.session == self._renewal_asked[1]
-        return expected and self._supervisor.quiet and not (self._foreign and self._foreign.busy)
+        return (
+            expected
+            and self._supervisor.is_quiescent
+            and not (self._foreign and self._foreign.is_deleting)
+        )
 
-    def stop_work(self) -> None:
+    def prepare_for_upgrade(self) -> None:
         self._packer.interrupt()
 
-    def report_refusal(self, reason: str) -> None:
+    def report_upgrade_refused(self, reason: str) -> None:
         assert self._renewal_asked is not None
         number, session = self._renewal_asked
         self._renewal_asked = None
         if session == self._link.session:
-            self._link.fail(number, reason, 0)
+            self._link.send_error(number, reason, 0)
 
-    def hand_over(self) -> ShimState:
+    def export_state(self) -> ShimState:
         known = self._containers.values()
         return self._given._replace(
-            open_files=self._launcher.open_files[0],
+            open_files=self._launcher.nofile_limits[0],
             subreaper=self._foreign is not None,
-            containers=tuple(c.hand_over() for c in known if c.record is not None),
+            containers=tuple(c.export_state() for c in known if c.record is not None),
         )

@@ -18,7 +18,7 @@ import sys
 from worker.runtime import ipc
 from worker.runtime import syscalls as sc
 from worker.runtime.shim import renewal
-from worker.runtime.shim.handover import ShimState, descriptors
+from worker.runtime.shim.handover import ShimState, inherited_fds
 from worker.runtime.shim.shim import Shim
 
 
@@ -28,7 +28,7 @@ def main() -> int:
     Raises ValueError if this code cannot read the state that the old code has written.
     """
     if sys.argv[2] == renewal.CHECK:
-        renewal.read(int(sys.argv[3]))
+        renewal.read_handover_state(int(sys.argv[3]))
         return 0
     if sys.argv[2] == renewal.TAKE_OVER:
         shim = _take_over(int(sys.argv[3]), sys.argv[1])
@@ -65,7 +65,7 @@ def _begin() -> Shim:
         sys.exit(1)
     _tell(ready, b"ready")
     os.close(ready)
-    shim.adopt()
+    shim.adopt_containers()
     return shim
 
 
@@ -79,19 +79,19 @@ def _tell(daemon: int, text: bytes) -> None:
 
 
 def _take_over(fd: int, code: str) -> Shim:
-    state = renewal.read(fd)
-    sc.close_all_but(*descriptors(state))
+    state = renewal.read_handover_state(fd)
+    sc.close_all_but(*inherited_fds(state))
     sc.close_on_exec_from(3)
     shim = _prepared(state._replace(containers=()), code)
-    shim.take_over(state.containers)
+    shim.import_state(state.containers)
     return shim
 
 
 def _prepared(state: ShimState, code: str) -> Shim:
     """Set the limits and settings of this process, and create its `Shim`. Raises OSError."""
-    sc.set_name("shoal-keeper")  # otherwise, ps would show the number of a descriptor
+    sc.set_process_name("shoal-keeper")  # otherwise, ps would show the number of a descriptor
     sc.prctl(sc.PR_SET_DUMPABLE, 0)
-    sc.trim_allocator()
+    sc.tune_malloc()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if state.open_files:  # the limit for containers; the daemon has raised its own limit

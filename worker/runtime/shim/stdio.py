@@ -19,9 +19,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from worker.runtime.logfile import STDERR, STDOUT, Writer
+from worker.runtime.logfile import STDERR, STDOUT, LogWriter
 from worker.runtime.reactor import READ, WRITE, Reactor
-from worker.runtime.shim.handover import StdioState, ViewerState
+from worker.runtime.shim.handover import AttachedClientState, StdioState
 from worker.runtime.shim.nonblocking_log import WIDEST, NonBlockingLog
 from worker.runtime.shim.unwritten_output import UnwrittenOutput
 
@@ -69,7 +69,7 @@ def _open_all(directory: str, flags: int) -> dict[int, int]:
     return ends
 
 
-class Viewer:
+class AttachedClient:
     """An attached client. `streams` are the output streams that it gets."""
 
     def __init__(self, connection: socket.socket, streams: frozenset[int], stdin: bool) -> None:
@@ -80,12 +80,12 @@ class Viewer:
         self.waiting = 0
         self.closing = False
 
-    def hand_over(self) -> ViewerState:
+    def export_state(self) -> AttachedClientState:
         fd, streams = self.connection.fileno(), tuple(self.streams)
-        return ViewerState(fd, streams, self.stdin, self.closing, tuple(self.queue))
+        return AttachedClientState(fd, streams, self.stdin, self.closing, tuple(self.queue))
 
 
-class Relay:
+class StdioRelay:
     """Passes data between the stdio of container `identity`, its log and its clients."""
 
     def __init__(
@@ -101,7 +101,7 @@ class Relay:
         self._on_output = on_output
         # The container's output pipes or terminal: descriptor -> stream.
         self._outputs: dict[int, int] = {}
-        self._viewers: dict[int, Viewer] = {}  # attached clients, by descriptor
+        self._viewers: dict[int, AttachedClient] = {}  # attached clients, by descriptor
         self._log: NonBlockingLog | None = None
         self._is_wide = False  # whether the output pipes get larger buffers
         self._input = -1
@@ -113,7 +113,7 @@ class Relay:
         self._early = False  # clients have attached before the start; their input is not read yet
         self._ending = False  # whether to close stdin after the waiting input is written
 
-    def log_to(self, log: Writer | None, buffer: int = 0) -> None:
+    def set_log_writer(self, log: LogWriter | None, buffer: int = 0) -> None:
         """Write output to `log`.
 
         While the disk is full, some output waits in memory, and more is dropped. If `buffer` is
@@ -122,15 +122,15 @@ class Relay:
         self._log, self._is_wide = None, bool(buffer)
         if log is not None:
             clock = None if buffer else lambda: 0.0  # by this clock, no write is slow
-            later = self._reactor.later
+            later = self._reactor.call_later
             self._log = NonBlockingLog(log, buffer or _SPARE, later, self._on_output, clock)
 
-    def connect(self, outputs: dict[int, int]) -> None:
+    def connect_outputs(self, outputs: dict[int, int]) -> None:
         """Start reading `outputs` (stream -> descriptor)."""
         for stream, fd in outputs.items():
             os.set_blocking(fd, False)
             if self._log is not None and self._is_wide:
-                self._log.widen(fd)
+                self._log.enlarge_pipe(fd)
             self._outputs[fd] = stream
             self._reactor.watch(fd, 0 if self._held else READ, self._reader(fd))
 
@@ -152,11 +152,11 @@ class Relay:
 
     def connect_terminal(self, master: int) -> None:
         self._terminal = master
-        self.connect({STDOUT: master})
+        self.connect_outputs({STDOUT: master})
         self._input = master
         self._take_input()
 
-    def keep_input(self) -> None:
+    def pause_input(self) -> None:
         """Do not read the clients' input until the container has a stdin."""
         self._early = True
 
@@ -170,14 +170,14 @@ class Relay:
             fcntl.ioctl(self._terminal, termios.TIOCSWINSZ, size)
 
     def attach(self, connection: socket.socket, streams: frozenset[int], stdin: bool) -> None:
-        viewer = Viewer(connection, streams, stdin)
+        viewer = AttachedClient(connection, streams, stdin)
         fd = connection.fileno()
         self._viewers[fd] = viewer
         interest = self._viewer_interest(viewer)
         self._reactor.watch(fd, interest, lambda events: self._viewer_event(viewer, events))
 
     @property
-    def attached(self) -> int:
+    def client_count(self) -> int:
         return len(self._viewers)
 
     # --- output of the container
@@ -189,7 +189,7 @@ class Relay:
             if self._log is None or fd == self._terminal:
                 data = os.read(fd, _READ_SIZE)
             else:
-                data = self._unlogged.read(fd, self._identity, stream, now)
+                data = self._unlogged.read_from_pipe(fd, self._identity, stream, now)
         except BlockingIOError:
             return 0
         except OSError as error:
@@ -218,7 +218,7 @@ class Relay:
     def _take(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         if self._log is not None:
             self._log.write(stream, data, time_ns)
-            self._unlogged.logged()
+            self._unlogged.mark_logged()
         self._on_output()
         for viewer in list(self._viewers.values()):
             if stream in viewer.streams and not viewer.closing:
@@ -232,10 +232,10 @@ class Relay:
         if held != self._held:
             self._held = held
             for fd in self._outputs:
-                self._reactor.change(fd, 0 if held else READ)
+                self._reactor.modify(fd, 0 if held else READ)
 
     def _close_output(self, fd: int) -> None:
-        self._reactor.forget(fd)
+        self._reactor.unwatch(fd)
         del self._outputs[fd]
         if fd == self._terminal:
             if self._slave >= 0:
@@ -245,14 +245,14 @@ class Relay:
 
     # --- attached clients
 
-    def _viewer_event(self, viewer: Viewer, events: int) -> None:
+    def _viewer_event(self, viewer: AttachedClient, events: int) -> None:
         if events & WRITE:
             self._flush(viewer)
             self._hold()
         if events & ~WRITE and viewer.connection.fileno() in self._viewers:
             self._receive(viewer)
 
-    def _flush(self, viewer: Viewer) -> None:
+    def _flush(self, viewer: AttachedClient) -> None:
         try:
             while viewer.queue:
                 viewer.connection.send(viewer.queue[0])
@@ -268,13 +268,13 @@ class Relay:
         if viewer.closing and not viewer.queue:
             self._detach(viewer)
         else:
-            self._reactor.change(viewer.connection.fileno(), self._viewer_interest(viewer))
+            self._reactor.modify(viewer.connection.fileno(), self._viewer_interest(viewer))
 
-    def _viewer_interest(self, viewer: Viewer) -> int:
+    def _viewer_interest(self, viewer: AttachedClient) -> int:
         waits = viewer.stdin and not viewer.closing and (self._early or self._input_queue)
         return (0 if waits else READ) | (WRITE if viewer.queue else 0)
 
-    def _receive(self, viewer: Viewer) -> None:
+    def _receive(self, viewer: AttachedClient) -> None:
         try:
             data = viewer.connection.recv(_READ_SIZE)
         except (BlockingIOError, ConnectionResetError):
@@ -296,10 +296,10 @@ class Relay:
             if viewer.stdin and self._close_input_at_end:
                 self._end_input()
 
-    def _detach(self, viewer: Viewer) -> None:
+    def _detach(self, viewer: AttachedClient) -> None:
         fd = viewer.connection.fileno()
         if self._viewers.pop(fd, None) is not None:
-            self._reactor.forget(fd)
+            self._reactor.unwatch(fd)
             viewer.connection.close()
 
     # --- input for the container
@@ -338,24 +338,24 @@ class Relay:
 
     def _input_interest(self, events: int) -> None:
         if self._input >= 0 and self._input != self._terminal:
-            self._reactor.change(self._input, events)
+            self._reactor.modify(self._input, events)
         elif self._input >= 0 and events:
-            self._reactor.later(0.01, self._write_input)
+            self._reactor.call_later(0.01, self._write_input)
 
     def _viewers_interest(self) -> None:
         for fd, viewer in self._viewers.items():
-            self._reactor.change(fd, self._viewer_interest(viewer))
+            self._reactor.modify(fd, self._viewer_interest(viewer))
 
     def _close_input(self) -> None:
         if self._input >= 0 and self._input != self._terminal:
-            self._reactor.forget(self._input)
+            self._reactor.unwatch(self._input)
             os.close(self._input)
         self._input = -1
 
     # --- renewal of the shim
 
-    def hand_over(self) -> StdioState:
-        """Return the state of the stdio, for `take_over` after this process's code is replaced."""
+    def export_state(self) -> StdioState:
+        """Return the state, for `import_state` after this process's code is replaced."""
         return StdioState(
             outputs=tuple((stream, fd) for fd, stream in self._outputs.items()),
             terminal=self._terminal,
@@ -363,20 +363,20 @@ class Relay:
             input_queue=self._input_queue,
             close_input_at_end=self._close_input_at_end,
             input_ending=self._ending,
-            viewers=tuple(viewer.hand_over() for viewer in self._viewers.values()),
-            waiting_log=self._log.hand_over() if self._log is not None else None,
+            viewers=tuple(viewer.export_state() for viewer in self._viewers.values()),
+            waiting_log=self._log.export_state() if self._log is not None else None,
         )
 
-    def take_over(self, state: StdioState) -> None:
+    def import_state(self, state: StdioState) -> None:
         """Continue with the state from before this process's code was replaced.
 
-        Call this after `log_to`.
+        Call this after `set_log_writer`.
         """
         if self._log is not None and state.waiting_log is not None:
-            self._log.take_over(state.waiting_log)
+            self._log.import_state(state.waiting_log)
         self._terminal = state.terminal
         for stream, fd in state.outputs:
-            self.connect({stream: fd})
+            self.connect_outputs({stream: fd})
         for left in state.viewers:
             self._take_viewer(left)
         self._hold()
@@ -388,7 +388,7 @@ class Relay:
         if self._input_queue:
             self._write_input()
 
-    def _take_viewer(self, state: ViewerState) -> None:
+    def _take_viewer(self, state: AttachedClientState) -> None:
         connection = socket.socket(fileno=state.connection)
         connection.setblocking(False)
         self.attach(connection, frozenset(state.streams), state.stdin)
@@ -401,7 +401,7 @@ class Relay:
 
     # --- the end of the container
 
-    def finish(self) -> None:
+    def drain_output(self) -> None:
         """Read the rest of the output after the container's end.
 
         Then close the container's stdio, its log and the connections to its clients.

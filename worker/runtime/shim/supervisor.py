@@ -13,10 +13,10 @@ from typing import Any
 
 from worker.runtime import cgroups, state_file
 from worker.runtime.init import exec
-from worker.runtime.plan import Plan
+from worker.runtime.plan import ContainerPlan
 from worker.runtime.reactor import READ, URGENT, Reactor
 from worker.runtime.shim.container import Container, Process
-from worker.runtime.shim.oom_events import Killed, OomLog
+from worker.runtime.shim.oom_events import OomLog, OomVictim
 from worker.runtime.shim.server import DaemonConnection
 
 _REAP_RETRY_S = 0.02
@@ -53,42 +53,42 @@ class Supervisor:
         self._cgroups: dict[str, str] | None = None
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         running = any(container.process is not None for container in self.containers.values())
         return not running and not self._leaving
 
     @property
-    def is_starting(self) -> bool:
+    def has_pending_starts(self) -> bool:
         """Whether a start of a container is in progress."""
         processes = [c.process for c in self.containers.values() if c.process is not None]
         return any(p.report >= 0 or p.failure is not None for p in processes)
 
     @property
-    def quiet(self) -> bool:
+    def is_quiescent(self) -> bool:
         """Whether no container or exec is being started, and no cgroup is waiting to be removed."""
         execs = [p for container in self.containers.values() for p in container.execs.values()]
-        return not (self.is_starting or self._leaving or any(p.report >= 0 for p in execs))
+        return not (self.has_pending_starts or self._leaving or any(p.report >= 0 for p in execs))
 
     # --- the start of processes
 
-    def begin(self, container: Container, process: Process) -> None:
+    def track_container(self, container: Container, process: Process) -> None:
         """Follow a container's first process, and store its record.
 
         If the record cannot be written, the process is killed. Without a record, a later shim
         process might not find the container.
         """
         container.process = process
-        self.follow(container, process)
-        container.record = state_file.Record(process.pid, 0, self._boot_id, time.time_ns())
+        self.watch_process(container, process)
+        container.record = state_file.ProcessRecord(process.pid, 0, self._boot_id, time.time_ns())
         try:
-            born = state_file.start_time(process.pid)
+            born = state_file.process_start_ticks(process.pid)
             container.record = container.record._replace(start_time=born)
             state_file.save(container.directory, container.record)
         except OSError as error:
-            process.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
+            process.failure = exec.StartFailure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
 
-    def break_off(self) -> None:
+    def abort_pending_starts(self) -> None:
         """Let the starts fail that an earlier daemon has asked for."""
         for container in self.containers.values():
             process = container.process
@@ -97,15 +97,17 @@ class Supervisor:
                 and process.report >= 0
                 and process.session != self._link.session
             ):
-                process.failure = exec.Failure(128, "the daemon has restarted during the start")
+                process.failure = exec.StartFailure(
+                    128, "the daemon has restarted during the start"
+                )
                 signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
 
-    def follow(self, container: Container, process: Process) -> None:
+    def watch_process(self, container: Container, process: Process) -> None:
         if process.report >= 0:
             self._reactor.watch(process.report, READ, lambda _: self._started(container))
         self._reactor.watch(process.pidfd, READ, lambda _: self._ended(container))
 
-    def begin_exec(self, container: Container, name: str, process: Process) -> None:
+    def track_exec(self, container: Container, name: str, process: Process) -> None:
         container.execs[name] = process
         self._reactor.watch(process.report, READ, lambda _: self._exec_started(container, name))
         self._follow_exec(container, name)
@@ -114,7 +116,7 @@ class Supervisor:
         pidfd = container.execs[name].pidfd
         self._reactor.watch(pidfd, READ, lambda _: self._exec_ended(container, name))
 
-    def resume(self, container: Container) -> None:
+    def resume_tracking(self, container: Container) -> None:
         """Follow a container again, after the shim process has renewed its code."""
         self.containers[container.id] = container
         if container.cgroup:
@@ -124,9 +126,9 @@ class Supervisor:
         for name in container.execs:
             self._follow_exec(container, name)
         if container.process is not None:
-            self.follow(container, container.process)
+            self.watch_process(container, container.process)
 
-    def watch_oom(self, container: Container, steps: Plan) -> None:
+    def watch_oom(self, container: Container, steps: ContainerPlan) -> None:
         if (steps.resources.get("memory") or {}).get("limit"):
             container.oom = self._hierarchy.watch_oom(steps.cgroup)
         elif self._hierarchy.version == 2:  # it also reports kills when the machine has no memory
@@ -146,7 +148,7 @@ class Supervisor:
         process = container.process
         assert process is not None
         if self._has_started(process) and process.session == self._link.session:
-            self._link.send({"n": process.number, "ok": self.describe("started", container)})
+            self._link.send({"n": process.number, "ok": self.state_event("started", container)})
 
     def _has_started(self, process: Process) -> bool:
         """Read the report of a new process, and return whether the process has started.
@@ -154,11 +156,11 @@ class Supervisor:
         After a failure, the daemon gets the error only when the process is reaped, so that the
         process cannot disturb the next start.
         """
-        self._reactor.forget(process.report)
+        self._reactor.unwatch(process.report)
         text = os.read(process.report, 4096)
         os.close(process.report)
         process.report = -1
-        process.failure = process.failure or exec.failure(text)
+        process.failure = process.failure or exec.parse_failure(text)
         return process.failure is None
 
     # --- the end of processes
@@ -180,7 +182,7 @@ class Supervisor:
         self._close(process)
         oom = self.oom_kills(container) > 0  # before `on_end`, where a runtime removes the cgroup
         if code == _KILLED and name and oom:
-            container.victim = Killed(name, process.pid)
+            container.victim = OomVictim(name, process.pid)
         if container.on_end is not None:
             container.on_end(lambda: self._finish(container, process, code, oom))
         else:
@@ -190,9 +192,9 @@ class Supervisor:
         container.process = None
         if not container.own_pids:
             self.kill_all(container)
-        container.relay.finish()
+        container.relay.drain_output()
         self._tell_last_kills(container, oom)
-        self.leave_cgroup(container)
+        self.release_cgroup(container)
         if process.failure is not None:
             self._start_failed(container, process.failure, process)
             return
@@ -207,20 +209,22 @@ class Supervisor:
             )
         with contextlib.suppress(OSError):  # if the disk is full, the end is still reported
             state_file.save(container.directory, container.record)
-        self._link.send(self.describe("exit", container))
+        self._link.send(self.state_event("exit", container))
 
-    def _start_failed(self, container: Container, failure: exec.Failure, process: Process) -> None:
-        state_file.forget(container.directory)
+    def _start_failed(
+        self, container: Container, failure: exec.StartFailure, process: Process
+    ) -> None:
+        state_file.delete(container.directory)
         del self.containers[container.id]
         if process.session == self._link.session:
-            self._link.fail(process.number, failure.message, failure.code)
+            self._link.send_error(process.number, failure.message, failure.code)
         elif container.record is not None:  # a later daemon may believe that the container runs
             container.record = container.record._replace(
                 finished_ns=time.time_ns(), exit_code=failure.code
             )
-            self._link.send(self.describe("exit", container))
+            self._link.send(self.state_event("exit", container))
 
-    def _reap(self, process: Process, kept: state_file.Record | None = None) -> int | None:
+    def _reap(self, process: Process, kept: state_file.ProcessRecord | None = None) -> int | None:
         """Reap a process, and return its exit code; None if the code is not known (yet).
 
         If a signal has killed the process, the code is 128 plus the signal's number. Raises
@@ -231,7 +235,7 @@ class Supervisor:
             if pid == 0:
                 return None
         else:
-            known = state_file.foreign_status(process.pidfd, kept)
+            known = state_file.non_child_exit_status(process.pidfd, kept)
             if known is None:
                 return None
             status = known
@@ -248,11 +252,11 @@ class Supervisor:
         process.attempts += 1
         if process.attempts > _REAP_ATTEMPTS:
             return False
-        self._reactor.forget(process.pidfd)
-        self._reactor.later(_REAP_RETRY_S, again)
+        self._reactor.unwatch(process.pidfd)
+        self._reactor.call_later(_REAP_RETRY_S, again)
         return True
 
-    def reap_strays(self, others: Collection[int] = ()) -> None:
+    def reap_orphans(self, others: Collection[int] = ()) -> None:
         """Reap dead children that belong to no container, except those with a pid in `others`."""
         known = set(others)
         for container in self.containers.values():
@@ -264,7 +268,7 @@ class Supervisor:
                 os.waitpid(found.si_pid, os.WNOHANG)
 
     def _close(self, process: Process) -> None:
-        self._reactor.forget(process.pidfd)
+        self._reactor.unwatch(process.pidfd)
         os.close(process.pidfd)
         process.pidfd = -1
         self._ends += 1
@@ -289,11 +293,11 @@ class Supervisor:
         del container.execs[name]
         if process.failure is not None:
             if process.session == self._link.session:
-                self._link.fail(process.number, process.failure.message, process.failure.code)
+                self._link.send_error(process.number, process.failure.message, process.failure.code)
             return
         self._link.send({"event": "exec", "container": container.id, "exec": name, "code": code})
 
-    def describe(self, event: str, container: Container) -> dict[str, Any]:
+    def state_event(self, event: str, container: Container) -> dict[str, Any]:
         """Return the event that tells the daemon about the container's state."""
         assert container.record is not None
         kept = container.record
@@ -320,7 +324,7 @@ class Supervisor:
             try:
                 os.pread(container.oom[0], 4096, 0)
             except OSError:  # another runtime has just removed the cgroup
-                self._reactor.forget(container.oom[0])
+                self._reactor.unwatch(container.oom[0])
                 return
             kills, known = self.oom_kills(container), container.oom_count
             container.oom_count = kills
@@ -341,12 +345,12 @@ class Supervisor:
         self._tell_kills(container)
         container.oom_looks -= 1
         if container.oom_looks:
-            self._reactor.later(_OOM_LOOK_S, lambda: self._look_for_kills(container))
+            self._reactor.call_later(_OOM_LOOK_S, lambda: self._look_for_kills(container))
         elif not container.oom_named:
             self._tell_oom(container, None)
 
     def _tell_kills(self, container: Container) -> None:
-        for killed in self._oom_log.take(container.cgroup):
+        for killed in self._oom_log.take_victims(container.cgroup):
             container.victim, container.oom_named = killed, True
             self._tell_oom(container, killed)
 
@@ -362,7 +366,7 @@ class Supervisor:
             self._tell_oom(container, container.victim)
         container.oom_looks = 0
 
-    def _tell_oom(self, container: Container, killed: Killed | None) -> None:
+    def _tell_oom(self, container: Container, killed: OomVictim | None) -> None:
         container.oom_told = True
         who = {"process": killed.name, "pid": killed.pid} if killed is not None else {}
         self._link.send({"event": "oom", "container": container.id, **who})
@@ -396,7 +400,7 @@ class Supervisor:
             self._cgroups = self._hierarchy.paths()
         return self._cgroups.get(container.id, "")
 
-    def contains(self, container: Container, pid: int) -> bool:
+    def container_has_pid(self, container: Container, pid: int) -> bool:
         return pid in self.pids(container)
 
     def kill_all(self, container: Container) -> None:
@@ -410,9 +414,9 @@ class Supervisor:
             return self._hierarchy.oom_kills(container.cgroup)
         return 0
 
-    def leave_cgroup(self, container: Container) -> None:
+    def release_cgroup(self, container: Container) -> None:
         for fd in container.oom:
-            self._reactor.forget(fd)
+            self._reactor.unwatch(fd)
             os.close(fd)
         container.oom = ()
         if container.cgroup:
@@ -431,8 +435,10 @@ class Supervisor:
         if not gone and attempts:
             left = attempts - 1
             self._leaving.add(path)
-            self._reactor.later(_REMOVE_RETRY_S, lambda: self._remove_cgroup(path, identity, left))
+            self._reactor.call_later(
+                _REMOVE_RETRY_S, lambda: self._remove_cgroup(path, identity, left)
+            )
 
-    def discard_parents(self) -> None:
+    def remove_parent_cgroups(self) -> None:
         for parent in self.parents:
-            self._hierarchy.discard_empty(parent)
+            self._hierarchy.remove_unused_parent(parent)

@@ -25,7 +25,7 @@ _SPACE = _START + LARGEST
 _UNREAD = b"\xff" * 16  # marks a buffer without data; no output in UTF-8 begins like this
 
 
-class Output(NamedTuple):
+class PendingOutput(NamedTuple):
     container: str
     stream: int
     time_ns: int
@@ -38,7 +38,7 @@ def _shared(path: str) -> mmap.mmap | None:
     Return None if its directory is not in a tmpfs, or if the file cannot be created.
     """
     with contextlib.suppress(OSError):
-        if sc.is_in_memory(os.path.dirname(path)):
+        if sc.is_on_tmpfs(os.path.dirname(path)):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 os.posix_fallocate(fd, 0, _SPACE)
@@ -59,15 +59,17 @@ class UnwrittenOutput:
         self._data = memoryview(self._memory)[_START:]
         self.left = self._find()
 
-    def _find(self) -> Output | None:
+    def _find(self) -> PendingOutput | None:
         time_ns, stream, container, size = _HEAD.unpack_from(self._memory)
         data = bytes(self._data[:size])
         if not data or data.startswith(_UNREAD[:size]):
             return None
-        return Output(container.decode(errors="replace"), stream, time_ns, data)
+        return PendingOutput(container.decode(errors="replace"), stream, time_ns, data)
 
-    def read(self, pipe: int, container: bytes, stream: int, time_ns: int) -> memoryview | bytes:
-        """Read output from `pipe`, and return it. Call `logged` when the output is in the log.
+    def read_from_pipe(
+        self, pipe: int, container: bytes, stream: int, time_ns: int
+    ) -> memoryview | bytes:
+        """Read output from `pipe`, and return it. Call `mark_logged` when the output is in the log.
 
         The returned data is valid until the next call. If the pipe is empty or closed, this behaves
         like os.read.
@@ -83,7 +85,7 @@ class UnwrittenOutput:
             self._resize(found)
         return self._data[:found]
 
-    def logged(self) -> None:
+    def mark_logged(self) -> None:
         """Mark the buffer as empty.
 
         Call this when the data was written to the log, or cannot be written.

@@ -1,4 +1,5 @@
 """Sends the files of a volume to another node, with all their metadata.
 
-Start with `items.py`, the format of the stream. The receiver checks each item before it writes it.
+Start with `stream_format.py`, the format of the stream. The receiver checks each item before it
+writes it.
 """

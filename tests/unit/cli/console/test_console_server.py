@@ -7,13 +7,13 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from cli.console.channels import OPEN_MAX
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError
+from cli.console.compose_deploy import compose_to_spec, deploy, plan
+from cli.console.daemon_client import DaemonClient
 from cli.console.server import ConsoleServer
-from cli.console.stack_files import deploy, plan, spec_of
-from cli.console.upstream import Upstream
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
-from common.compose.spec_diff import described
+from cli.console.websocket_channels import OPEN_MAX
+from common.compose.spec_diff import describe_changes
 
 NAME = "<script>alert(1)</script>"
 
@@ -66,7 +66,7 @@ async def console(daemon, tmp_path):
     page.mkdir()
     (page / "index.html").write_text('<meta content="NONCE">')
     (page / "secret.txt").write_text("no part of the page")
-    async with Upstream(daemon[0]) as upstream:
+    async with DaemonClient(daemon[0]) as upstream:
         server = ConsoleServer(Client(daemon[0]), upstream, page)
         runner = web.AppRunner(server.app())
         await runner.setup()
@@ -189,13 +189,13 @@ async def test_a_websocket_without_the_token_is_refused(console):
 
 
 def test_compose_files_are_read_and_checked():
-    spec, _ = spec_of("shop", "services:\r\n  web:\r\n    image: web:1\r\n")
+    spec, _ = compose_to_spec("shop", "services:\r\n  web:\r\n    image: web:1\r\n")
     assert [service["Name"] for service in spec["Services"]] == ["shop_web"]
     assert not spec.keys() & {"KeptSecrets", "KeptConfigs"}  # older managers refuse them
     with pytest.raises(CliError, match="image"):
-        spec_of("shop", "services:\n  web: {imag: web}\n")
+        compose_to_spec("shop", "services:\n  web: {imag: web}\n")
     with pytest.raises(CliError, match=r"shoal stack deploy"):
-        spec_of("shop", "services:\n  web: {image: web, env_file: other.env}\n")
+        compose_to_spec("shop", "services:\n  web: {image: web, env_file: other.env}\n")
 
 
 @pytest.mark.parametrize("path", [".", "./data", "../../etc", "~/data", "${UNSET:-.}"])
@@ -210,8 +210,8 @@ def test_compose_files_are_read_and_checked():
 def test_a_bind_mount_needs_an_absolute_path(mount, volume, path):
     source = f"services: {{web: {{image: web, volumes: [{mount}]}}}}\nvolumes: {{data: {volume}}}"
     with pytest.raises(CliError, match="use an absolute path"):
-        spec_of("shop", source.replace("PATH", path))
-    spec, _ = spec_of("shop", source.replace("PATH", "/srv/app"))
+        compose_to_spec("shop", source.replace("PATH", path))
+    spec, _ = compose_to_spec("shop", source.replace("PATH", "/srv/app"))
     assert "/srv/app" in str(spec["Services"][0]["TaskTemplate"]["ContainerSpec"]["Mounts"])
 
 
@@ -226,7 +226,7 @@ VARIABLES = {"shop_web": ["FROM_FILE=a=b", "FROM_SHELL=x", "MODE=live", "OLD=1"]
 
 def test_unchanged_entries_keep_what_was_deployed_from_other_files():
     source = DEPLOYED.replace("MODE=live, OLD=1", "MODE=test")
-    spec, notes = spec_of("shop", source, DEPLOYED, VARIABLES)
+    spec, notes = compose_to_spec("shop", source, DEPLOYED, VARIABLES)
     assert (spec["KeptSecrets"], spec["KeptConfigs"]) == (["shop_key", "own"], ["shop_site"])
     env = spec["Services"][0]["TaskTemplate"]["ContainerSpec"]["Env"]
     assert env == ["FROM_FILE=a=b", "FROM_SHELL=x", "MODE=test"]
@@ -238,7 +238,7 @@ def test_unchanged_entries_keep_what_was_deployed_from_other_files():
 @pytest.mark.parametrize("path", ["/app/a.env", "/app/key", "/app/site"])
 def test_a_changed_entry_needs_its_file(path):
     with pytest.raises(CliError, match="the console has no other files"):
-        spec_of("shop", DEPLOYED.replace(path, "/app/compose.yaml"), DEPLOYED, VARIABLES)
+        compose_to_spec("shop", DEPLOYED.replace(path, "/app/compose.yaml"), DEPLOYED, VARIABLES)
 
 
 def test_services_with_the_name_of_a_built_image_keep_the_build():
@@ -246,7 +246,7 @@ def test_services_with_the_name_of_a_built_image_keep_the_build():
 
     def images(source: str) -> list[str]:
         variables = {"shop_web": [], "shop_worker": []}
-        spec, _ = spec_of("shop", source, deployed, variables, {*variables})
+        spec, _ = compose_to_spec("shop", source, deployed, variables, {*variables})
         return [each["TaskTemplate"]["ContainerSpec"]["Image"] for each in spec["Services"]]
 
     assert [image.rpartition(":")[2] for image in images(deployed)] == ["to-be-built"] * 2
@@ -256,11 +256,11 @@ def test_services_with_the_name_of_a_built_image_keep_the_build():
 def test_a_built_service_keeps_its_image_unless_its_build_has_changed():
     deployed = "services: {web: {build: {context: /app, secrets: [key]}}}\n"
     deployed += "secrets: {key: {file: /app/key}}"
-    spec, notes = spec_of("shop", deployed, deployed, {"shop_web": []})
+    spec, notes = compose_to_spec("shop", deployed, deployed, {"shop_web": []})
     assert "services.web keeps its deployed image" in notes
     assert "KeptSecrets" not in spec
     with pytest.raises(CliError, match="the console has no files to build"):
-        spec_of("shop", deployed.replace("/app,", "/other,"), deployed, {"shop_web": []})
+        compose_to_spec("shop", deployed.replace("/app,", "/other,"), deployed, {"shop_web": []})
 
 
 async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
@@ -291,7 +291,7 @@ async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
         return history
 
     posted = []
-    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr("cli.console.compose_deploy.pin_stack_images", lambda *_: None)
     monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(
         Client, "post", lambda _, *sent, **query: posted.append((*sent, query)) or {}
@@ -311,7 +311,7 @@ async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
 def test_the_variables_of_an_optional_file_are_not_dropped_with_another_file():
     deployed = DEPLOYED.replace("/app/a.env", "[/b.env, {path: /a.env, required: false}]")
     with pytest.raises(CliError, match=r"web\.env_file: the console has no other files"):
-        spec_of("shop", deployed.replace("/b.env, ", ""), deployed, VARIABLES)
+        compose_to_spec("shop", deployed.replace("/b.env, ", ""), deployed, VARIABLES)
 
 
 @pytest.mark.parametrize("is_changed", [True, False])
@@ -337,7 +337,7 @@ async def test_nothing_is_kept_of_a_service_that_a_failed_migration_has_held_bac
         "services": [service],
         "shop_web": service,
     }
-    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr("cli.console.compose_deploy.pin_stack_images", lambda *_: None)
     monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path.rpartition("/")[2]])
     monkeypatch.setattr(Client, "post", lambda *_, **__: {})
     client = Client("unix:///none")
@@ -374,7 +374,11 @@ async def test_what_a_rollback_of_a_service_has_undone_is_not_kept(
 ):
     source, old = f"services: {{web: {{{entry}}}}}", {"Image": "old", "Env": ["KEY=old"]}
     step = {"Name": "shop_web", "IsHeld": False, "IsChanged": True, "IsReady": is_ready}
-    change = {"Kind": "service", "Name": "shop_web", "Changed": [*described(old | wanted, old)]}
+    change = {
+        "Kind": "service",
+        "Name": "shop_web",
+        "Changed": [*describe_changes(old | wanted, old)],
+    }
     spec = {"Name": "shop_web", "Labels": {}, "TaskTemplate": {"ContainerSpec": old}}
     service = {"Spec": spec, "UpdateStatus": state and {"State": state}}
     last = {"Number": 2, "Services": [step]}
@@ -384,7 +388,7 @@ async def test_what_a_rollback_of_a_service_has_undone_is_not_kept(
         "services": [service],
         "shop_web": service,
     }
-    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr("cli.console.compose_deploy.pin_stack_images", lambda *_: None)
     monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path.rpartition("/")[2]])
     monkeypatch.setattr(Client, "post", lambda *_, **__: {})
     client = Client("unix:///none")
@@ -398,5 +402,7 @@ async def test_what_a_rollback_of_a_service_has_undone_is_not_kept(
 @pytest.mark.parametrize("entry", ["env_file: [{path: /a, required: false}]", "environment: [KEY]"])
 def test_a_renamed_service_does_not_lose_its_variables_silently(entry):
     deployed = f"services: {{web: {{image: web, {entry}}}}}"
-    _, notes = spec_of("shop", deployed.replace("web:", "app:"), deployed, {"shop_web": ["KEY=1"]})
+    _, notes = compose_to_spec(
+        "shop", deployed.replace("web:", "app:"), deployed, {"shop_web": ["KEY=1"]}
+    )
     assert "services.app gets no variables from other files or from your shell" in notes

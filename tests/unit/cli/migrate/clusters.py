@@ -11,10 +11,10 @@ import marshal
 import random
 from typing import Any
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
-from cli.migrate import helpers, specs
-from cli.migrate.state import HELPER, Json, labels
+from cli.client.client import Client
+from cli.client.errors import ApiError
+from cli.migrate import helper_services, specs
+from cli.migrate.state import HELPER, Json, spec_labels
 from common.model.extension_labels import STACK
 
 NODES = ("m1", "m2", "m3")
@@ -46,7 +46,7 @@ class Fake(Client):
         super().__init__(f"unix:///{name}")
         self.name = name
         self.machines = machines
-        self.objects: dict[str, dict[str, Json]] = {
+        self.stream_json: dict[str, dict[str, Json]] = {
             kind: {} for kind in ("services", "secrets", "configs", "networks", "nodes")
         }
         self.tasks: list[Json] = []
@@ -59,14 +59,14 @@ class Fake(Client):
         made = {"ID": id, "Spec": copy.deepcopy(spec), "Version": {"Index": 1}, **more}
         if kind == "networks":
             made |= spec | {"Id": id, "Scope": "swarm"}
-        self.objects[kind][id] = made
+        self.stream_json[kind][id] = made
         return made
 
     def named(self, name: str, kind: str = "services") -> Json:
-        return next(one for one in self.objects[kind].values() if one["Spec"]["Name"] == name)
+        return next(one for one in self.stream_json[kind].values() if one["Spec"]["Name"] == name)
 
     def specs(self) -> dict[str, Json]:
-        return {one["Spec"]["Name"]: one["Spec"] for one in self.objects["services"].values()}
+        return {one["Spec"]["Name"]: one["Spec"] for one in self.stream_json["services"].values()}
 
     def live(self, name: str, *states: str) -> list[Json]:
         states = states or (*_NEXT, "running")
@@ -100,39 +100,43 @@ class Fake(Client):
             case ["shoal", "volume-homes"]:
                 return self.homes
             case [kind]:
-                return list(self.objects[kind].values())
-            case [kind, id] if kind in self.objects:
-                return self.objects[kind][id]
+                return list(self.stream_json[kind].values())
+            case [kind, id] if kind in self.stream_json:
+                return self.stream_json[kind][id]
         return []
 
     def _change(self, method: str, path: str, body: Json, query: Json) -> Any:
         kind, id = path.split("/")[1:3]
         if method == "DELETE":
-            gone = self.objects[kind].pop(id)
-            assert self.name == "shoal" or HELPER in labels(gone["Spec"]), "Docker's is deleted"
+            gone = self.stream_json[kind].pop(id)
+            assert self.name == "shoal" or HELPER in spec_labels(gone["Spec"]), (
+                "Docker's is deleted"
+            )
             return None
         body = copy.deepcopy(body)
         for network in specs.networks(body) if kind == "services" else ():
-            if network["Target"] not in self.objects["networks"]:
+            if network["Target"] not in self.stream_json["networks"]:
                 network["Target"] = self.named(network["Target"], "networks")["ID"]
         if id == "create":
-            assert all(one["Spec"]["Name"] != body["Name"] for one in self.objects[kind].values())
+            assert all(
+                one["Spec"]["Name"] != body["Name"] for one in self.stream_json[kind].values()
+            )
             return self.add(kind, body)
-        found = self.objects[kind][id]
+        found = self.stream_json[kind][id]
         if query["version"] != found["Version"]["Index"]:
             raise ApiError(500, "update out of sequence")
         found |= {"Spec": body, "Version": {"Index": query["version"] + 1}}
         return None
 
     def tick(self, rng: random.Random) -> None:
-        for one in self.objects["services"].values():
+        for one in self.stream_json["services"].values():
             if rng.random() < 0.3:
                 self._reconcile(one, rng)
             if rng.random() < 0.002:
                 one["Version"] = {"Index": one["Version"]["Index"] + 1}
         for task in self.tasks:
             state = task["Status"]["State"]
-            if task["ServiceID"] not in self.objects["services"]:
+            if task["ServiceID"] not in self.stream_json["services"]:
                 task["DesiredState"] = "remove"
             if task["DesiredState"] == "running":
                 if state in _NEXT and rng.random() < 0.4:
@@ -202,7 +206,7 @@ class Machines:
             self.docker.add("services", spec)
         self.wait(60)
         for task in self.docker.tasks:
-            if specs.container({"TaskTemplate": task["Spec"]}).get("Mounts"):
+            if specs.container_spec({"TaskTemplate": task["Spec"]}).get("Mounts"):
                 task["NodeID"] = f"docker-{HOME}"
         self._is_checked = True
 
@@ -240,9 +244,9 @@ class Machines:
         return {"State": state, "ContainerStatus": {"ContainerID": task["Name"]}}
 
     def _script(self, node: str, text: str, _: str, *arguments: str) -> bool:
-        if text == helpers.NO_ANONYMOUS:
+        if text == helper_services.NO_ANONYMOUS:
             return not self.anonymous & {*arguments}
-        change = self.unlinked.add if text == helpers.UNLINK else self.unlinked.discard
+        change = self.unlinked.add if text == helper_services.UNLINK else self.unlinked.discard
         change((node, arguments[0]))
         return node in self.linked
 
@@ -260,7 +264,7 @@ class Machines:
     def answering(self) -> Fake | None:
         """Return the cluster that gets the requests to the port of shop_web."""
         here = self.shoal.specs().get("shop_web")
-        for cluster in (self.shoal, self.docker)[not here or specs.is_closed(here) :]:
+        for cluster in (self.shoal, self.docker)[not here or specs.has_closed_ports(here) :]:
             if any(t["DesiredState"] == "running" for t in cluster.live("shop_web", "running")):
                 return cluster
         return None

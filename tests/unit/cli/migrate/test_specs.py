@@ -2,18 +2,28 @@
 
 import pytest
 
-from cli.daemon.errors import CliError
-from cli.migrate import obstacles, specs
-from cli.migrate.state import RECORD, Cluster, Json, New, Old, Place, Record, World, record_in
+from cli.client.errors import CliError
+from cli.migrate import prechecks, specs
+from cli.migrate.state import (
+    RECORD,
+    Cluster,
+    DockerService,
+    Json,
+    MigrationState,
+    PlacementRecord,
+    ShoalService,
+    TaskLocation,
+    read_placement_record,
+)
 from tests.unit.cli.migrate.clusters import NODES, service
 
-TWO = Record((Place(1, "m1"), Place(2, "m3")))
+TWO = PlacementRecord((TaskLocation(1, "m1"), TaskLocation(2, "m3")))
 NFS = {"VolumeOptions": {"DriverConfig": {"Name": "local", "Options": {"type": "nfs"}}}}
 
 
 def mounting(mount: Json) -> Json:
     spec = service("db")
-    specs.container(spec)["Mounts"] = [mount]
+    specs.container_spec(spec)["Mounts"] = [mount]
     return spec
 
 
@@ -23,12 +33,12 @@ def test_ids_of_docker_become_names_and_chosen_ports_stay() -> None:
     port = {"Protocol": "tcp", "TargetPort": 80, "PublishMode": "ingress"}
     spec["EndpointSpec"] = {"Ports": [port, port | {"PublishedPort": 80}]}
     assigned = [port | {"PublishedPort": number} for number in (80, 30001)]
-    made = specs.for_shoal(spec, {"abc": "m1", "docker-net": "net"}, assigned)
+    made = specs.convert_for_shoal(spec, {"abc": "m1", "docker-net": "net"}, assigned)
     assert specs.constraints(made) == ["node.hostname!=m1", "node.role==worker"]
-    assert specs.parts(made) == [("network", "net"), ("secret", "pw")]
+    assert specs.referenced_objects(made) == [("network", "net"), ("secret", "pw")]
     assert [one["PublishedPort"] for one in specs.ports(made)] == [30001, 80]
-    assert specs.container(made)["Mounts"][0]["Source"] == "/run/shoal/shoal.sock"
-    assert not specs.why_exclusive(made)
+    assert specs.container_spec(made)["Mounts"][0]["Source"] == "/run/shoal/shoal.sock"
+    assert not specs.cannot_overlap_reason(made)
 
 
 @pytest.mark.parametrize(
@@ -46,24 +56,24 @@ def test_ids_of_docker_become_names_and_chosen_ports_stay() -> None:
 def test_services_with_files_run_once_and_stay_with_them(
     mount: Json, why: str, pins: list[str]
 ) -> None:
-    assert specs.why_exclusive(mounting(mount)) == why
-    assert specs.pins(mounting(mount), TWO, NODES) == pins
+    assert specs.cannot_overlap_reason(mounting(mount)) == why
+    assert specs.pinning_constraints(mounting(mount), TWO, NODES) == pins
 
 
 def test_replicas_that_had_a_volume_each_do_not_share_one() -> None:
-    made = specs.pinned(mounting({"Type": "volume", "Source": "v"}), TWO, NODES)
+    made = specs.pin_to_nodes(mounting({"Type": "volume", "Source": "v"}), TWO, NODES)
     assert made["TaskTemplate"]["Placement"]["MaxReplicas"] == 1
 
 
 def test_a_damaged_record_is_an_error() -> None:
     with pytest.raises(CliError, match=f"shop_db: label {RECORD} = '7' is damaged"):
-        record_in(service("db", Labels={RECORD: "7"}))
+        read_placement_record(service("db", Labels={RECORD: "7"}))
 
 
-def refusal(spec: Json, **new: New) -> str:
-    old = Old("shop_db", "shop", spec, TWO)
-    world = World(Cluster({}, ()), Cluster({}, ()), {old.name: old}, new)
-    return "".join(obstacles.to_shoal(world, ["shop"]))
+def refusal(spec: Json, **new: ShoalService) -> str:
+    old = DockerService("shop_db", "shop", spec, TWO)
+    world = MigrationState(Cluster({}, ()), Cluster({}, ()), {old.name: old}, new)
+    return "".join(prechecks.move_blockers(world, ["shop"]))
 
 
 @pytest.mark.parametrize(
@@ -80,15 +90,15 @@ def test_volumes_that_a_task_might_not_find_are_refused(source: str, error: str)
 
 def test_a_database_that_was_started_in_docker_again_is_reported() -> None:
     spec = service("db", volume="data")
-    assert "is started in both clusters" in refusal(spec, shop_db=New("id", 1, spec))
+    assert "is started in both clusters" in refusal(spec, shop_db=ShoalService("id", 1, spec))
 
 
 def test_on_a_worker_of_docker_the_error_names_the_managers() -> None:
-    world = World(Cluster({}, ()), Cluster({}, ()), {}, {}, is_on_worker=True)
-    assert list(obstacles.to_shoal(world, ["shop"])) == [obstacles.NO_MANAGER]
+    world = MigrationState(Cluster({}, ()), Cluster({}, ()), {}, {}, is_on_worker=True)
+    assert list(prechecks.move_blockers(world, ["shop"])) == [prechecks.NO_MANAGER]
 
 
 def test_a_looser_limit_for_each_node_does_not_let_replicas_share_a_volume() -> None:
     spec = mounting({"Type": "volume", "Source": "v"})
     spec["TaskTemplate"]["Placement"] = {"MaxReplicas": 2}
-    assert specs.pinned(spec, TWO, NODES)["TaskTemplate"]["Placement"]["MaxReplicas"] == 1
+    assert specs.pin_to_nodes(spec, TWO, NODES)["TaskTemplate"]["Placement"]["MaxReplicas"] == 1

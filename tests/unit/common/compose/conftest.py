@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from common.compose import project, stack
+from common.compose import project, stack_spec
 
 Files = dict[str, str]
 
@@ -25,12 +25,14 @@ class Directory:
             file.write_text(textwrap.dedent(text))
 
     def project(self, *names: str, **outside: str) -> project.Project:
-        request = project.Request(directory=self.path, files=tuple(map(Path, names)))
-        return project.load(request, outside, Path.read_bytes)
+        request = project.LoadOptions(directory=self.path, files=tuple(map(Path, names)))
+        return project.load_project(request, outside, Path.read_bytes)
 
     def stack(self, *names: str, profiles: tuple[str, ...] = (), **outside: str) -> Any:
         """Return the stack `s` as a manager would get it."""
-        return stack.stack(self.project(*(names or ("c.yaml",)), **outside), "s", profiles)
+        return stack_spec.convert_stack(
+            self.project(*(names or ("c.yaml",)), **outside), "s", profiles
+        )
 
 
 @pytest.fixture

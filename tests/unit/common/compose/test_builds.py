@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from common.compose import builds, project, stack
-from common.compose.builds import Build
+from common.compose import builds, project, stack_spec
+from common.compose.builds import BuildConfig
 from common.docker.image_reference import parse
 from common.errors import Invalid
 from tests.unit.common.compose.conftest import Directory
@@ -14,7 +14,7 @@ from tests.unit.common.compose.conftest import Directory
 
 def read(directory: Directory, *names: str, build_all: bool = False, **variables: str):
     found = directory.project(*(names or ("c.yaml",)), **variables)
-    return stack.with_builds(found, "s", build_all=build_all)
+    return stack_spec.convert_with_builds(found, "s", build_all=build_all)
 
 
 def test_all_keys_are_read_and_only_secrets_of_services_are_sent(directory: Directory) -> None:
@@ -34,7 +34,7 @@ def test_all_keys_are_read_and_only_secrets_of_services_are_sent(directory: Dire
     """
     directory.write({"c.yaml": text, "key": "sesame"})
     spec, found = read(directory, SHELL_HAS="2", TOKEN="t")
-    assert found["s_web"] == Build(
+    assert found["s_web"] == BuildConfig(
         context=directory.path / "web",
         dockerfile=f"{directory.path}/web/../Web.dockerfile",
         arguments={"A": "1", "SHELL_HAS": "2"},
@@ -63,7 +63,7 @@ def test_a_service_with_an_image_is_built_or_has_a_note(
 ) -> None:
     directory.write({"c.yaml": f"services: {{a: {{{keys}}}}}", "Dockerfile": ""})
     found = directory.project("c.yaml")
-    assert [*stack.with_builds(found, "s")[1]] == ([] if why_not else ["s_a"])
+    assert [*stack_spec.convert_with_builds(found, "s")[1]] == ([] if why_not else ["s_a"])
     assert [why_not in note for note in found.notes] == ([True] if why_not else [])
     assert [*read(directory, build_all=True)[1]] == ["s_a"]
 
@@ -134,15 +134,17 @@ def test_what_cannot_be_built_is_refused_by_name(
 
 def test_every_name_of_a_service_gives_a_valid_name_of_an_image() -> None:
     for letters in itertools.product("aZ_-.é", repeat=4):
-        assert parse(builds.unbuilt("".join(letters))).host == "shoal.invalid"
-    assert builds.repository("shop_web") == "shop_web"
+        assert parse(builds.placeholder_image("".join(letters))).host == "shoal.invalid"
+    assert builds.image_repository("shop_web") == "shop_web"
 
 
 def test_the_nearest_compose_file_is_found_in_a_directory_above(directory: Directory) -> None:
     text = "services: {a: {build: .}}"
     directory.write({"compose.yaml": "{", "p/docker-compose.yml": text, "p/src/main.py": ""})
-    found = project.load(project.Request(directory=directory.path / "p/src"), {}, Path.read_bytes)
-    assert stack.with_builds(found, "s")[1]["s_a"].context == directory.path / "p"
+    found = project.load_project(
+        project.LoadOptions(directory=directory.path / "p/src"), {}, Path.read_bytes
+    )
+    assert stack_spec.convert_with_builds(found, "s")[1]["s_a"].context == directory.path / "p"
     assert found.notes == [f"the compose file is {directory.path}/p/docker-compose.yml"]
 
 

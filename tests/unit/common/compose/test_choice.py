@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from common.compose import project, stack
+from common.compose import project, stack_spec
 from common.errors import Invalid
 
 FILES = {
@@ -29,9 +29,9 @@ def made(
             raise FileNotFoundError(2, "No such file or directory")
         return texts[str(path)].encode()
 
-    request = project.Request(directory=Path("/p"), files=tuple(map(Path, files)), name=name)
-    found = project.load(request, outside, read_file)
-    services = stack.stack(found, found.name or "s", found.profiles)["Services"]
+    request = project.LoadOptions(directory=Path("/p"), files=tuple(map(Path, files)), name=name)
+    found = project.load_project(request, outside, read_file)
+    services = stack_spec.convert_stack(found, found.name or "s", found.profiles)["Services"]
     images = [each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services]
     return found.name, images, found
 
@@ -77,4 +77,4 @@ def test_a_missing_compose_file_is_reported() -> None:
         raise FileNotFoundError(2, "No such file or directory")
 
     with pytest.raises(Invalid, match=r"there is no compose.yaml in /p: name the file with -f"):
-        project.load(project.Request(directory=Path("/p")), {}, read_file)
+        project.load_project(project.LoadOptions(directory=Path("/p")), {}, read_file)

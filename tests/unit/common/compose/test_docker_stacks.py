@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from common.compose import project, stack
+from common.compose import project, stack_spec
 from tests.support.record_docker_stacks import SENT, STACKS, VARIABLES, files_of, names
 
 _DEFAULTS = (("Protocol", "tcp"), ("PublishMode", "ingress"), ("Mode", "vip"), ("Parallelism", 1))
@@ -16,7 +16,9 @@ EXPECTED = json.loads(SENT.read_text())
 
 def load(name: str) -> project.Project:
     files = tuple(STACKS / file for file in files_of(name))
-    return project.load(project.Request(directory=STACKS, files=files), VARIABLES, Path.read_bytes)
+    return project.load_project(
+        project.LoadOptions(directory=STACKS, files=files), VARIABLES, Path.read_bytes
+    )
 
 
 def comparable(value: Any) -> Any:
@@ -65,7 +67,7 @@ def services(specs: list[Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", names())
 def test_a_stack_equals_the_requests_of_docker_stack_deploy(name: str) -> None:
-    made, _ = stack.with_builds(load(name), "s")
+    made, _ = stack_spec.convert_with_builds(load(name), "s")
     text = json.dumps(made).replace(f"{STACKS}/", "./")
     ours, theirs = json.loads(text), EXPECTED[name]
     assert services(ours["Services"]) == services(theirs["services"])
@@ -77,15 +79,15 @@ def test_a_stack_equals_the_requests_of_docker_stack_deploy(name: str) -> None:
 @pytest.mark.parametrize("name", names())
 def test_the_printed_config_gives_the_same_stack(name: str) -> None:
     loaded = load(name)
-    text = stack.text(loaded)
+    text = stack_spec.render_yaml(loaded)
 
     def read_file(path: Path) -> bytes:
         return text.encode() if path.name == "printed.yaml" else path.read_bytes()
 
-    request = project.Request(directory=STACKS, files=(Path("printed.yaml"),))
-    again = project.load(request, VARIABLES, read_file)
-    assert stack.stack(again, "s") == stack.stack(loaded, "s")
-    assert stack.text(again) == text
+    request = project.LoadOptions(directory=STACKS, files=(Path("printed.yaml"),))
+    again = project.load_project(request, VARIABLES, read_file)
+    assert stack_spec.convert_stack(again, "s") == stack_spec.convert_stack(loaded, "s")
+    assert stack_spec.render_yaml(again) == text
 
 
 def test_each_stack_file_has_a_recorded_request() -> None:

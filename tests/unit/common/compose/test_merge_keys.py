@@ -2,16 +2,16 @@
 
 import pytest
 
-from common.compose.document import read
-from common.compose.problems import Problems
+from common.compose.problems import ComposeProblems
+from common.compose.yaml_document import load_yaml
 from common.errors import Invalid
 
 ANCHORS = "x-a: &a {ports: [1]}\nx-b: &b {ports: [2]}\n"
 
 
 def test_a_second_merge_key_gets_one_note_with_both_lines() -> None:
-    problems = Problems()
-    [tree] = read(ANCHORS + "web: &web\n  <<: *a\n  <<: *b\ncopy: *web", "f", problems)
+    problems = ComposeProblems()
+    [tree] = load_yaml(ANCHORS + "web: &web\n  <<: *a\n  <<: *b\ncopy: *web", "f", problems)
     [note] = problems.notes
     assert note.startswith("web: has << on lines 4 and 5 of f")
     assert tree["web"] == {"ports": ["1"]}
@@ -22,9 +22,9 @@ def test_a_second_merge_key_gets_one_note_with_both_lines() -> None:
     [("<<: *a\nports: [3]", 4), ("ports: [3]\n<<: *a", 3), ("<<: [*a, *b]", 1)],
 )
 def test_an_error_names_the_line_of_the_value_that_counts(text: str, line: int) -> None:
-    problems = Problems()
-    read(ANCHORS + text, "f", problems)
+    problems = ComposeProblems()
+    load_yaml(ANCHORS + text, "f", problems)
     problems.add(("ports",), "bad")
     problems.add(("ports", 0), "bad")
     with pytest.raises(Invalid, match=f"f:{line}: .*\nError: f:{line}: "):
-        problems.check()
+        problems.raise_if_any()

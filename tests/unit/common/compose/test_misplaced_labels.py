@@ -2,15 +2,15 @@
 
 import pytest
 
-from common.compose import stack
+from common.compose import stack_spec
 from common.errors import Invalid
-from tests.support.format_list import LABELS
+from tests.support.formats.format_list import LABELS
 
 
 def notes(directory, service: str, rest: str = "") -> list[str]:
     directory.write({"c.yaml": f"services:\n  web: {{image: web, {service}}}\n{rest}"})
     project = directory.project("c.yaml")
-    stack.stack(project, "s", ())
+    stack_spec.convert_stack(project, "s", ())
     return list(project.notes)
 
 

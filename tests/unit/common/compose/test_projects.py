@@ -7,7 +7,7 @@ import os
 import pytest
 import yaml
 
-from common.compose import stack as compose
+from common.compose import stack_spec
 from common.errors import Invalid
 from tests.unit.common.compose.conftest import Directory
 
@@ -298,7 +298,7 @@ def test_services_with_a_profile_need_that_profile(directory: Directory) -> None
     assert "Labels" not in directory.stack()["Services"][0]
     both = directory.stack(profiles=("debug",))["Services"]
     assert [each["Name"] for each in both] == ["s_web", "s_tool"]
-    printed = compose.text(directory.project("c.yaml"), ("debug",))
+    printed = stack_spec.render_yaml(directory.project("c.yaml"), ("debug",))
     (directory.path / "printed.yaml").write_text(printed)
     assert directory.stack("printed.yaml")["Services"] == both
 
@@ -370,7 +370,7 @@ def test_all_errors_of_a_compose_file_are_reported_together(directory: Directory
 def test_unset_variables_and_ignored_keys_give_notes(directory: Directory) -> None:
     directory.write({"c.yaml": "services: {a: {image: 'a:${V}', build: .}}"})
     project = directory.project("c.yaml")
-    compose.stack(project, "s")
+    stack_spec.convert_stack(project, "s")
     assert [note.partition(":")[0] for note in project.notes] == [
         "variable V is not set",
         "services.a.build",
@@ -379,7 +379,7 @@ def test_unset_variables_and_ignored_keys_give_notes(directory: Directory) -> No
 
 def test_the_merged_compose_file_gives_the_same_stack(directory: Directory) -> None:
     directory.write({"c.yaml": SHOP, "key.txt": "sesame", ".env": "PORT=80"})
-    text = compose.text(directory.project("c.yaml"))
+    text = stack_spec.render_yaml(directory.project("c.yaml"))
     assert yaml.safe_load(text)["services"]["web"]["deploy"] == {"replicas": 2}
     before = directory.stack()
     (directory.path / "again.yaml").write_text(text)
@@ -397,7 +397,7 @@ def test_list_items_from_variables_can_be_printed(directory: Directory) -> None:
             """
         }
     )
-    text = compose.text(directory.project("c.yaml", V="A=1", N="n"))
+    text = stack_spec.render_yaml(directory.project("c.yaml", V="A=1", N="n"))
     service = yaml.safe_load(text)["services"]["a"]
     assert service["environment"] == service["labels"] == {"A": "1"}
     assert service["networks"] == {"n": None}
@@ -419,7 +419,7 @@ def test_the_merged_compose_file_keeps_texts_and_numbers(directory: Directory) -
             """
         }
     )
-    text = compose.text(directory.project("c.yaml", PIN="007", N="3"))
+    text = stack_spec.render_yaml(directory.project("c.yaml", PIN="007", N="3"))
     tree = yaml.safe_load(text)
     service = tree["services"]["a"]
     assert service["environment"] == {"PIN": "007", "HASH": "7e10", "V": "1.10", "ON": "yes"} | {
@@ -551,7 +551,7 @@ def test_the_merged_file_lacks_undeployed_secrets(
 ) -> None:
     services = f"services: {{a: {{image: a}}, b: {{image: b, profiles: [dev], {use}}}}}"
     directory.write({"c.yaml": f"{services}\nsecrets: {{key: {{file: {file}}}}}"})
-    directory.write({"merged.yaml": compose.text(directory.project("c.yaml"))})
+    directory.write({"merged.yaml": stack_spec.render_yaml(directory.project("c.yaml"))})
     assert directory.stack("merged.yaml") == directory.stack()
 
 
@@ -581,7 +581,7 @@ def test_settings_of_the_same_subnet_are_merged(directory: Directory) -> None:
 def test_a_comment_in_a_command_gives_a_note(directory: Directory, words: str, count: int) -> None:
     directory.write({"c.yaml": f'services: {{a: {{image: a, command: "run {words}"}}}}'})
     found = directory.project("c.yaml", P="#1")
-    compose.stack(found, "s")
+    stack_spec.convert_stack(found, "s")
     assert sum("begins with #" in note for note in found.notes) == count
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from common.compose import project, stack
+from common.compose import project, stack_spec
 from common.errors import Invalid
 
 SHOP = """services:
@@ -31,8 +31,8 @@ def made(data: bytes, **others: bytes) -> Any:
             raise FileNotFoundError(2, "No such file or directory")
         return files[path.name]
 
-    found = project.load(project.Request(directory=Path("/p")), {}, read_file)
-    return stack.stack(found, "s")
+    found = project.load_project(project.LoadOptions(directory=Path("/p")), {}, read_file)
+    return stack_spec.convert_stack(found, "s")
 
 
 @pytest.fixture(autouse=True)

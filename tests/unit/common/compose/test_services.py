@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from common.compose import stack
+from common.compose import stack_spec
 from common.errors import Invalid
 from tests.unit.common.compose.conftest import Directory
 
@@ -238,7 +238,7 @@ def test_ignored_or_unclear_service_options_give_a_note(
     body = textwrap.indent(text, "    ")
     directory.write({"c.yaml": f"services:\n  web:\n    image: web:1\n{body}"})
     project = directory.project("c.yaml", HOME="/home/me")
-    (spec,) = stack.stack(project, "s")["Services"]
+    (spec,) = stack_spec.convert_stack(project, "s")["Services"]
     assert [each.startswith(f"services.web.{note}") for each in project.notes] == [True]
     aliases = ["web", "a"] if text == "container_name: a" else ["web"]
     assert spec["TaskTemplate"]["Networks"] == [{"Target": "s_default", "Aliases": aliases}]
@@ -250,7 +250,7 @@ def test_a_container_name_is_no_alias_on_an_external_network(directory: Director
         "networks: {proxy: {external: true}}"
     )
     directory.write({"c.yaml": text})
-    (spec,) = stack.stack(directory.project("c.yaml"), "staging")["Services"]
+    (spec,) = stack_spec.convert_stack(directory.project("c.yaml"), "staging")["Services"]
     assert spec["TaskTemplate"]["Networks"] == [
         {"Target": "staging_default", "Aliases": ["web", "shop_web"]},
         {"Target": "proxy", "Aliases": ["web"]},
@@ -274,7 +274,7 @@ def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directo
         }
     )
     project = directory.project("c.yaml")
-    stack.stack(project, "s")
+    stack_spec.convert_stack(project, "s")
     assert project.notes == []
 
 
@@ -284,7 +284,7 @@ def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directo
 def test_no_new_privileges_reaches_the_spec(directory: Directory, value: str, holds: bool) -> None:
     options = f"['no-new-privileges{value}', 'seccomp:unconfined']"
     directory.write({"c.yaml": f"services:\n  web: {{image: web, security_opt: {options}}}"})
-    (spec,) = stack.stack(directory.project("c.yaml"), "s")["Services"]
+    (spec,) = stack_spec.convert_stack(directory.project("c.yaml"), "s")["Services"]
     privileges = spec["TaskTemplate"]["ContainerSpec"].get("Privileges")
     assert privileges == ({"NoNewPrivileges": True} if holds else None)
 
@@ -304,7 +304,7 @@ def test_a_dependency_that_closes_a_circle_is_ignored(directory: Directory) -> N
         }
     )
     project = directory.project("c.yaml")
-    services = stack.stack(project, "s")["Services"]
+    services = stack_spec.convert_stack(project, "s")["Services"]
     assert [each.get("Labels", {}).get("shoal.depends_on") for each in services] == [
         "b:started",
         "c:started,d:started",
@@ -322,7 +322,7 @@ def test_a_dependency_that_closes_a_circle_is_ignored(directory: Directory) -> N
 def test_network_mode_host_or_bridge_gives_a_note(directory: Directory, mode: str) -> None:
     directory.write({"c.yaml": f"services: {{web: {{image: a, network_mode: {mode}}}}}"})
     project = directory.project("c.yaml")
-    stack.stack(project, "s")
+    stack_spec.convert_stack(project, "s")
     assert project.notes == [
         f"services.web.network_mode: is {mode}, as with compose; "
         "`docker stack deploy` would use network default"

@@ -6,7 +6,7 @@ The schema of compose files demands these types.
 import pytest
 import yaml
 
-from common.compose import stack
+from common.compose import stack_spec
 from tests.unit.common.compose.conftest import Directory
 
 
@@ -23,6 +23,6 @@ from tests.unit.common.compose.conftest import Directory
 )
 def test_values_keep_the_type_that_the_schema_demands(directory: Directory, field: str) -> None:
     directory.write({"c.yaml": f"services: {{web: {{image: web, {field}}}}}"})
-    text = stack.text(directory.project("c.yaml"))
+    text = stack_spec.render_yaml(directory.project("c.yaml"))
     wanted = yaml.safe_load(f"{{image: web, {field}}}")
     assert yaml.safe_load(text)["services"]["web"] == wanted

@@ -19,8 +19,8 @@ from common.model.volume import (
     MountVolume,
     VolumeInfo,
 )
-from manager.volumes.csi_controller import CSIController
-from tests.support.fake_csi import FakePlugin, serve
+from manager.csi.csi_controller import CSIController
+from tests.support.fakes.fake_csi import FakePlugin, serve
 
 pytestmark = pytest.mark.real_time
 
@@ -82,7 +82,7 @@ async def test_a_missing_storage_plugin_is_reported(tmp_path: Path) -> None:
     assert plugins.names() == []
     for name in ("fake", "../fake", ""):
         with pytest.raises(NotFound, match="is not here"):
-            async with plugins.connected(name):
+            async with plugins.connect(name):
                 pass
 
 
@@ -104,7 +104,7 @@ async def test_a_server_that_does_not_speak_grpc_is_a_failed_plugin(
         writer.close()
 
     server = await asyncio.start_unix_server(answer, tmp_path / "odd.sock")
-    async with server, CSIPlugins(tmp_path).connected("odd") as plugin:
+    async with server, CSIPlugins(tmp_path).connect("odd") as plugin:
         with pytest.raises(PluginFailed):
             await plugin.call("Node/NodeGetInfo")
 
@@ -138,7 +138,7 @@ async def test_invalid_answers_of_a_storage_plugin_are_errors(
     tmp_path: Path, said: bytes, words: str
 ) -> None:
     async def work() -> None:
-        async with CSIPlugins(tmp_path).connected("fake") as plugin:
+        async with CSIPlugins(tmp_path).connect("fake") as plugin:
             with pytest.raises(PluginFailed, match=words):
                 await plugin.call("Node/NodeGetInfo")
 

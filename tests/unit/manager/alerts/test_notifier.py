@@ -8,17 +8,17 @@ import re
 import pytest
 
 from common.errors import Conflict
-from common.ids import Ids
-from common.model.alert import Alert, NewAlert
+from common.ids import IdGenerator
+from common.model.alert import Alert, AlertCreate
 from common.model.node import NodeState
 from common.protocol.problem import Problem
-from manager.alerts import news, notifier
+from manager.alerts import notifications, notifier
 from manager.alerts.notifier import Notifier
-from manager.alerts.webhook import Delivery
+from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import Alerts
 from manager.diagnosis.checks import run_checks
-from manager.diagnosis.snapshot import ClusterSnapshot
-from tests.support.memory_proposer import LoopClock
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import full_world
 
 __all__ = ["full_world"]
@@ -28,7 +28,7 @@ DOWN, READY = NodeState.DOWN, NodeState.READY
 class Receivers:
     def __init__(self, world):
         self.world, self.messages, self.beats, self.error = world, [], 0, ""
-        self.alerts, self.running = Alerts(world.store, Ids(random.Random(2))), None
+        self.alerts, self.running = Alerts(world.store, IdGenerator(random.Random(2))), None
         self.retry_after_s = 0
         self.posts = 0  # also those that have failed
 
@@ -38,7 +38,7 @@ class Receivers:
             self.beats += 1
         elif not self.error:
             self.messages.append(text)
-        return Delivery(self.error, self.retry_after_s)
+        return DeliveryResult(self.error, self.retry_after_s)
 
     async def new_leader(self):
         await self.stop()
@@ -70,8 +70,8 @@ class Receivers:
 async def heard(full_world):
     heard = Receivers(full_world)
     await full_world.create("db", constraints=["node.id==n1"])
-    await heard.alerts.add(NewAlert(url="http://chat.test/secret"))
-    await heard.alerts.add(NewAlert(url="http://watch.test/secret", is_heartbeat=True))
+    await heard.alerts.add(AlertCreate(url="http://chat.test/secret"))
+    await heard.alerts.add(AlertCreate(url="http://watch.test/secret", is_heartbeat=True))
     await heard.new_leader()
     await asyncio.sleep(61)
     yield heard
@@ -131,11 +131,11 @@ async def test_a_message_that_cannot_be_delivered_is_a_warning_until_it_is(heard
     await heard.after(600)
     assert {(one.name, one.reasons) for one in heard.warnings()} >= {("alert-1", (heard.error,))}
     with pytest.raises(Conflict, match="alert-1 cannot be delivered: the answer is HTTP 500"):
-        await heard.notifier.test("ALERT-1")
+        await heard.notifier.send_test("ALERT-1")
     heard.error = ""
     [text], _ = await heard.after(600)
     assert "error db" in text
-    await heard.notifier.test("heartbeat-1")
+    await heard.notifier.send_test("heartbeat-1")
     assert heard.warnings() == []
 
 
@@ -167,7 +167,7 @@ async def test_a_receiver_that_answers_too_late_gets_few_repetitions(heard):
     await heard.after(3600)
     assert 10 < heard.posts < 20
     heard.error = ""
-    await heard.notifier.test("alert-1")
+    await heard.notifier.send_test("alert-1")
     [text], _ = await heard.after(16)
     assert "error db" in text
 
@@ -190,7 +190,7 @@ async def test_a_diagnosis_that_fails_is_told_and_ends_no_error(heard, monkeypat
 
 
 async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
-    problems = [error(f"s{number}") for number in range(news.TOLD_MAX + 50)]
+    problems = [error(f"s{number}") for number in range(notifications.TOLD_MAX + 50)]
 
     async def find(*_, **__):
         return problems
@@ -203,7 +203,9 @@ async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
     del problems[0]
     [text], _ = await heard.after(600)
     assert text.splitlines()[1:] == ["ended: s0 has had no error for 3 minutes"]
-    assert max(len(one.told) for one in heard.world.store.view().find(Alert)) == news.TOLD_MAX
+    assert (
+        max(len(one.told) for one in heard.world.store.view().find(Alert)) == notifications.TOLD_MAX
+    )
 
 
 def error(name, text="does not run"):
@@ -213,8 +215,8 @@ def error(name, text="does not run"):
 def told_in(errors, problems, told, times):
     said = []
     for now in times:
-        errors.see(problems(now), now)
-        found = errors.news(told)
+        errors.record_problems(problems(now), now)
+        found = errors.build_notification(told)
         said, told = [*said, *found.lines], found.told
     return said, told
 
@@ -223,13 +225,13 @@ def test_an_old_error_does_not_hide_a_new_one_of_the_same_service():
     def problems(now):
         return [error("db", f"{now} backups have failed"), *[error("db")] * (now >= 600)]
 
-    said, _ = told_in(news.Errors(0, ()), problems, (), range(0, 1200, 15))
+    said, _ = told_in(notifications.ErrorTracker(0, ()), problems, (), range(0, 1200, 15))
     assert said == ["error db: 60 backups have failed", "error db: does not run"]
 
 
 def test_a_name_has_no_end_while_another_object_of_that_name_has_an_error():
     backup = Problem(severity="error", kind="backup", name="db", text="the backup has failed")
-    errors = news.Errors(0, ())
+    errors = notifications.ErrorTracker(0, ())
     _, told = told_in(errors, lambda _: [error("db"), backup], (), range(0, 600, 15))
     said, told = told_in(errors, lambda _: [backup], told, range(600, 1200, 15))
     assert said == []
@@ -247,7 +249,7 @@ def test_each_error_that_was_told_gets_one_end(seed):
             present[name] = rng.choice(["", "", "waits", "crashes", "is slow"])
         return [error(name, text) for name, text in present.items() if text and now < 9000]
 
-    said, told = told_in(news.Errors(0, ()), problems, (), range(0, 9300, 15))
+    said, told = told_in(notifications.ErrorTracker(0, ()), problems, (), range(0, 9300, 15))
     for name in "abc":
         story = "".join(line[1] for line in said if line.split()[1].rstrip(":") == name)
         assert re.fullmatch("(r+n)+", story), "errors, and then their end"
@@ -256,12 +258,12 @@ def test_each_error_that_was_told_gets_one_end(seed):
 
 def test_very_many_errors_fit_into_one_message():
     many = [error(f"s{number}", "x\n" * 5000) for number in range(2000)]
-    said, _ = told_in(news.Errors(0, ()), lambda _: many, (), range(0, 150, 15))
-    text = news.message("m" * 300, said)
+    said, _ = told_in(notifications.ErrorTracker(0, ()), lambda _: many, (), range(0, 150, 15))
+    text = notifications.format_message("m" * 300, said)
     assert len(said) == 2000
     assert "… and 1992 more" in text
     assert len(text) < 1950
-    assert text.count("\n") == news.LINES_MAX + 2
+    assert text.count("\n") == notifications.LINES_MAX + 2
 
 
 async def test_a_receiver_gets_the_pause_that_it_asks_for(heard):

@@ -7,14 +7,14 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from common.config import Proxies
+from common.config import ProxyConfig
 from common.errors import Conflict, Invalid
-from common.ids import Ids
-from common.model.alert import Alert, NewAlert
+from common.ids import IdGenerator
+from common.model.alert import Alert, AlertCreate
 from manager.alerts import webhook
 from manager.api.alerts import Alerts
 from tests.support import build
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
 
 pytestmark = pytest.mark.real_time
 
@@ -40,7 +40,7 @@ async def server():
 
 
 async def call(url, text="text", **more):
-    return (await webhook.call(Proxies(), Alert(id="a", name="a", url=url, **more), text)).error
+    return (await webhook.call(ProxyConfig(), Alert(id="a", name="a", url=url, **more), text)).error
 
 
 async def test_a_message_is_text_for_each_receiver(server):
@@ -89,7 +89,7 @@ async def test_a_closed_port_is_named_as_the_cause(server):
 async def alerts_in(**cluster):
     store = memory_store()
     await store.update(lambda tx: tx.put(build.cluster(**cluster)))
-    return Alerts(store, Ids(random.Random(1)))
+    return Alerts(store, IdGenerator(random.Random(1)))
 
 
 @pytest.mark.parametrize(
@@ -104,23 +104,23 @@ async def alerts_in(**cluster):
 async def test_a_wrong_url_is_refused_but_not_repeated(url):
     alerts = await alerts_in()
     with pytest.raises(Invalid) as refused:
-        await alerts.add(NewAlert(url=url))
+        await alerts.add(AlertCreate(url=url))
     assert ("secret" in str(refused.value), alerts.list()) == (False, [])
 
 
 async def test_alerts_are_shown_without_their_secrets():
     alerts = await alerts_in()
     for number in (1, 2):
-        await alerts.add(NewAlert(url=f"https://me:secret@chat.test:8443/secret{number}"))
+        await alerts.add(AlertCreate(url=f"https://me:secret@chat.test:8443/secret{number}"))
     with pytest.raises(Conflict, match="alert alert-2 already has this URL"):
-        await alerts.add(NewAlert(url="https://me:secret@chat.test:8443/secret2"))
+        await alerts.add(AlertCreate(url="https://me:secret@chat.test:8443/secret2"))
     shown = [(one.name, one.host) for one in alerts.list()]
     assert shown == [("alert-1", "chat.test:8443"), ("alert-2", "chat.test:8443")]
 
 
 async def test_alerts_wait_for_the_end_of_an_upgrade():
     with pytest.raises(Conflict, match=r"alerts need release 0\.4\.0"):
-        await (await alerts_in(release="0.3.0")).add(NewAlert(url="https://chat.test/"))
+        await (await alerts_in(release="0.3.0")).add(AlertCreate(url="https://chat.test/"))
 
 
 @pytest.mark.parametrize(
@@ -130,10 +130,12 @@ async def test_alerts_wait_for_the_end_of_an_upgrade():
 async def test_retry_after_is_read(server, value, seconds):
     query = f"status=429&Retry-After={value}&Date=1+Jan+2030+00:00:00+GMT"
     alert = Alert(id="a", name="a", url=f"http://127.0.0.1:{server.port}/?{query}")
-    assert (await webhook.call(Proxies(), alert, "text")).retry_after_s == seconds
+    assert (await webhook.call(ProxyConfig(), alert, "text")).retry_after_s == seconds
 
 
 def test_only_teams_gets_a_card():
-    [card] = webhook.body("db is down", "x.environment.api.powerplatform.com")["attachments"]
+    [card] = webhook.build_payload("db is down", "x.environment.api.powerplatform.com")[
+        "attachments"
+    ]
     assert card["content"]["body"][0]["inlines"][0]["text"] == "db is down"
-    assert "attachments" not in webhook.body("db is down", "chat.test")
+    assert "attachments" not in webhook.build_payload("db is down", "chat.test")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from common.model import routes
 from common.model.attachment import ContainerAttachment
-from common.model.cluster import NODE_POOL, node_room
+from common.model.cluster import NODE_POOL, max_node_count
 from common.model.node import Node, NodeStatus, Role
 from common.model.service import EndpointSpec, Service
 from common.model.task import NetworkAttachmentConfig, Task, TaskState, TaskStatus
@@ -83,7 +83,7 @@ async def test_no_more_nodes_get_an_index_than_the_node_pool_has_subnets(world: 
     assert indexes() == [1, 2, 0]
     await world.delete(build.node("a"))
     assert indexes() == [2, 1]
-    assert [node_room(pool) for pool in (NODE_POOL, "10.128.0.0/9")] == [4094, 8190]
+    assert [max_node_count(pool) for pool in (NODE_POOL, "10.128.0.0/9")] == [4094, 8190]
 
 
 async def test_no_node_gets_a_subnet_that_a_network_has(world: World) -> None:
@@ -313,7 +313,7 @@ async def test_a_task_without_a_free_ipv6_address_reserves_no_ipv4_address(world
         await world.end(world.task(f"task-web-{slot}"))
     await world.delete(web)
     books = world.loops.loops[0]._books  # type: ignore[attr-defined]
-    assert [item.usage for item in books._networks["network-dual"]] == ["1/254", "1/6"]
+    assert [item.usage_text for item in books._networks["network-dual"]] == ["1/254", "1/6"]
 
 
 async def test_two_networks_cannot_have_the_same_vxlan_identifier(world: World) -> None:
@@ -625,7 +625,7 @@ async def test_a_plain_container_gets_an_ipv4_and_an_ipv6_address_or_none(world:
     assert found[1].error == "Address already in use: fd00:9::1"
     books = world.loops.loops[0]._books  # type: ignore[attr-defined]
     # used addresses of each subnet: that of the gateway, and that of the first container
-    assert [item.used for item in _address_pools(books)] == [2, 2]
+    assert [item.used_count for item in _address_pools(books)] == [2, 2]
 
 
 def _address_pools(books: Any) -> list[Any]:
@@ -640,10 +640,10 @@ async def test_assigned_addresses_are_written_even_if_the_log_entry_is_full(worl
     await world.store.update(lambda tx: [tx.put(task) for task in tasks])
     (allocator,) = world.loops.loops
     for task in tasks:
-        allocator.observe(Event("create", world.task(task.id), None))
+        allocator.on_event(Event("create", world.task(task.id), None))
     await world.store.update(lambda tx: allocator.reconcile(tx, world.loops.now))
     assert {world.task(task.id).status.state for task in tasks[:5]} == {TaskState.PENDING}
-    assert allocator.dirty
+    assert allocator.is_dirty
 
 
 async def test_a_service_never_gets_the_same_published_port_twice(world: World) -> None:

@@ -14,11 +14,11 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.allocator.id_pool import IdPool
-from manager.allocator.ipam import Addresses, SubnetPool, mac
+from manager.allocator.ipam import AddressPool, SubnetPool, mac_for_ip
 from manager.store.store import Store, Tx
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 NETWORKS = ("small", "pooled", "overlapping")
 step = st.one_of(
@@ -179,7 +179,7 @@ def test_an_id_pool_gives_each_number_only_once(steps: list[tuple[bool, int]]) -
     rotation, mine = IdPool(3, 9), set[int]()
     for take, number in steps:
         if take:
-            given_out = rotation.take()
+            given_out = rotation.allocate()
             assert (given_out is None) == (len(mine & set(range(3, 10))) == 7)
             if given_out is not None:
                 assert given_out not in mine
@@ -188,9 +188,9 @@ def test_an_id_pool_gives_each_number_only_once(steps: list[tuple[bool, int]]) -
             rotation.release(number)
             mine.discard(number)
         else:
-            rotation.claim(number)
+            rotation.mark_used(number)
             mine.add(number)
-        assert rotation.used == len(mine & set(range(3, 10)))
+        assert rotation.used_count == len(mine & set(range(3, 10)))
 
 
 @given(
@@ -201,19 +201,19 @@ def test_a_subnet_pool_gives_each_free_subnet_only_once(pool: str, reserved: lis
     subnets = SubnetPool([pool], 24, [f"10.0.{number}.128/25" for number in reserved])
     free = {"10.0.0.0/22": 4, "10.0.0.0/24": 1}[pool]
     free -= sum(number < free for number in reserved)
-    got = [subnets.take(f"n{number}") for number in range(free)]
+    got = [subnets.allocate(f"n{number}") for number in range(free)]
     assert len(set(got)) == free
     assert not any(int(subnet.network_address) >> 8 & 255 in reserved for subnet in got)
     try:
-        more = subnets.take("more")
+        more = subnets.allocate("more")
     except ValueError:
         more = None
     assert more is None
 
 
 def test_a_network_without_subnets_has_no_free_address() -> None:
-    assert Addresses(()).take("x") is None
+    assert AddressPool(()).allocate("x") is None
 
 
 def test_a_mac_address_contains_the_ipv4_address() -> None:
-    assert mac("10.1.2.255/24") == "02:42:0a:01:02:ff"
+    assert mac_for_ip("10.1.2.255/24") == "02:42:0a:01:02:ff"

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from common.model.service import EndpointSpec
 from common.model.task import TaskState
-from manager.specs.task_dirty import is_dirty
+from manager.specs.outdated_tasks import is_task_outdated
 from tests.support import build
 from tests.unit.manager.allocator.world import World
 
@@ -26,7 +26,7 @@ async def test_removing_the_last_port_replaces_tasks_with_only_internal_networks
     await world.put(service, build.task(service, id="t"))
     task = replace(world.task("t"), spec_version=None)
     assert task.status.state is TaskState.PENDING
-    assert not is_dirty(service, task, None)
+    assert not is_task_outdated(service, task, None)
     closed = replace(service, spec=replace(service.spec, endpoint_spec=EndpointSpec()))
-    assert is_dirty(closed, task, None) is dirty
-    assert not is_dirty(closed, replace(task, ports=()), None)
+    assert is_task_outdated(closed, task, None) is dirty
+    assert not is_task_outdated(closed, replace(task, ports=()), None)

@@ -10,8 +10,8 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.store.store import Store
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 
 class World:

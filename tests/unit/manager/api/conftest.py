@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Object
 from manager.api.api import Api
 from manager.api.manager_status import ManagerInfo
 from manager.raft.keyring import new_unlock_key
 from manager.store.store import Store
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 
 class World:
@@ -24,7 +24,7 @@ class World:
         rng = self.rng = random.Random(1)
         self.api = Api(
             store=store,
-            ids=Ids(rng),
+            ids=IdGenerator(rng),
             clock=LoopClock(),
             managers=lambda: self.managers,
             new_token=lambda root: f"token-of-{root}-{rng.random()}",

@@ -92,8 +92,8 @@ async def test_a_spec_has_one_meaning(api, labels, config, extra):
         service = api.services.get("s_web")
         stored[enter] = defaults.with_defaults(service).spec
         assert stored[enter] == stored[create], enter
-        assert update_order.starts_first(service) is starts_first, enter
-        assert update_order.starts_first(service, rollback=True) is starts_first, enter
+        assert update_order.is_start_first(service) is starts_first, enter
+        assert update_order.is_start_first(service, rollback=True) is starts_first, enter
         await api.stacks.remove("s")
 
 
@@ -122,7 +122,7 @@ async def test_only_a_deployment_makes_a_job_of_an_awaited_service(api, enter):
 async def test_the_default_order_ends_when_a_client_adds_a_volume(api, config):
     read = (await api.services.create(web(ROUTED, config))).spec
     changed = await change(api, replace(read, task_template=web(mounts=(VOLUME,)).task_template))
-    assert not update_order.starts_first(changed)
+    assert not update_order.is_start_first(changed)
 
 
 async def test_the_order_that_dockers_command_fills_in_gets_one_warning(api):

@@ -10,7 +10,7 @@ from common.model.secret import ConfigSpec, Secret, SecretSpec
 from common.model.service import ReplicatedJob, ServiceMode, UpdateStatus
 from common.model.stack import Stack, StackSpec
 from common.model.task import TaskState
-from manager.control.chunked import finish
+from manager.control.chunked_iteration import run_all_steps
 from manager.orchestrator.garbage_collector import PAUSE, PERIOD, GarbageCollector
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -34,7 +34,7 @@ async def test_services_use_the_new_version_of_a_renewed_secret(world: World) ->
     old = await world.api.secrets.create(KEY)
     await world.api.services.create(using(old.id))
     web = world.api.services.get("web")
-    renewed = await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    renewed = await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     new = world.api.secrets.get("key")
     assert (renewed.id, renewed.data_version, renewed.services) == (new.id, 2, (web.id,))
     assert new.id != old.id
@@ -60,22 +60,22 @@ async def test_renewing_a_secret_during_a_failed_update_keeps_the_working_spec(
     worked = replace(web.spec, labels={"works": "yes"})
     paused = replace(web, previous_spec=worked, update_status=UpdateStatus(state="paused"))
     await world.put(paused)
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     assert world.api.services.get("web").previous_spec == worked
 
 
 async def test_renewing_a_config_with_the_same_data_creates_no_version(world: World) -> None:
     old = await world.api.configs.create(ConfigSpec(name="site", data=b"a", labels={"a": "b"}))
-    same = await world.api.configs.renew("site", ConfigSpec(data=b"a"))
+    same = await world.api.configs.rotate("site", ConfigSpec(data=b"a"))
     assert (same.id, same.data_version) == (old.id, 1)
     assert world.api.configs.get("site") == old
     with pytest.raises(Invalid, match="0 bytes"):
-        await world.api.configs.renew("site", ConfigSpec())
+        await world.api.configs.rotate("site", ConfigSpec())
 
 
 async def test_an_unused_old_version_is_deleted_at_once(world: World) -> None:
     old = await world.api.secrets.create(KEY)
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     assert world.store.view().get(Secret, old.id) is None
 
 
@@ -83,7 +83,7 @@ async def test_a_rollback_returns_to_the_earlier_version_of_a_secret(world: Worl
     """A service that never had the secret gets the new version."""
     old = await world.api.secrets.create(KEY)
     await world.api.services.create(using(old.id))
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     web = world.api.services.get("web")
     await world.api.services.update(web.id, web.version.index, web.spec, rollback="previous")
     assert secret_of(world, "web") == old.id
@@ -94,7 +94,7 @@ async def test_a_rollback_returns_to_the_earlier_version_of_a_secret(world: Worl
     await world.api.services.create(replace(using(old.id), name="late"))
     assert secret_of(world, "late") == world.api.secrets.get("key").id
     with pytest.raises(Invalid, match="is an old version"):
-        await world.api.secrets.renew(old.id, SecretSpec(data=b"x"))
+        await world.api.secrets.rotate(old.id, SecretSpec(data=b"x"))
 
 
 async def test_an_early_revision_gets_the_present_version_of_a_secret(world: World) -> None:
@@ -106,7 +106,7 @@ async def test_an_early_revision_gets_the_present_version_of_a_secret(world: Wor
         web = world.api.services.get("web")
         plain = build.service(image=image).spec
         await world.api.services.update(web.id, web.version.index, plain)
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     web = world.api.services.get("web")
     await world.api.services.update(web.id, web.version.index, web.spec, rollback_to=1)
     assert secret_of(world, "web") == world.api.secrets.get("key").id
@@ -118,7 +118,7 @@ async def test_a_job_does_not_run_again_for_a_renewed_secret(world: World) -> No
     job = replace(using(old.id), mode=ServiceMode(replicated_job=ReplicatedJob()))
     await world.api.services.create(job)
     before = world.api.services.get("web").job_status
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     assert secret_of(world, "web") == world.api.secrets.get("key").id
     assert world.api.services.get("web").job_status == before
 
@@ -130,9 +130,9 @@ async def test_old_versions_of_a_secret_stay_while_a_task_may_need_them(world: W
     task = build.task(web, state=TaskState.RUNNING)
     await world.put(task)
     for data in (b"two", b"three"):  # afterwards, the previous spec has version 2
-        await world.api.secrets.renew("key", SecretSpec(data=data))
+        await world.api.secrets.rotate("key", SecretSpec(data=data))
     loop = GarbageCollector()
-    finish(loop.restore(world.store.view()))
+    run_all_steps(loop.load_state(world.store.view()))
     await collect(world, loop, NOW)
     assert loop.wake_at == NOW + PAUSE
     await collect(world, loop, NOW + PAUSE)
@@ -144,7 +144,7 @@ async def test_old_versions_of_a_secret_stay_while_a_task_may_need_them(world: W
     await world.api.services.remove("web")
     await collect(world, loop, NOW + PAUSE + 2 * PERIOD)
     assert [one.data_version for one in world.api.secrets.versions("key")] == [3]
-    assert not loop.dirty
+    assert not loop.is_dirty
     assert loop.wake_at is None
 
 
@@ -152,15 +152,15 @@ async def test_the_record_of_a_stack_is_deleted_after_its_last_service(world: Wo
     """Docker's client removes the parts one after the other."""
     await world.api.stacks.deploy(StackSpec(name="s", services=(build.service("s_web").spec,)))
     loop = GarbageCollector()
-    finish(loop.restore(world.store.view()))
+    run_all_steps(loop.load_state(world.store.view()))
     for at, left in ((NOW, True), (NOW + PAUSE, True)):
         await collect(world, loop, at)
         assert bool(world.store.view().count(Stack)) is left
     with world.store.watch() as watcher:
         await world.api.services.remove("s_web")
-        for event in watcher.take():
-            loop.observe(event)
-    assert loop.dirty
+        for event in watcher.take_events():
+            loop.on_event(event)
+    assert loop.is_dirty
     await collect(world, loop, NOW + PERIOD)
     await collect(world, loop, NOW + PERIOD + PAUSE)
     assert not world.store.view().count(Stack)
@@ -172,10 +172,10 @@ async def test_a_renewed_secret_reaches_a_service_that_was_rolled_back(
 ) -> None:
     old = await world.api.secrets.create(KEY)
     await world.api.services.create(using(old.id))
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     web = world.api.services.get("web")
     await world.api.services.update(web.id, web.version.index, web.spec, rollback="previous")
-    renewed = await world.api.secrets.renew("key", SecretSpec(data=data))
+    renewed = await world.api.secrets.rotate("key", SecretSpec(data=data))
     assert (renewed.services, secret_of(world, "web")) == ((web.id,), renewed.id)
 
 
@@ -185,12 +185,12 @@ async def test_renewing_a_secret_again_continues_only_its_own_paused_update(
 ) -> None:
     old = await world.api.secrets.create(KEY)
     await world.api.services.create(using(old.id))
-    new = await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    new = await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     web = world.api.services.get("web")
     if image:
         web = await world.api.services.update(web.id, web.version.index, using(new.id, image))
     await world.put(replace(web, update_status=UpdateStatus(state="paused")))
-    renewed = await world.api.secrets.renew("key", SecretSpec(data=b"opal"))
+    renewed = await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
     after = world.api.services.get("web")
     assert bool(renewed.services) == (after.update_status is None) == (not image)
     assert (after.spec, after.previous_spec) == (web.spec, web.previous_spec)
@@ -199,5 +199,5 @@ async def test_renewing_a_secret_again_continues_only_its_own_paused_update(
 async def test_a_secret_with_new_labels_stays_in_its_stack(world: World) -> None:
     stack = StackSpec(name="shop", secrets=(KEY,))
     await world.api.stacks.deploy(stack)
-    await world.api.secrets.renew("key", SecretSpec(data=b"opal", labels={"year": "2027"}))
+    await world.api.secrets.rotate("key", SecretSpec(data=b"opal", labels={"year": "2027"}))
     assert [part.action for part in await world.api.stacks.deploy(stack)] == ["update"]

@@ -37,8 +37,8 @@ def note_threads(monkeypatch, module, name: str) -> set[threading.Thread]:
 
 
 async def test_a_large_stack_is_deployed_and_removed_apart(world: World, monkeypatch) -> None:
-    created = note_threads(monkeypatch, services, "put_new")
-    removed = note_threads(monkeypatch, services, "put_removed")
+    created = note_threads(monkeypatch, services, "store_new_service")
+    removed = note_threads(monkeypatch, services, "mark_service_removed")
     await world.api.stacks.deploy(LARGE)
     assert world.store.view().count(Service) == 150
     assert len(await world.api.stacks.remove("s")) == 152
@@ -73,13 +73,13 @@ async def test_writes_before_and_during_a_long_one_keep_their_order(
     store = world.store
     writes = [
         loop.create_task(store.update(lambda tx: count_and_add(tx, "before"))),
-        loop.create_task(store.update_apart(long)),
+        loop.create_task(store.update_in_thread(long)),
         loop.create_task(store.update(lambda tx: count_and_add(tx, "during"))),
     ]
     await began.wait()
     seen = store.view().count(Node)
     if not keeps_leading:
-        store.follow()
+        store.become_follower()
     may_end.set()
     results = await asyncio.gather(*writes, return_exceptions=True)
     assert seen == 1

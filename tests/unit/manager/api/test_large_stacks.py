@@ -53,6 +53,6 @@ async def test_exactly_the_services_that_reach_themselves_are_refused(world: Wor
         services = [view.find(Service, name=name)[0] for name in own]
         if any(name in reach[name] for name in own):
             with pytest.raises(Invalid, match="is a cycle"):
-                dependencies.check(view, services)
+                dependencies.check_no_cycles(view, services)
         else:
-            dependencies.check(view, services)
+            dependencies.check_no_cycles(view, services)

@@ -36,7 +36,7 @@ from common.model.node import (
     Role,
 )
 from common.model.task import NetworkAttachment, TaskState, TaskStatus
-from manager.api.manager_status import ManagerInfo, managers_of
+from manager.api.manager_status import ManagerInfo, list_managers
 from manager.ca import revocation
 from manager.raft.message import Member
 from manager.raft.status import FollowerStatus, RaftStatus
@@ -188,7 +188,7 @@ def test_the_leader_reports_which_managers_are_reachable() -> None:
         FollowerStatus("r2", 5, "probe", False),
     )
     status = RaftStatus("leader", 2, "r0", members, 5, 5, followers)
-    found = [(info.node_id, info.leader, info.reachability) for info in managers_of(status)]
+    found = [(info.node_id, info.leader, info.reachability) for info in list_managers(status)]
     assert found == [
         ("n0", True, "reachable"),
         ("n1", False, "reachable"),
@@ -283,10 +283,10 @@ async def test_a_subnet_that_a_node_has_just_released_can_be_used(world: World) 
 
 async def test_a_new_network_is_returned_with_its_subnets_or_the_error(world: World) -> None:
     made = await world.api.networks.create(net())
-    assert await world.api.networks.allocated(made.id) == made
+    assert await world.api.networks.wait_until_allocated(made.id) == made
     for more in ({"vni": 4999, "ipam": subnets("10.5.1.0/24")}, {"allocation_error": "full"}):
         async with asyncio.TaskGroup() as group:
-            asking = group.create_task(world.api.networks.allocated(made.id))
+            asking = group.create_task(world.api.networks.wait_until_allocated(made.id))
             await asyncio.sleep(0.1)
             assert not asking.done()
             await world.put(replace(made, **more))
@@ -311,8 +311,8 @@ async def test_a_subnet_inside_a_larger_route_of_a_node_is_accepted(
 
 @pytest.mark.parametrize("value", ["", "true"])
 async def test_the_option_encrypted_encrypts_a_network(world: World, value: str) -> None:
-    assert (await world.api.networks.create(net(options={"encrypted": value}))).spec.encrypted
-    assert not (await world.api.networks.create(net("back"))).spec.encrypted
+    assert (await world.api.networks.create(net(options={"encrypted": value}))).spec.is_encrypted
+    assert not (await world.api.networks.create(net("back"))).spec.is_encrypted
 
 
 async def test_a_network_that_a_service_uses_cannot_be_removed(world: World) -> None:
@@ -350,12 +350,12 @@ async def test_tasks_with_published_ports_show_their_ingress_addresses(world: Wo
     there = world.api.networks.ingress()
     assert there is not None
     assert there.created_at == world.api.cluster.get().created_at
-    (vip,) = world.api.services.shown(web).endpoint.virtual_ips
+    (vip,) = world.api.services.describe(web).endpoint.virtual_ips
     assert (vip.network_id, vip.addr) == (there.id, "10.192.0.2/10")
-    assert world.api.services.shown(plain) == plain
+    assert world.api.services.describe(plain) == plain
     status = TaskStatus(state=TaskState.RUNNING, node_address="10.192.4.7")
     tasks = [replace(build.task(service), status=status) for service in (web, plain)]
-    assert [*world.api.tasks.networks(tasks)] == [[(there, ("10.192.4.7/10",))], []]
+    assert [*world.api.tasks.network_attachments(tasks)] == [[(there, ("10.192.4.7/10",))], []]
 
 
 async def test_the_ingress_network_can_be_removed_and_created_again(world: World) -> None:
@@ -500,7 +500,7 @@ async def test_a_revocation_outlasts_certificates_from_before_a_shorter_expiry(
     cluster = world.api.cluster.get()
     until = dt.datetime.fromisoformat(cluster.removed_nodes["gone"])
     assert until - cluster.updated_at > dt.timedelta(days=1000)
-    revoked = revocation.revoked(world.store.view(), cluster.updated_at)
+    revoked = revocation.revocation_list(world.store.view(), cluster.updated_at)
     assert (revoked.removed, revoked.demoted) == (("gone",), ())
 
 
@@ -546,7 +546,7 @@ async def test_turning_on_autolock_creates_an_unlock_key(world: World) -> None:
 
 async def test_the_cluster_counts_its_nodes_and_can_be_missing(world: World) -> None:
     await world.put(build.node("a", role=Role.MANAGER), build.node("b"))
-    assert world.api.cluster.counts() == {"Nodes": 2, "Managers": 1}
+    assert world.api.cluster.node_counts() == {"Nodes": 2, "Managers": 1}
     await world.store.update(lambda tx: tx.delete(Cluster, "cluster-1"))
     assert world.api.cluster.find() is None
     with pytest.raises(Unavailable):

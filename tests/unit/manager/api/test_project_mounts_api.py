@@ -22,10 +22,10 @@ from common.model.secret import SecretSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, SecretReference
 from common.protocol.local_volumes import VolumeReply
-from manager.access.allow_list import beyond_service
-from manager.local_volumes import host_paths
+from manager.access.spec_allow_list import service_violations
 from manager.scheduler import filters
-from manager.volume_rules import new_directories
+from manager.volume_operations import host_path_query
+from manager.volume_rules import missing_bind_sources
 from tests.support import build
 
 COPY = ProjectMount(kind="copy", target="/app.conf", source="./app.conf", secrets=("s_conf",))
@@ -90,8 +90,8 @@ async def test_earlier_releases_get_no_project_mounts(world):
 def test_the_role_deploy_may_send_files_but_creates_nothing_on_a_node():
     zone = Mount(type="bind", source="/etc/timezone", target="/zone", read_only=True)
     with_zone = service(ProjectMount(kind="host", target="/zone"), mounts=(zone,))
-    assert [*beyond_service(service().spec), *beyond_service(with_zone.spec)] == []
-    assert new_directories.candidates(build.task(with_zone)) == []
+    assert [*service_violations(service().spec), *service_violations(with_zone.spec)] == []
+    assert missing_bind_sources.expected_directories(build.task(with_zone)) == []
 
 
 async def test_nodes_that_cannot_answer_are_named(monkeypatch):
@@ -100,9 +100,11 @@ async def test_nodes_that_cannot_answer_are_named(monkeypatch):
             await asyncio.Event().wait()
         return VolumeReply(request_id="", paths={"/srv": "empty", "/unasked": "file"})
 
-    monkeypatch.setattr(host_paths, "ANSWER_S", 0.01)
+    monkeypatch.setattr(host_path_query, "ANSWER_S", 0.01)
     nodes = node("a"), node("b", "0.4.0"), node("c", state=NodeState.DOWN), node("d")
-    rows = await host_paths.ask_nodes(SimpleNamespace(ask=ask), nodes, ("/srv", "/opt"))
+    rows = await host_path_query.query_host_paths(
+        SimpleNamespace(request=ask), nodes, ("/srv", "/opt")
+    )
     assert [row.unknown or row.found for row in rows] == [
         {"/srv": "empty"},
         "old",

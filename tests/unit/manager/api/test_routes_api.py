@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, ShoalError
-from common.generic_resources import counted
+from common.generic_resources import discrete_resource
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, Network
 from common.model.node import EngineDescription, NodeDescription
@@ -19,11 +19,11 @@ from common.model.service import Service, ServiceSpec, UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, PortConfig, ResourceRequirements, Resources
 from lab.routes import certificate
-from manager.certificates.hosts import routed_hosts
+from manager.acme.host_certificates import routed_hosts
 from manager.diagnosis.route_problems import route_problems
 from manager.dispatcher.assignments.route_table import RouteTable
 from manager.routes.listing import all_routes
-from manager.routes.status import statuses
+from manager.routes.status import route_statuses
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 
@@ -125,7 +125,7 @@ async def test_a_certificate_in_use_cannot_be_spoiled_or_removed(world: World, d
     await world.api.secrets.create(SecretSpec(name="tls", data=odd))
     await world.api.services.create(routed("web", "www.a.test:80", "tls"))
     with pytest.raises(Invalid, match="secret tls is"):
-        await world.api.secrets.renew("tls", SecretSpec(data=data))
+        await world.api.secrets.rotate("tls", SecretSpec(data=data))
     with pytest.raises(Invalid, match="in use by the following service: web"):
         await world.api.secrets.remove("tls")
 
@@ -139,7 +139,7 @@ async def test_a_password_in_use_cannot_be_spoiled_or_removed(world: World, data
     await world.api.stacks.deploy(stack)
     bad = SecretSpec(name="s_login", data=data)
     with pytest.raises(Invalid, match=r"secret s_login is unusable: (?!.*hunter2)"):
-        await world.api.secrets.renew("s_login", bad)
+        await world.api.secrets.rotate("s_login", bad)
     with pytest.raises(Invalid, match=r"secret s_login is unusable: (?!.*hunter2)"):
         await world.api.stacks.deploy(replace(stack, secrets=(bad,)))
     with pytest.raises(Invalid, match="in use by the following service: s_web"):
@@ -181,8 +181,8 @@ async def test_the_services_of_a_host_can_change_their_certificate_in_turn(world
     web = await services.create(old)
     table.observe(await services.update("api", api.version.index, new), removed=False)
     table.observe(web, removed=False)
-    table.drain()
-    assert table.complete.certificates == {"w.a.test": data["tls2"]}
+    table.pop_change()
+    assert table.snapshot.certificates == {"w.a.test": data["tls2"]}
 
 
 async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> None:
@@ -246,9 +246,9 @@ async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(wo
     with pytest.raises(Conflict, match="serves the routes of web"):
         await services.remove(PROXY)
     view = world.store.view()
-    [problem] = route_problems(view, statuses(view, all_routes(view)))
+    [problem] = route_problems(view, route_statuses(view, all_routes(view)))
     assert (problem.name, problem.reasons) == ("web", ("no proxy runs on any node",))
-    hung = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-response")
+    hung = replace(*route_statuses(view, all_routes(view)), proxies=1, answer="no-response")
     [problem] = route_problems(view, [hung])
     assert (problem.severity, "no HTTP response" in problem.reasons[0]) == ("error", True)
     web = await services.update("web", web.version.index, replace(web.spec, labels={}))
@@ -282,7 +282,9 @@ async def test_start_first_is_the_default_unless_tasks_would_share_files(world: 
 
 
 async def test_start_first_is_no_default_if_the_old_task_has_the_gpu(world: World) -> None:
-    gpu = ResourceRequirements(reservations=Resources(generic_resources=(counted("gpu", 1),)))
+    gpu = ResourceRequirements(
+        reservations=Resources(generic_resources=(discrete_resource("gpu", 1),))
+    )
     spec = routed("s_web", "a.test:80", task=replace(build.task_spec(), resources=gpu))
     await world.api.stacks.deploy(StackSpec(name="s", services=(spec,)))
     assert world.api.services.get("s_web").spec.update_config is None
@@ -291,7 +293,7 @@ async def test_start_first_is_no_default_if_the_old_task_has_the_gpu(world: Worl
 async def test_a_route_that_the_proxy_lacks_is_an_error(world: World) -> None:
     await world.api.services.create(routed("web", "a.test:80"))
     view = world.store.view()
-    unknown = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-route")
+    unknown = replace(*route_statuses(view, all_routes(view)), proxies=1, answer="no-route")
     [problem] = route_problems(view, [unknown])
     assert (problem.severity, problem.text) == ("error", "does not answer at a.test")
 
@@ -307,5 +309,5 @@ async def test_the_secret_of_a_route_can_become_external(world: World, option: s
     await secrets.create(SecretSpec(name="key", data=b"x"))
     with pytest.raises(Invalid, match="secret key is unusable"):
         await stacks.deploy(without)
-    await secrets.renew("key", SecretSpec(data=data))
+    await secrets.rotate("key", SecretSpec(data=data))
     assert [one.name for one in await stacks.deploy(without) if one.action == "remove"] == ["s_key"]

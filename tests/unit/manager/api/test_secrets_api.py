@@ -63,10 +63,10 @@ async def test_a_secret_of_a_driver_has_versions(world: World) -> None:
     kept = SecretSpec(name="key", driver=Driver(name="vault"))
     made = await world.api.secrets.create(kept)
     assert made.spec.driver == Driver(name="vault")
-    assert (await world.api.secrets.renew("key", kept)).data_version == 1
-    assert (await world.api.secrets.renew("key", KEY)).data_version == 2
+    assert (await world.api.secrets.rotate("key", kept)).data_version == 1
+    assert (await world.api.secrets.rotate("key", KEY)).data_version == 2
     assert world.api.secrets.get("key").spec.driver is None
-    assert (await world.api.secrets.renew("key", kept)).data_version == 3
+    assert (await world.api.secrets.rotate("key", kept)).data_version == 3
 
 
 async def test_only_the_labels_of_a_secret_can_be_updated(world: World) -> None:

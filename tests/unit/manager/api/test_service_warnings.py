@@ -10,7 +10,7 @@ from common.model import extension_labels
 from common.model.mounts import Mount
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
-from manager.api.service_warnings import warnings
+from manager.api.service_warnings import collect_warnings
 from manager.specs.revisions import with_revision
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -32,7 +32,7 @@ async def said(world: World, service: Service, running: Service | None = None) -
     await world.put(build.node("n1", id="n1"), build.node("n2", id="n2"))
     if running is not None:
         await world.put(build.task(running, node="n1", state=TaskState.RUNNING, spec_version=None))
-    return "\n".join(warnings(world.store.view(), service))
+    return "\n".join(collect_warnings(world.store.view(), service))
 
 
 @pytest.mark.parametrize(

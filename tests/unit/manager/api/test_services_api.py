@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError
 from common.model.access import AccessRole, Caller
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK
 from common.model.mounts import BindOptions, Mount, TmpfsOptions
 from common.model.node import ManagerStatus
@@ -44,8 +44,8 @@ from common.model.task import (
     TaskSpec,
     TaskState,
 )
-from manager.access.guard import AccessGuard
-from manager.api.services import status_of
+from manager.access.store_guard import AccessGuard
+from manager.api.services import count_service_tasks
 from manager.specs import revisions
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -434,7 +434,7 @@ async def test_services_are_listed_with_running_and_desired_tasks(world: World) 
         build.task(every, slot=0, id="d", node="n1", state=TaskState.RUNNING),
         build.task(every, slot=0, id="e", node="n2", state=TaskState.FAILED),
     )
-    status = world.api.services.statuses()
+    status = world.api.services.task_counts()
     assert (status[web.id].running_tasks, status[web.id].desired_tasks) == (1, 3)
     assert (status[every.id].running_tasks, status[every.id].desired_tasks) == (1, 2)
 
@@ -472,15 +472,15 @@ async def test_tasks_can_be_filtered_and_listed_in_pages(world: World) -> None:
         ids(desired_state="asleep")
     assert tasks.get("aaaa").id == "aaaa1"
     every, after, pages = tasks.list({}), "", []
-    while page := tasks.page({}, 1, after):
+    while page := tasks.list_page({}, 1, after):
         pages.append(len(page))
         assert [task.id for task in page] == sorted(t.id for t in every if t.id > after)[:1]
         after = page[-1].id
     assert sum(pages) == len(every) == 2
     with pytest.raises(NotFound, match="service none not found"):
-        tasks.page({"service": ["none"]}, 2)
+        tasks.list_page({"service": ["none"]}, 2)
     with pytest.raises(Invalid, match="limit=0 is not valid"):
-        tasks.page({}, 0)
+        tasks.list_page({}, 0)
     with pytest.raises(NotFound, match="task none not found"):
         tasks.get("none")
 
@@ -492,7 +492,7 @@ def test_completed_tasks_of_a_global_job_do_not_count_as_desired() -> None:
     complete = TaskState.COMPLETE
     done = build.task(job, id="a", node="a", desired=complete, state=complete)
     going = build.task(job, id="b", node="b", desired=complete, state=TaskState.RUNNING)
-    status = status_of(job, [done, going], set())
+    status = count_service_tasks(job, [done, going], set())
     assert (status.completed_tasks, status.running_tasks, status.desired_tasks) == (1, 1, 1)
 
 
@@ -501,7 +501,7 @@ def test_a_global_service_desires_one_task_on_each_node() -> None:
     agent = build.service("agent", global_=True)
     states = {"a": TaskState.RUNNING, "b": TaskState.STARTING}
     tasks = [build.task(agent, id=id, slot=0, node="n1", state=states[id]) for id in states]
-    status = status_of(agent, tasks, set())
+    status = count_service_tasks(agent, tasks, set())
     assert (status.running_tasks, status.desired_tasks) == (1, 1)
 
 
@@ -544,7 +544,10 @@ async def test_start_first_without_space_for_a_new_task_gives_a_warning(
 async def test_values_that_swarm_accepts_and_ignores_are_accepted(world: World) -> None:
     """Public stack files contain such values."""
     over = PlacementPreference(spread=SpreadOver(spread_descriptor="node.id"))
-    kinds = (generic_resources.counted("gpu", 0), generic_resources.counted("ssd", 1))
+    kinds = (
+        generic_resources.discrete_resource("gpu", 0),
+        generic_resources.discrete_resource("ssd", 1),
+    )
     given = with_task(
         container_spec=replace(CONTAINER, healthcheck=HealthConfig(test=("curl", "-f"))),
         placement=Placement(preferences=(over,)),
@@ -647,5 +650,5 @@ async def test_a_role_does_not_shorten_the_pages_of_another_client(world: World)
     await world.put(own, build.task(own, id="c"))
     world.store._guard = AccessGuard()
     with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))):
-        assert [task.id for task in world.api.tasks.page({}, 9)] == ["c"]
-    assert [task.id for task in world.api.tasks.page({}, 9, "a")] == ["b", "c"]
+        assert [task.id for task in world.api.tasks.list_page({}, 9)] == ["c"]
+    assert [task.id for task in world.api.tasks.list_page({}, 9, "a")] == ["b", "c"]

@@ -30,8 +30,8 @@ from common.model.service import (
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, PortConfig, TaskState
 from common.model.volume import VolumeSecret
-from manager.volume_backups.backup_spec import backup_job
-from manager.volume_rules.users import are_twins
+from manager.backups.jobs.job_specs import backup_job_spec
+from manager.volume_rules.consumers import are_duplicate_services
 from node.api.cluster.stacks import StackRoutes
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -255,7 +255,7 @@ async def test_a_backup_job_does_not_keep_what_its_template_has_given_up(
     restic = replace(web("s_restic"), mode=ServiceMode(replicated_job=ReplicatedJob()))
     await deployed(world, shop(db, restic))
     stored = world.api.services.get
-    job = backup_job(stored("s_db"), stored("s_restic").spec, ["n1"])
+    job = backup_job_spec(stored("s_db"), stored("s_restic").spec, ["n1"])
     await world.put(Service(id="job", spec=job))
     with pytest.raises(Conflict, match="in use by service s_db-backup"):  # the job would stay
         await deployed(world, shop(db, networks=(), secrets=()))
@@ -285,4 +285,4 @@ def in_role(name: str, mode: str, image: str = "app:1", target: str = "/data") -
 async def test_roles_of_one_image_in_one_file_share_a_volume(world, files, one_waits):
     for services in files:
         await world.api.stacks.deploy(StackSpec(name="s", services=tuple(services)), prune=False)
-    assert are_twins("s_data", *world.store.view().find(Service)) is one_waits
+    assert are_duplicate_services("s_data", *world.store.view().find(Service)) is one_waits

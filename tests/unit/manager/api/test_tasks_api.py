@@ -25,6 +25,6 @@ async def test_a_command_for_a_service_runs_in_a_running_or_starting_task(
     await world.put(service, *tasks)
     if expect is None:
         with pytest.raises(Conflict, match="no task of service web is running"):
-            world.api.tasks.running_of("web")
+            world.api.tasks.find_running("web")
     else:
-        assert world.api.tasks.running_of("web").slot == expect
+        assert world.api.tasks.find_running("web").slot == expect

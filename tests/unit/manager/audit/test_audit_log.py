@@ -8,23 +8,23 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.audit_trail import Trail, following
+from common.audit_context import AuditContext, use_audit_context
 from common.errors import Conflict
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.access import AccessRole, Caller
 from common.model.audit import AuditPage, AuditRecord
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK
 from common.model.secret import SecretSpec
 from common.model.service import ReplicatedService, ServiceMode, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, SecretReference, TaskSpec
-from manager.audit import pages
-from manager.audit.search import Query, search
+from manager.audit import storage
+from manager.audit.search import AuditQuery, search_audit_log
 from manager.store.store import Store
 from tests.support import build
 from tests.support.api_daemon import manager_on
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
 
 ANN = Caller(name="ann", via="user", role=AccessRole.ADMIN, stacks=("*",))
 NOW = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)  # before the time of the leader
@@ -33,7 +33,7 @@ NOW = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)  # before the time of the leader
 async def cluster(**settings: Any) -> tuple[Store, Any]:
     store = memory_store()
     await store.update(lambda tx: [tx.put(build.cluster(**settings)), tx.put(build.node("n1"))])
-    return store, manager_on(store, Ids(random.Random(1))).api
+    return store, manager_on(store, IdGenerator(random.Random(1))).api
 
 
 def web(name: str = "web", **container: Any) -> ServiceSpec:
@@ -42,7 +42,7 @@ def web(name: str = "web", **container: Any) -> ServiceSpec:
 
 
 def found(store: Store, reader: Caller = ANN, **query: Any) -> list[AuditRecord]:
-    return search(store.view(), Query(**{"limit": 10_000} | query), reader)
+    return search_audit_log(store.view(), AuditQuery(**{"limit": 10_000} | query), reader)
 
 
 def told(store: Store) -> list[tuple[str, ...]]:
@@ -84,7 +84,7 @@ async def test_a_new_version_of_a_secret_is_an_update_of_it_and_of_its_services(
     await api.services.create(web(secrets=(reference,)))
     assert told(store) == []  # the cluster's own changes have no caller
     with acting_as(ANN):
-        await api.secrets.renew("key", SecretSpec(data=b"2"))
+        await api.secrets.rotate("key", SecretSpec(data=b"2"))
     assert told(store) == [
         ("update secret key", "DataVersion: 1 → 2", "Data: changed"),
         (
@@ -118,14 +118,14 @@ async def test_a_cluster_that_works_as_an_earlier_release_accepts_writes_and_sto
     None
 ):
     store, api = await cluster(release="0.2.0")
-    trail = Trail()
-    with acting_as(ANN), following(trail):
+    trail = AuditContext()
+    with acting_as(ANN), use_audit_context(trail):
         service = await api.services.create(web())
         await api.services.update("web", service.version.index, web(image="web:2"))
     assert [one.by for one, _ in api.services.history("web")] == ["", ""]
     assert not trail.is_stored  # so the requests get into the daemon's log
     with pytest.raises(Conflict, match=r"needs release 0\.3\.0"):
-        await store.update(lambda tx: pages.append_reported(tx, "n1", [record()]))
+        await store.update(lambda tx: storage.append_from_node(tx, "n1", [record()]))
     assert store.view().count(AuditPage) == 0
 
 
@@ -145,12 +145,12 @@ async def test_a_flood_keeps_to_its_size_and_pushes_out_only_its_own_oldest(refu
     store, api = await cluster()
     with acting_as(ANN):
         await api.services.create(web())
-    await store.update(lambda tx: pages.append_reported(tx, "n1", [record(refused=not refused)]))
+    await store.update(lambda tx: storage.append_from_node(tx, "n1", [record(refused=not refused)]))
     flood = list(noise(7000, refused=refused, name="flood"))
     for begin in range(0, len(flood), 30):
         some = flood[begin : begin + 30]
-        await store.update(lambda tx, some=some: pages.append_reported(tx, "n1", some))
-    most = pages.BYTES_MAX[pages.REFUSALS if refused else pages.REQUESTS]
+        await store.update(lambda tx, some=some: storage.append_from_node(tx, "n1", some))
+    most = storage.BYTES_MAX[storage.REFUSALS if refused else storage.REQUESTS]
     assert 0.8 * most < sum(len(page.records) for page in store.view().all(AuditPage)) < most
     kept = [one.time for one in found(store, object="flood")]
     assert kept == [one.time for one in flood[-len(kept) :]]
@@ -159,7 +159,7 @@ async def test_a_flood_keeps_to_its_size_and_pushes_out_only_its_own_oldest(refu
 
 async def test_a_node_cannot_speak_for_another_one() -> None:
     store, _ = await cluster()
-    await store.update(lambda tx: pages.append_reported(tx, "w9", [record(node="m1")]))
+    await store.update(lambda tx: storage.append_from_node(tx, "w9", [record(node="m1")]))
     assert [one.node for one in found(store)] == ["w9"]
 
 
@@ -189,7 +189,7 @@ async def test_filters(query: dict[str, Any], seconds: list[int]) -> None:
         record(2, stack="shop", id="abcdef"),
         record(3, kind="image", action="pull"),
     ]
-    await store.update(lambda tx: pages.append_reported(tx, "n1", records))
+    await store.update(lambda tx: storage.append_from_node(tx, "n1", records))
     assert [one.time.second for one in found(store, **query)] == seconds
 
 
@@ -198,7 +198,7 @@ async def test_a_nodes_record_cannot_break_the_list_or_stay_on_top(time: str) ->
     store, api = await cluster()
     when = dt.datetime.fromisoformat(time)
     record = AuditRecord(time=when, who="x" * 60_000, via="user", action="exec", kind="container")
-    await store.update(lambda tx: pages.append_reported(tx, "n1", [record]))
+    await store.update(lambda tx: storage.append_from_node(tx, "n1", [record]))
     with acting_as(ANN):
         await api.services.create(web())
     reported, made = sorted(found(store), key=lambda one: one.who, reverse=True)

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from common.model.task import ContainerSpec
-from manager.audit.difference import difference
+from manager.audit.diff import diff_objects
 from manager.store.tables import KINDS
 
 PLANTED = "hunter2"
@@ -60,8 +60,8 @@ def test_no_planted_secret_appears_in_a_difference(kind: type) -> None:
     rng, lines = random.Random(1), set[str]()
     for _ in range(15):
         old, new = filled(kind, rng), filled(kind, rng)
-        assert difference(old, old) == ()
-        lines |= {*difference(None, new), *difference(old, new)}
+        assert diff_objects(old, old) == ()
+        lines |= {*diff_objects(None, new), *diff_objects(old, new)}
     assert lines
     assert [line for line in lines if PLANTED in line] == []
 
@@ -71,6 +71,6 @@ def test_privileges_that_are_off_are_not_reported_as_added():
         ContainerSpec(image="web", privileges=one)
         for one in (None, {"NoNewPrivileges": False}, {"NoNewPrivileges": True})
     )
-    assert difference(plain, off) == ()
-    assert difference(off, on) == ("Privileges: added NoNewPrivileges",)
-    assert difference(on, off) == ("Privileges: removed NoNewPrivileges",)
+    assert diff_objects(plain, off) == ()
+    assert diff_objects(off, on) == ("Privileges: added NoNewPrivileges",)
+    assert diff_objects(on, off) == ("Privileges: removed NoNewPrivileges",)

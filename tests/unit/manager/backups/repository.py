@@ -7,22 +7,22 @@ import random
 
 import pytest
 
-from common.backup.backup_key import new_backup_key
 from common.errors import Conflict
-from common.ids import Ids
-from common.model.backups import CLUSTER, Kit, NewBackupPlan, Repository, Snapshot
+from common.ids import IdGenerator
+from common.model.backups import CLUSTER, BackupPlanCreate, RecoveryKit, Repository, Snapshot
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult
 from common.protocol.local_volumes import VolumeReply
-from manager.backups.plans import Plans
-from manager.backups.runner import Backups
+from common.state_backups.backup_key import new_backup_key
+from manager.backups.plans import BackupPlans
+from manager.backups.restore.coordinator import RestoreCoordinator
+from manager.backups.restore.request import RestoreRequest
+from manager.backups.runner import BackupRunner
 from manager.diagnosis.backup_problems import backup_problems
-from manager.diagnosis.snapshot import ClusterSnapshot
-from manager.restores.front import Restores
-from manager.restores.request import RestoreRequest
-from tests.support.memory_proposer import LoopClock
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from tests.support.fakes.memory_proposer import LoopClock
 
-KIT = Kit(
+KIT = RecoveryKit(
     repository=Repository(address="/backups", password="hunter2"),
     state_key=new_backup_key(random.Random(1)),
 )
@@ -39,16 +39,18 @@ class Nodes:
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
         self._numbers = itertools.count(1)
-        self.plans = Plans(store=self.store, asks=self, ids=Ids(random.Random(3)), own_id="n1")
-        self.backups = Backups(
+        self.plans = BackupPlans(
+            store=self.store, asks=self, ids=IdGenerator(random.Random(3)), own_id="n1"
+        )
+        self.backups = BackupRunner(
             store=self.store, asks=self, clock=self.clock, own_id="n1", before=self._before
         )
-        self.restores = Restores(
+        self.restores = RestoreCoordinator(
             store=self.store,
             moves=disks.moves,
             repository=self.backups.repository,
             clock=self.clock,
-            ids=Ids(random.Random(4)),
+            ids=IdGenerator(random.Random(4)),
         )
 
     async def _before(self, service, command):
@@ -58,7 +60,7 @@ class Nodes:
         if command == "false":
             raise Conflict("the command ended with code 1")
 
-    async def ask(self, node_id, request, progress=None):
+    async def request(self, node_id, request, progress=None):
         task = request.backup
         if task.action == actions.FIND_DATA:  # does not use the repository
             if self.layer_data is None:
@@ -88,7 +90,7 @@ class Nodes:
                 else:
                     new.append(self._add(task, volume, disk[volume.name]))
         elif task.action == actions.SAVE_CLUSTER:
-            new.append(self._add(task, actions.TaskVolume(name=CLUSTER), 0))
+            new.append(self._add(task, actions.BackupVolume(name=CLUSTER), 0))
         elif task.action == actions.MEASURE:
             return BackupResult(needed_bytes=sum(one.snapshot.size for one in task.volumes))
         elif task.action == actions.RESTORE:
@@ -116,10 +118,10 @@ class Nodes:
         return snapshot
 
     async def enable(self, **settings):
-        return await error_of(self.plans.enable(NewBackupPlan(kit=KIT, **settings)))
+        return await error_of(self.plans.enable(BackupPlanCreate(kit=KIT, **settings)))
 
     async def run(self, *names, empty=()):
-        return await error_of(self.backups.save(names, empty))
+        return await error_of(self.backups.back_up(names, empty))
 
     async def restore(self, name, **wishes):
         steps = await self.restores.restore(RestoreRequest(name=name, **wishes), background=False)

@@ -8,10 +8,10 @@ from common.model.mounts import Mount
 from common.model.service import ReplicatedJob, ServiceMode
 from common.model.task import ContainerSpec, ContainerStatus, TaskState, TaskStatus
 from manager.backups import coverage
-from manager.specs import unnamed_volumes
+from manager.queries import ephemeral_data
 from manager.store.view import View
 from tests.support import build
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
 
 
 async def with_database(kind: str, source: str, **more) -> View:
@@ -25,12 +25,17 @@ async def with_database(kind: str, source: str, **more) -> View:
 
 async def test_a_stopped_service_means_the_volumes_of_all_its_slots() -> None:
     view = await with_database("volume", "data-{{.Task.Slot}}", replicas=0)
-    assert coverage.named(view, "db", ["data-1", "data-2", "logs-2"]) == ["data-1", "data-2"]
+    assert coverage.select_volumes(view, "db", ["data-1", "data-2", "logs-2"]) == [
+        "data-1",
+        "data-2",
+    ]
 
 
 async def test_a_cluster_volume_is_listed_as_without_a_backup() -> None:
     view = await with_database("cluster", "disk")
-    assert [(one.name, one.is_wanted) for one in coverage.uncovered(view)] == [("disk", False)]
+    assert [(one.name, one.is_wanted) for one in coverage.find_uncovered_data(view)] == [
+        ("disk", False)
+    ]
 
 
 @pytest.mark.parametrize("labels", [{}, {STACK: "s"}])
@@ -62,8 +67,10 @@ async def test_data_outside_of_named_volumes_is_listed(labels, image, args, targ
     )
     task = replace(build.task(service), status=status)
     await store.update(lambda tx: [tx.put(service), tx.put(task)])
-    assert [one.name for one in coverage.uncovered(store.view())] == [f"db:{at}" for at in lost]
-    assert len(unnamed_volumes.warnings(store.view(), service)) == len(lost) * len(labels)
+    assert [one.name for one in coverage.find_uncovered_data(store.view())] == [
+        f"db:{at}" for at in lost
+    ]
+    assert len(ephemeral_data.warnings(store.view(), service)) == len(lost) * len(labels)
     await store.close()
 
 
@@ -76,6 +83,6 @@ async def test_the_mounts_of_a_job_are_listed_but_not_the_volumes_of_its_image()
     )
     store = memory_store()
     await store.update(lambda tx: [tx.put(job), tx.put(build.task(job, status=status))])
-    found = {one.name: one.is_wanted for one in coverage.uncovered(store.view())}
+    found = {one.name: one.is_wanted for one in coverage.find_uncovered_data(store.view())}
     assert found == {"/srv/out": False, "dump:/work": True}
     await store.close()

@@ -34,7 +34,7 @@ def test_gaps_and_empty_versions_cost_no_good_one(seed):
         new = Snapshot(id=str(number), name="v", made_at=at, size=size, cluster_id="c", plan_id="p")
         kept.append(new)
         days, full = sorted({*days, at.date()}), new if size else full
-        expired = retention.expired(PLAN, kept)
+        expired = retention.expired_snapshots(PLAN, kept)
         kept = [one for one in kept if one not in expired]
         assert new in kept
         assert full in kept
@@ -50,6 +50,6 @@ def test_the_version_before_a_loss_stays_for_30_days(later_size):
         kept.append(
             Snapshot(id=str(day), name="v", made_at=at, size=size, cluster_id="c", plan_id="p")
         )
-        expired = retention.expired(plan, kept)
+        expired = retention.expired_snapshots(plan, kept)
         kept = [one for one in kept if one not in expired]
         assert (kept[0].size == 100) == (day <= 30)

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, NotFound
 from common.model.access import AccessRole, Caller
-from common.model.backups import CLUSTER, BackupPlan, BackupStatus, NewBackupPlan, version_of
+from common.model.backups import CLUSTER, BackupPlan, BackupPlanCreate, BackupStatus, backup_version
 from common.model.base import to_json
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeState
@@ -19,15 +19,15 @@ from common.model.service import Service
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
 from common.protocol.local_volumes import SET_ASIDE
-from manager.access.guard import AccessGuard
+from manager.access.store_guard import AccessGuard
 from manager.api import service_warnings
 from manager.backups import coverage, runner
 from manager.diagnosis.checks import diagnose
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support import build
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
-from tests.unit.manager.local_volumes.disks import disks, other
 from tests.unit.manager.orchestrator.conftest import full_world
+from tests.unit.manager.volume_operations.disks import disks, other
 
 __all__ = ["disks", "full_world", "nodes"]
 
@@ -149,7 +149,7 @@ async def test_empty_and_shrunk_volumes_are_noticed_and_replace_nothing(disks, n
     with pytest.raises(Conflict, match=r"is empty; choose another one with --version"):
         await nodes.restore("db")
     assert not nodes.done(actions.RESTORE)
-    assert await nodes.restore("db", version=version_of(nodes.of("data")[0].made_at)) == ""
+    assert await nodes.restore("db", version=backup_version(nodes.of("data")[0].made_at)) == ""
 
 
 async def test_another_stack_gets_the_data_but_no_foreign_version_by_mistake(disks, nodes):
@@ -182,8 +182,8 @@ async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
     caller = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
     with acting_as(caller):
         assert await nodes.run() == ""
-        assert await error_of(nodes.backups.check([])) == ""
-        assert {one.name for one in await nodes.backups.versions([])} == {"shop_data"}
+        assert await error_of(nodes.backups.verify([])) == ""
+        assert {one.name for one in await nodes.backups.list_snapshots([])} == {"shop_data"}
         for name in ("rival", "rival_db", "rival_data", CLUSTER):
             with pytest.raises(NotFound):
                 await nodes.run(name)
@@ -198,7 +198,7 @@ async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
     with acting_as(caller):
         runs = [asyncio.get_running_loop().create_task(nodes.run()) for _ in range(20)]
     await asyncio.sleep(60)
-    assert await nodes.backups.versions([])
+    assert await nodes.backups.list_snapshots([])
     await cancel_and_wait(*runs)
 
 
@@ -224,7 +224,7 @@ async def test_only_the_writers_leave_a_volume_out_and_only_with_off(disks, node
     await mounting(
         disks, "r", Mount(source="data", target="/d", read_only=True, volume_options=off)
     )
-    assert "use on or off" in service_warnings.warnings(nodes.store.view(), old)[0]
+    assert "use on or off" in service_warnings.collect_warnings(nodes.store.view(), old)[0]
     await nodes.enable()
     assert await nodes.run() == ""
     assert (len(nodes.of("data")), overview(nodes).uncovered) == (1, ())
@@ -252,7 +252,7 @@ async def test_a_repository_that_fails_or_is_foreign_enables_nothing(disks, node
     await nodes.run()
     moved = replace(KIT, repository=replace(KIT.repository, address="/other"))
     with pytest.raises(Conflict, match="backup disable"):
-        nodes.plans.enable(NewBackupPlan(kit=moved))
+        nodes.plans.enable(BackupPlanCreate(kit=moved))
     await nodes.plans.disable()
     nodes.snapshots = [replace(one, cluster_id="other") for one in nodes.snapshots]
     assert "backups of another cluster" in await nodes.enable()
@@ -269,7 +269,7 @@ async def test_versions_of_a_drill_are_reported_and_are_not_the_latest(disks, no
     await nodes.run(CLUSTER)
     with pytest.raises(Conflict, match="is missing from the repository"):
         await nodes.restore("db")
-    await nodes.restore("db", version=version_of(own.made_at)[:4])
+    await nodes.restore("db", version=backup_version(own.made_at)[:4])
     assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == own
     await nodes.run()
     assert nodes.why() == {("/repository", "warning", "the last backup needs attention")}
@@ -334,7 +334,9 @@ async def test_a_volume_that_is_created_again_does_not_hide_the_earlier_one(disk
     await disks.create()
     await asyncio.sleep(3 * DAY)
     assert nodes.of("data")[0] == good != nodes.of("data")[-1]
-    with pytest.raises(Conflict, match=f"earlier files, add --version {version_of(good.made_at)}"):
+    with pytest.raises(
+        Conflict, match=f"earlier files, add --version {backup_version(good.made_at)}"
+    ):
         await nodes.restore("db")
 
 
@@ -353,7 +355,7 @@ async def test_a_longer_retention_applies_to_a_backup_that_is_under_way(disks, n
     [first], [plan] = nodes.of("data"), nodes.store.view().find(BackupPlan)
     old = replace(first, id="old", made_at=first.made_at - dt.timedelta(days=3))
     nodes.snapshots.append(old)
-    steps = nodes.backups.save([])
+    steps = nodes.backups.back_up([])
     await anext(steps)
     await disks.world.put(replace(plan, keep="7d"))
     assert await error_of(steps) == ""
@@ -392,7 +394,7 @@ async def test_the_version_before_a_loss_keeps_all_volumes_of_its_pause(disks, n
     await nodes.run()
     [good], nodes.sizes["data"] = nodes.of("data"), 10
     await asyncio.sleep(4 * DAY)
-    assert await nodes.restore("db", version=version_of(good.made_at)) == ""
+    assert await nodes.restore("db", version=backup_version(good.made_at)) == ""
 
 
 @pytest.mark.parametrize("is_intended", [True, False])

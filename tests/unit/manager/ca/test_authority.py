@@ -6,9 +6,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.crypto.tls import Credentials, Identity, fingerprint, inspect
+from common.crypto.tls import Credentials, Identity, fingerprint, verify_credentials
 from common.errors import Forbidden, Invalid, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.cluster import CAConfig, Cluster, ClusterSpec, RootCA
 from common.model.node import (
     Availability,
@@ -20,10 +20,10 @@ from common.model.node import (
     NodeStatus,
     Role,
 )
-from common.protocol.ca import IssueRequest, RenewRequest
+from common.protocol.ca import IssueCertRequest, RenewCertRequest
 from common.protocol.dispatcher import Hello
 from manager.ca import join_tokens
-from manager.ca.authority import Authority
+from manager.ca.authority import CertificateAuthority
 from manager.dispatcher.node_status import set_ready
 from manager.store.store import Store, Tx
 from tests.support.inline import run_inline
@@ -65,20 +65,22 @@ CLUSTER = Cluster(
 )
 
 
-async def authority(*objects: Node, cluster: Cluster = CLUSTER) -> tuple[Authority, Store]:
+async def authority(
+    *objects: Node, cluster: Cluster = CLUSTER
+) -> tuple[CertificateAuthority, Store]:
     store = Store(FixedClock())
-    store.lead(Log(store))
+    store.become_leader(Log(store))
 
     def write(tx: Tx) -> None:
         for object in (cluster, *objects):
             tx.put(object)
 
     await store.update(write)
-    return Authority(store, FixedClock(), Ids(RNG), run=run_inline), store
+    return CertificateAuthority(store, FixedClock(), IdGenerator(RNG), run=run_inline), store
 
 
-def asked(token: str, request: bytes = REQUEST) -> IssueRequest:
-    return IssueRequest(token=token, request=request.decode(), availability=Availability.DRAIN)
+def asked(token: str, request: bytes = REQUEST) -> IssueCertRequest:
+    return IssueCertRequest(token=token, request=request.decode(), availability=Availability.DRAIN)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +96,9 @@ async def test_the_join_token_decides_the_role_of_a_node(token: str, role: Role)
     ca, store = await authority()
     issued = await ca.issue(asked(token))
     credentials = Credentials(root=ca.root, certificate=issued.certificate.encode(), key=KEY)
-    assert inspect(credentials).identity == Identity(issued.node_id, role.value, CLUSTER.id)
+    assert verify_credentials(credentials).identity == Identity(
+        issued.node_id, role.value, CLUSTER.id
+    )
     (node,) = store.view().find(Node)
     assert (node.id, node.role, node.spec.role) == (issued.node_id, role, role)
     assert node.spec.availability is Availability.DRAIN
@@ -119,19 +123,19 @@ async def test_a_renewed_certificate_has_the_role_of_the_store() -> None:
     node = Node(id="n" * 25, spec=NodeSpec(role=Role.MANAGER), role=Role.WORKER)
     ca, _ = await authority(node)
     caller = Identity(node.id, "manager", CLUSTER.id)
-    issued = await ca.renew(caller, RenewRequest(request=REQUEST.decode()))
+    issued = await ca.renew(caller, RenewCertRequest(request=REQUEST.decode()))
     assert (issued.node_id, issued.role) == (node.id, "worker")
 
 
 async def test_only_the_latest_certificate_can_be_renewed_after_it_expired() -> None:
     ca, store = await authority()
-    ask = RenewRequest(request=REQUEST.decode())
+    ask = RenewCertRequest(request=REQUEST.decode())
     first = await ca.issue(asked(CLUSTER.root_ca.join_token_worker))
     caller = Identity(first.node_id, "worker", CLUSTER.id)
     # the node does not get this answer
     assert await ca.renew(caller, ask, fingerprint(first.certificate), outdated=True)
     second = await ca.renew(caller, ask, fingerprint(first.certificate), outdated=True)
-    await ca.confirm(caller, fingerprint(second.certificate))
+    await ca.record_certificate_use(caller, fingerprint(second.certificate))
     with pytest.raises(Forbidden, match="is not its latest one"):
         await ca.renew(caller, ask, fingerprint(first.certificate), outdated=True)
     assert await ca.renew(caller, ask, fingerprint(second.certificate), outdated=True)
@@ -141,20 +145,20 @@ async def test_only_the_latest_certificate_can_be_renewed_after_it_expired() -> 
 async def test_a_node_that_never_got_its_new_certificate_can_renew_the_expired_old_one() -> None:
     """The answer was lost, or the node's disk was full. The node had a session meanwhile."""
     ca, store = await authority()
-    ask = RenewRequest(request=REQUEST.decode())
+    ask = RenewCertRequest(request=REQUEST.decode())
     first = await ca.issue(asked(CLUSTER.root_ca.join_token_worker))
     caller, held = Identity(first.node_id, "worker", CLUSTER.id), fingerprint(first.certificate)
     await ca.renew(caller, ask, held)
     hello = Hello(description=NodeDescription(hostname="back"), address="")
-    await ca.confirm(caller, held)
+    await ca.record_certificate_use(caller, held)
     await store.update(lambda tx: set_ready(tx, first.node_id, hello))
     second = await ca.renew(caller, ask, held, outdated=True)
 
-    await ca.confirm(caller, fingerprint(second.certificate))
+    await ca.record_certificate_use(caller, fingerprint(second.certificate))
     with pytest.raises(Forbidden, match="is not its latest one"):
         await ca.renew(caller, ask, held, outdated=True)
     await store.update(lambda tx: tx.delete(Node, first.node_id))
-    await ca.confirm(caller, held)
+    await ca.record_certificate_use(caller, held)
     with pytest.raises(Forbidden, match="was removed"):
         await ca.renew(caller, ask, held, outdated=True)
 
@@ -164,7 +168,9 @@ async def test_certificates_have_the_lifetime_of_the_cluster_s_settings() -> Non
     ca, _ = await authority(cluster=hours)
     issued = await ca.issue(asked(CLUSTER.root_ca.join_token_worker))
     held = Credentials(root=ca.root, certificate=issued.certificate.encode(), key=KEY)
-    assert abs(inspect(held).not_after - NOW - dt.timedelta(hours=2)) < dt.timedelta(seconds=2)
+    assert abs(verify_credentials(held).not_after - NOW - dt.timedelta(hours=2)) < dt.timedelta(
+        seconds=2
+    )
 
 
 async def test_removed_and_demoted_nodes_are_refused() -> None:
@@ -173,13 +179,13 @@ async def test_removed_and_demoted_nodes_are_refused() -> None:
     until = (NOW + dt.timedelta(days=97)).isoformat()
     ca, _ = await authority(node, cluster=replace(CLUSTER, removed_nodes={gone.node_id: until}))
     with pytest.raises(Forbidden, match="was removed"):
-        ca.check(gone)
+        ca.check_not_removed(gone)
     with pytest.raises(Forbidden, match="was removed"):
-        await ca.renew(gone, RenewRequest(request=REQUEST.decode()))
+        await ca.renew(gone, RenewCertRequest(request=REQUEST.decode()))
     demoted = Identity(node.id, "manager", CLUSTER.id)
-    ca.check(demoted)
+    ca.check_not_removed(demoted)
     with pytest.raises(Forbidden, match="not a manager any more"):
-        ca.check_manager(demoted)
+        ca.check_is_manager(demoted)
 
 
 async def test_abandon_removes_only_nodes_that_never_connected() -> None:
@@ -192,12 +198,12 @@ async def test_abandon_removes_only_nodes_that_never_connected() -> None:
     never = Node(id="c" * 25, index=3, status=unknown)
     ca, store = await authority(came, manager, never)
     for node in (came, manager, never):
-        await ca.abandon(Identity(node.id, "worker", CLUSTER.id))
+        await ca.abort_join(Identity(node.id, "worker", CLUSTER.id))
     assert {node.id for node in store.view().find(Node)} == {came.id, manager.id}
 
 
 async def test_there_is_no_root_ca_before_a_manager_has_the_state() -> None:
-    ca = Authority(Store(FixedClock()), FixedClock(), Ids(RNG), run=run_inline)
-    ca.check(Identity("x", "worker", CLUSTER.id))
+    ca = CertificateAuthority(Store(FixedClock()), FixedClock(), IdGenerator(RNG), run=run_inline)
+    ca.check_not_removed(Identity("x", "worker", CLUSTER.id))
     with pytest.raises(Unavailable, match="does not have the cluster's state yet"):
         _ = ca.root

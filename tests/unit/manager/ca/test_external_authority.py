@@ -93,21 +93,21 @@ def test_a_certificate_without_the_node_s_host_names_is_refused() -> None:
 
 @pytest.mark.parametrize("url", ["http://ca/sign", "https:///sign", "https://[ca", "https://ca:x/"])
 def test_an_invalid_address_of_an_external_ca_is_refused(url: str) -> None:
-    external.check([ExternalCA(url="https://ca.test:8888/sign")])
+    external.check_external_cas([ExternalCA(url="https://ca.test:8888/sign")])
     with pytest.raises(Invalid, match="write https://HOST"):
-        external.check([ExternalCA(url=url)])
+        external.check_external_cas([ExternalCA(url=url)])
 
 
 def test_each_root_certificate_has_its_own_external_cas() -> None:
     ca = RootCA(certificate=ROOT[0].decode(), key="", join_token_worker="W", join_token_manager="M")
     known = [ExternalCA(url="a"), ExternalCA(url="b", ca_cert=OTHER[0].decode())]
-    assert external.urls(ca, known) == ["a"]
-    assert external.urls(ca, known, OTHER[0].decode()) == ["b"]
+    assert external.signing_urls(ca, known) == ["a"]
+    assert external.signing_urls(ca, known, OTHER[0].decode()) == ["b"]
 
 
 def test_a_removed_node_stays_revoked_whatever_lifetime_the_authority_has_chosen() -> None:
     ca = RootCA(certificate=ROOT[0].decode(), key="", join_token_worker="", join_token_manager="")
-    cluster = revocation.with_removed(
+    cluster = revocation.revoke_removed_node(
         msgspec.structs.replace(build.cluster(), root_ca=ca), "n1", NOW
     )
     assert dt.datetime.fromisoformat(cluster.removed_nodes["n1"]) > NOW + certificates.ROOT_LIFE

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from manager import role_manager
-from manager.raft.membership import Promote, Remove
+from manager.raft.membership import PromoteLearner, RemoveMember
 from manager.raft.message import Member
-from manager.role_manager import HandOver, SetManagerStatus, SetRole, plan
+from manager.role_manager import SetManagerStatus, SetRole, TransferLeadership, plan_role_changes
 from tests.support import build
 
 M, W = Role.MANAGER, Role.WORKER
@@ -37,19 +37,19 @@ A = node("a", M, M, managing=True)
         pytest.param(
             [A, node("b", M, M, managing=True)],
             [member("a"), member("b", learner=True)],
-            [Promote("rb")],
+            [PromoteLearner("rb")],
             id="a learner gets its vote",
         ),
         pytest.param(
             [A, node("b", M, M)],
             [member("a"), member("b", learner=True)],
-            [SetManagerStatus("b", ManagerStatus(addr="b:1", raft_id="rb")), Promote("rb")],
+            [SetManagerStatus("b", ManagerStatus(addr="b:1", raft_id="rb")), PromoteLearner("rb")],
             id="a member is recorded with its node",
         ),
         pytest.param(
             [A, node("b", W, M, managing=True)],
             [member("a"), member("b")],
-            [Remove("rb")],
+            [RemoveMember("rb")],
             id="demoted: out of Raft first",
         ),
         pytest.param(
@@ -61,7 +61,7 @@ A = node("a", M, M, managing=True)
         pytest.param(
             [replace(A, spec=NodeSpec(role=W)), node("b", M, M, managing=True)],
             [member("a"), member("b")],
-            [HandOver()],
+            [TransferLeadership()],
             id="the leader itself is demoted: another must lead",
         ),
         pytest.param(
@@ -70,14 +70,14 @@ A = node("a", M, M, managing=True)
         pytest.param(
             [replace(A, spec=NodeSpec(role=W)), node("b", M, M, managing=True)],
             [member("a"), member("b", learner=True)],
-            [Promote("rb")],
+            [PromoteLearner("rb")],
             id="a learner needs a vote before it can take over",
         ),
-        pytest.param([A], [member("a"), member("b")], [Remove("rb")], id="a deleted node"),
+        pytest.param([A], [member("a"), member("b")], [RemoveMember("rb")], id="a deleted node"),
         pytest.param(
             [replace(A, spec=NodeSpec(role=W)), node("b", W, M, managing=True)],
             [member("a"), member("b"), member("c")],
-            [Remove("rb")],
+            [RemoveMember("rb")],
             id="one at a time, itself last",
         ),
     ],
@@ -85,24 +85,26 @@ A = node("a", M, M, managing=True)
 def test_roles_and_raft_membership_change_in_the_right_order(
     nodes: list[Node], members: list[Member], expect: list[object]
 ) -> None:
-    assert plan(nodes, members, "ra") == expect
+    assert plan_role_changes(nodes, members, "ra") == expect
 
 
 def test_a_slow_learner_does_not_delay_the_next_promotion() -> None:
     nodes = [A, node("b", M, M, managing=True), node("c", M, M, managing=True)]
     members = [member("a"), member("b", learner=True), member("c", learner=True)]
-    assert plan(nodes, members, "ra", {"rb"}) == [Promote("rc")]
-    assert plan(nodes, members, "ra", {"rb", "rc"}) == [Promote("rb")]
+    assert plan_role_changes(nodes, members, "ra", {"rb"}) == [PromoteLearner("rc")]
+    assert plan_role_changes(nodes, members, "ra", {"rb", "rc"}) == [PromoteLearner("rb")]
 
 
 def test_a_refused_removal_does_not_block_the_changes_that_make_it_possible() -> None:
     nodes = [A, node("b", W, M, managing=True)]
     members = [member("a"), member("b"), member("c")]
-    assert plan([*nodes, node("c", W, M, managing=True)], members, "ra", {"rb"}) == [Remove("rc")]
+    assert plan_role_changes([*nodes, node("c", W, M, managing=True)], members, "ra", {"rb"}) == [
+        RemoveMember("rc")
+    ]
     nodes += [node("c", M, M, managing=True), node("d", M, M, managing=True)]
     members.append(member("d", learner=True))
-    assert plan(nodes, members, "ra", {"rb"}) == [Promote("rd")]
-    assert plan(nodes, members, "ra", {"rb", "rd"}) == [Remove("rb")]
+    assert plan_role_changes(nodes, members, "ra", {"rb"}) == [PromoteLearner("rd")]
+    assert plan_role_changes(nodes, members, "ra", {"rb", "rd"}) == [RemoveMember("rb")]
 
 
 def test_removed_nodes_are_forgotten_after_their_certificates_expired() -> None:

@@ -11,7 +11,7 @@ from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
 from common.crypto.csr import new_csr
-from common.crypto.tls import Credentials, Identity, inspect
+from common.crypto.tls import Credentials, Identity, verify_credentials
 from common.errors import Invalid
 from common.model.cluster import Cluster, RootCA
 from common.model.node import Node
@@ -20,8 +20,8 @@ from manager.ca.join_tokens import digest
 from manager.ca.root_rotation import RootRotation
 from node.host.node_description import tls_info
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 NOW = dt.datetime.now(dt.UTC)
 ROOTS = OLD, NEXT, LAST = tuple(certificates.new_root("c" * 25, NOW) for _ in range(3))
@@ -61,9 +61,9 @@ async def test_each_step_of_a_root_rotation_waits_for_all_nodes() -> None:
     world = World()
     await world.put(replace(build.cluster(), root_ca=CA))
     for name in ("n1", "n2"):
-        await world.say(name, CA.trusted, OLD)
+        await world.say(name, CA.trust_bundle, OLD)
     await world.begin(NEXT)
-    both = world.ca.trusted
+    both = world.ca.trust_bundle
     assert (world.ca.certificate, both) == (CA.certificate, CA.certificate + NEXT[0].decode())
     await world.say("n1", both, OLD)
     assert world.ca.certificate == CA.certificate
@@ -76,7 +76,7 @@ async def test_each_step_of_a_root_rotation_waits_for_all_nodes() -> None:
     await world.store.update(lambda tx: tx.delete(Node, "n2"))
     await world.loops.settle()
     assert not world.ca.is_rotating
-    assert world.ca.trusted == NEXT[0].decode()
+    assert world.ca.trust_bundle == NEXT[0].decode()
 
 
 async def test_a_root_rotation_can_start_before_the_previous_rotation_ends() -> None:
@@ -86,17 +86,17 @@ async def test_a_root_rotation_can_start_before_the_previous_rotation_ends() -> 
     """
     world = World()
     await world.put(replace(build.cluster(), root_ca=CA))
-    await world.say("n1", CA.trusted, OLD)
+    await world.say("n1", CA.trust_bundle, OLD)
     await world.begin(LAST)
     await world.begin(NEXT)
-    assert world.ca.trusted == (OLD[0] + NEXT[0]).decode()
-    await world.say("n1", world.ca.trusted, OLD)
+    assert world.ca.trust_bundle == (OLD[0] + NEXT[0]).decode()
+    await world.say("n1", world.ca.trust_bundle, OLD)
     await world.begin(LAST)
-    assert world.ca.trusted == (NEXT[0] + LAST[0] + OLD[0]).decode()
-    await world.say("n1", world.ca.trusted, OLD)
+    assert world.ca.trust_bundle == (NEXT[0] + LAST[0] + OLD[0]).decode()
+    await world.say("n1", world.ca.trust_bundle, OLD)
     assert world.ca.former == (NEXT[0].decode(), OLD[0].decode())
-    await world.say("n1", world.ca.trusted, LAST)
-    assert world.ca.trusted == LAST[0].decode()
+    await world.say("n1", world.ca.trust_bundle, LAST)
+    assert world.ca.trust_bundle == LAST[0].decode()
 
 
 class Crowd:
@@ -116,7 +116,7 @@ class Crowd:
         await self.world.put(build.node(name))
 
     def hear(self, name: str) -> None:
-        self.trusted[name] = self.world.ca.trusted
+        self.trusted[name] = self.world.ca.trust_bundle
 
     def renew(self, name: str) -> None:
         self.issuers[name] = self.world.ca.certificate
@@ -208,11 +208,11 @@ def pem(key: rsa.RSAPrivateKey) -> bytes:
 
 def test_a_root_ca_given_by_the_user_signs_valid_certificates() -> None:
     given, private = own_root()
-    root, key = certificates.root_of("c", NOW, given, pem(private))
+    root, key = certificates.load_or_create_root("c", NOW, given, pem(private))
     own_key, request = new_csr()
     identity = Identity("n1", "worker", "c")
     certificate = certificates.sign(root, key, request, identity, NOW)
-    found = inspect(Credentials(root=root, certificate=certificate, key=own_key))
+    found = verify_credentials(Credentials(root=root, certificate=certificate, key=own_key))
     assert found.identity == identity
 
 
@@ -234,4 +234,4 @@ def test_an_invalid_root_ca_is_refused() -> None:
     ]
     for certificate, private, says in cases:
         with pytest.raises(Invalid, match=says):
-            certificates.root_of("c", NOW, certificate, private)
+            certificates.load_or_create_root("c", NOW, certificate, private)

@@ -37,16 +37,16 @@ qUnx3EwZLA8Kl4YoAg8AtanqmEj/zdidd5mXmTY=
 
 
 def test_a_damaged_root_certificate_of_an_external_ca_is_refused() -> None:
-    external.check([ExternalCA(url="https://ca/sign", ca_cert=ROOT.decode())])
+    external.check_external_cas([ExternalCA(url="https://ca/sign", ca_cert=ROOT.decode())])
     part = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(ROOT.decode())[:-30])
     for damaged in (part, ROOT.decode()[:-40], "<html>"):
         with pytest.raises(Invalid, match="external authority https://ca/sign: its root"):
-            external.check([ExternalCA(url="https://ca/sign", ca_cert=damaged)])
+            external.check_external_cas([ExternalCA(url="https://ca/sign", ca_cert=damaged)])
 
 
 def test_a_root_certificate_with_an_unsupported_key_is_refused() -> None:
     with pytest.raises(Invalid, match="the root certificate or its key cannot be read: Curve"):
-        certificates.root_of("c", NOW, UNSUPPORTED_ROOT, b"")
+        certificates.load_or_create_root("c", NOW, UNSUPPORTED_ROOT, b"")
 
 
 def test_a_certificate_request_with_an_unsupported_key_is_refused() -> None:
@@ -74,7 +74,9 @@ def signed(key: Any, subject: x509.Name, public: Any, *extensions: x509.Extensio
 
 def check_issued(key: Any, *extensions: x509.ExtensionType) -> bytes:
     """Accept the root of an external CA with `key`, and then a certificate with `extensions`."""
-    root, _ = certificates.root_of("c", NOW, signed(key, NAME, key.public_key(), AUTHORITY), b"")
+    root, _ = certificates.load_or_create_root(
+        "c", NOW, signed(key, NAME, key.public_key(), AUTHORITY), b""
+    )
     subject, (_, request) = x509.Name.from_rfc4514_string("CN=n1,OU=worker,O=c"), new_csr()
     names = x509.SubjectAlternativeName([x509.DNSName("n1"), x509.DNSName("worker")])
     made = signed(key, subject, x509.load_pem_x509_csr(request).public_key(), names, *extensions)
@@ -99,7 +101,7 @@ def test_a_root_that_tls_refuses_is_refused(
     root = signed(key, NAME, key.public_key(), AUTHORITY, *extensions)
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     with pytest.raises(Invalid, match="nodes could not connect with this root certificate"):
-        certificates.root_of("c", NOW, root, b"" if is_external else private)
+        certificates.load_or_create_root("c", NOW, root, b"" if is_external else private)
 
 
 @pytest.mark.parametrize(

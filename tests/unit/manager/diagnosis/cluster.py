@@ -12,21 +12,21 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from cli.main import shoal
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
+from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
 from tests.support.api_daemon import manager_on
-from tests.support.loops import Loops
-from tests.support.memory_proposer import START, memory_store
+from tests.support.fakes.memory_proposer import START, memory_store
+from tests.support.simulation.loops import Loops
 
 REST = dt.timedelta(seconds=40)  # the time that passes after each change
 
@@ -40,12 +40,18 @@ class Cluster:
 
     async def begin(self) -> None:
         """Replace the cluster by a new one, whose objects get the same ids each time."""
-        self.now, self.store, ids = START, memory_store(), Ids(random.Random(1))
+        self.now, self.store, ids = START, memory_store(), IdGenerator(random.Random(1))
         self._daemon.manager = manager_on(self.store, ids)
         self.timeline = self._daemon.manager.history.timeline
         self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
         self.stops = True
-        loops = Orchestrator(ids), ConstraintEnforcer(), HomeReconciler(), Allocator(), Scheduler()
+        loops = (
+            Orchestrator(ids),
+            ConstraintEnforcer(),
+            VolumeHomeReconciler(),
+            Allocator(),
+            Scheduler(),
+        )
         self._loops = Loops(self.store, CronJobs(), *loops)
         nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
         await self.put(build.cluster(waits_for_homes=True), *nodes)

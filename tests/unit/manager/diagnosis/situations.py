@@ -6,13 +6,13 @@ from aiohttp.test_utils import TestServer
 from common.model.task import TaskState, TaskStatus
 from node.api.app import make_app
 from tests.support.api_daemon import api_daemon
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.diagnosis.cluster import Cluster
 
 WEB = "service create --name web"
 # These commands only show something.
 SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
-MOVING = "volume move "  # needs real nodes: tests/integration/test_remedies.py
+MOVING = "volume move "  # needs real nodes: tests/integration/monitoring/test_remedies.py
 
 
 @pytest.fixture

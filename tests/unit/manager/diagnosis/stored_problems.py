@@ -2,9 +2,9 @@
 
 from manager.diagnosis.certificate_problems import certificate_problems
 from manager.diagnosis.checks import run_checks
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.history.timeline import Timeline
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 
 async def problems(*objects, managers=()):
@@ -12,8 +12,8 @@ async def problems(*objects, managers=()):
     timeline = Timeline()
     with store.watch() as watcher:
         await store.update(lambda tx: [tx.put(item) for item in objects])
-        for event in watcher.take():
-            timeline.observe(event)
+        for event in watcher.take_events():
+            timeline.record_event(event)
     snapshot = ClusterSnapshot(store.view(), LoopClock().now(), managers, [*timeline])
     found = run_checks(snapshot, skip=[certificate_problems])  # no route has a certificate here
     await store.close()

@@ -8,20 +8,20 @@ from msgspec.structs import replace
 from common.model import routes
 from common.model.access import AccessRole, Caller
 from common.model.base import Annotations
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.node import GONE, NodeState, Role
 from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
-from manager.access.scope import ScopedView
+from manager.access.scoped_view import ScopedView
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.checks import diagnose, run_checks
-from manager.diagnosis.failure_advice import ways_out
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.failure_advice import failure_remedies
 from manager.history.timeline import Timeline
 from tests.support import build
-from tests.support.memory_proposer import START, memory_store
+from tests.support.fakes.memory_proposer import START, memory_store
 from tests.unit.manager.diagnosis.stored_problems import problems
-from worker.proxy import port_wait
+from worker.proxy import not_listening_status
 
 
 async def of_managers(managers, nodes):
@@ -242,7 +242,7 @@ async def test_a_cluster_without_a_leader_has_a_problem():
 def test_the_advice_fits_the_error_that_a_node_reports(error, advice):
     web = build.service("web")
     task = build.task(web, status=TaskStatus(state=TaskState.FAILED, err=error))
-    assert advice in str(ways_out(web, task, "m1"))
+    assert advice in str(failure_remedies(web, task, "m1"))
 
 
 async def test_an_update_is_stuck_behind_a_service_that_does_not_listen():
@@ -251,7 +251,9 @@ async def test_an_update_is_stuck_behind_a_service_that_does_not_listen():
         build.service("web", labels={"shoal.depends_on": "api:healthy"}),
     )
     web = replace(web, update_status=UpdateStatus(state="updating"))
-    closed = TaskStatus(state=TaskState.STARTING, message=port_wait.OVERDUE, err="port is closed")
+    closed = TaskStatus(
+        state=TaskState.STARTING, message=not_listening_status.OVERDUE, err="port is closed"
+    )
     deaf = build.task(api, node="m1", status=closed)
     old = build.task(web, node="m1", state=TaskState.RUNNING)
     found = await problems(build.node("m1"), api, web, deaf, old)
@@ -287,8 +289,8 @@ async def test_a_crash_loop_is_an_error_between_two_crashes(crashes, run_s, imag
     tasks.append(build.task(web, id="b", node="m1", state=TaskState.RUNNING))
     with store.watch() as watcher:
         await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), web, *tasks)])
-        for event in watcher.take():
-            timeline.observe(event)
+        for event in watcher.take_events():
+            timeline.record_event(event)
     view, now = store.view(), START + dt.timedelta(seconds=run_s)
     await store.close()
     found = await diagnose(ClusterSnapshot(view, now, history=[*timeline]), view, "m1")

@@ -9,7 +9,7 @@ from common.model.node import Availability, EngineDescription, EnginePlugin, Nod
 from common.model.task import Platform, TaskState
 from manager.diagnosis.placement_advice import ADVISERS
 from manager.history.timeline import TimelineEntry
-from manager.scheduler.filters import Need
+from manager.scheduler.filters import FilterKind
 from tests.support import build
 from tests.unit.manager.diagnosis.situations import (
     CURED,
@@ -40,7 +40,8 @@ def describe(name, **description):
 
 
 GPU = replace(
-    build.node().description.resources, generic_resources=(generic_resources.counted("gpu", 1),)
+    build.node().description.resources,
+    generic_resources=(generic_resources.discrete_resource("gpu", 1),),
 )
 JSON_ONLY = EngineDescription(plugins=(EnginePlugin(type="Log", name="json-file"),))
 ON_M1 = "--constraint node.hostname==m1"
@@ -336,7 +337,7 @@ async def test_each_way_out_ends_the_problem(cluster, name):
 
 
 def test_each_filter_of_the_scheduler_has_a_remedy():
-    assert set(ADVISERS) == set(Need)
+    assert set(ADVISERS) == set(FilterKind)
 
 
 ARM = Platform(os="linux", architecture="arm64")
@@ -463,7 +464,7 @@ async def test_waiting_for_the_earlier_task_is_no_error(cluster, flags, words):
 async def test_a_service_that_a_long_diagnosis_leaves_out_gets_its_advice_by_name(
     cluster, monkeypatch
 ):
-    monkeypatch.setattr("manager.diagnosis.survey.CHECKS_MAX", 1)
+    monkeypatch.setattr("manager.diagnosis.placement_analyzer.CHECKS_MAX", 1)
     await cluster.run(f"{DB} --reserve-cpu 5 db:1", f"{WEB} --reserve-cpu 5 web:1")
     [left_out] = [one for one in await cluster.problems() if "shoal why" in one["Remedy"]]
     [problem] = await cluster.problems(left_out["Name"])

@@ -12,7 +12,7 @@ from common.model.task import ContainerStatus, TaskState, TaskStatus
 from lab import images as lab_images
 from node.api.app import make_app
 from tests.support.api_daemon import api_daemon
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.support.registry import TestImage, digest, index
 from tests.unit.manager.diagnosis.cluster import Cluster
 from worker.images.store import manifest as manifests
@@ -126,7 +126,7 @@ async def test_tasks_show_an_image_that_the_leader_does_not_have(cluster):
 
 
 async def test_the_first_plan_asks_the_registry_only_if_the_client_has(cluster):
-    architecture, asked = manifests.platform().architecture, []
+    architecture, asked = manifests.parse_platform().architecture, []
     image = TestImage(architecture=architecture, Volumes={DATA: {}})
     whole = index((image, architecture))
     blobs = image.blobs | {digest(image.manifest): image.manifest}

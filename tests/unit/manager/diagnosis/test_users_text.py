@@ -10,15 +10,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.monitoring.why import lines_of
-from cli.output.safe_terminal import printable
+from cli.commands.monitoring.why import format_problem
+from cli.output.safe_terminal import replace_control_chars
 from common.model.alert import Alert
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import command
 from common.model.task import TaskState
 from manager.diagnosis.checks import run_checks
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support import build
 from tests.support.paths import ROOT
 from tests.unit.manager.diagnosis.cluster import Cluster
@@ -158,8 +158,10 @@ async def test_text_of_users_makes_no_command_and_breaks_none(place):
             assert "".join(part["Text"] for part in problem["RemedyParts"]) == problem["Remedy"]
             built = [part["Command"] for part in commands(problem)]
             assert [shlex.split(part["Text"]) for part in commands(problem)] == built
-            bold = re.findall("\x1b\\[1m(.*?)\x1b\\[0m", "\n".join(lines_of(problem)))
-            assert [*map(shlex.split, bold)] == [[*map(printable, words)] for words in built]
+            bold = re.findall("\x1b\\[1m(.*?)\x1b\\[0m", "\n".join(format_problem(problem)))
+            assert [*map(shlex.split, bold)] == [
+                [*map(replace_control_chars, words)] for words in built
+            ]
     assert shown
 
 
@@ -175,11 +177,11 @@ def test_an_f_string_cannot_turn_a_command_into_text():
 
 def test_no_remedy_has_a_command_in_a_string():
     others = (
-        "manager/volume_rules/hazards.py",
+        "manager/volume_rules/data_risks.py",
         "manager/volume_rules/change_warnings.py",
         "manager/volume_rules/remedies.py",
-        "manager/certificates/remedies.py",
-        "manager/certificates/visits.py",
+        "manager/acme/remedies.py",
+        "manager/acme/https_checks.py",
     )
     written = [
         (path.name, one.value)

@@ -10,15 +10,15 @@ from msgspec.structs import replace
 
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
-from common.protocol.timing import GATHER_S
+from common.protocol.timeouts import GATHER_S
 from manager.dispatcher.status_updates import (
     TEXT_MAX,
-    StatusIntake,
-    newer,
+    StatusUpdateQueue,
+    is_newer_status,
 )
 from manager.store.store import Store
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, MemoryProposer
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
 
 S = TaskState
 
@@ -29,10 +29,10 @@ class World:
     def __init__(self) -> None:
         self.store = Store(LoopClock())
         self.proposer = MemoryProposer(self.store)
-        self.store.lead(self.proposer)
+        self.store.become_leader(self.proposer)
         self.stored: list[tuple[str, str, int]] = []
         self.unsettled: list[str] = []
-        self.intake = StatusIntake(
+        self.intake = StatusUpdateQueue(
             self.store, self.node_of, lambda *a: self.stored.append(a), lambda _: self.unsettled
         )
 
@@ -45,7 +45,7 @@ class World:
             TaskStatusUpdate(task_id=id, status=TaskStatus(state=state))
             for id, state in states.items()
         )
-        return self.intake.take(node, "session", StatusReport(number=number, updates=updates))
+        return self.intake.enqueue(node, "session", StatusReport(number=number, updates=updates))
 
     def state(self, id: str) -> TaskState:
         task = self.store.view().get(Task, id)
@@ -131,7 +131,7 @@ async def test_a_status_report_about_a_deleted_task_is_confirmed(world: World) -
 async def test_a_long_error_text_from_an_agent_is_shortened(world: World) -> None:
     status = TaskStatus(state=S.FAILED, err="x" * 1_000_000)
     update = TaskStatusUpdate(task_id="one", status=status)
-    world.intake.take("a", "session", StatusReport(number=1, updates=(update,)))
+    world.intake.enqueue("a", "session", StatusReport(number=1, updates=(update,)))
     await world.settle()
     task = world.store.view().get(Task, "one")
     assert task is not None
@@ -155,7 +155,7 @@ async def test_invalid_addresses_times_and_sizes_in_a_status_are_refused(
     """
     update = TaskStatusUpdate(task_id="one", status=status)
     report = StatusReport(number=1, updates=(update,))
-    assert world.intake.take("a", "session", report) == ["one"]
+    assert world.intake.enqueue("a", "session", report) == ["one"]
     world.report(2, two=S.RUNNING)
     await world.settle()
     assert (world.state("one"), world.state("two")) == (S.ASSIGNED, S.RUNNING)
@@ -171,7 +171,7 @@ async def test_invalid_addresses_times_and_sizes_in_a_status_are_refused(
     ],
 )
 def test_task_states_only_move_forward(old: TaskState, new: TaskState, expect: bool) -> None:
-    assert newer(TaskStatus(state=old), TaskStatus(state=new)) is expect
+    assert is_newer_status(TaskStatus(state=old), TaskStatus(state=new)) is expect
 
 
 async def test_nodes_that_start_tasks_share_one_write(world: World) -> None:

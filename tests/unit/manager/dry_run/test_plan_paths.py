@@ -11,10 +11,10 @@ from aiohttp.test_utils import make_mocked_request
 from click.testing import CliRunner
 
 from cli import main as entry
-from cli.daemon.client import Client
-from cli.output.views.plan import show_plan
+from cli.client.client import Client
+from cli.output.views.dry_run_plan import show_plan
 from common.config import DaemonConfig
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import to_builtins
 from manager.api.nodes import Nodes
 from manager.api.services import Services
@@ -22,7 +22,7 @@ from manager.dry_run.planner import Planner
 from node.api.cluster.nodes import NodeRoutes
 from node.api.cluster.services import ServiceRoutes
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 PLAN = {
     "Steps": [
@@ -45,7 +45,7 @@ async def test_dry_runs_by_http_return_a_plan_and_change_nothing() -> None:
     store = memory_store()
     clock = LoopClock()
     api = SimpleNamespace(
-        services=Services(store, Ids(random.Random(1)), clock),
+        services=Services(store, IdGenerator(random.Random(1)), clock),
         nodes=Nodes(store, clock, list),
         planner=Planner(store, clock),
     )

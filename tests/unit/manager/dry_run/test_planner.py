@@ -20,11 +20,11 @@ from common.model.service import (
 )
 from common.model.task import RestartPolicy, Task
 from manager.api.nodes import Nodes
-from manager.dry_run.planner import Plan, Planner
+from manager.dry_run.planner import DryRunPlan, Planner
 from manager.store.store import Tx
 from tests.support import build
-from tests.support.fake_agents import running
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.fake_agents import running
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.orchestrator.conftest import World
 
 
@@ -32,12 +32,12 @@ def planner(world: World) -> Planner:
     return Planner(world.store, LoopClock())
 
 
-async def plan_create(world: World, name: str = "web", **settings: Any) -> Plan:
-    _, write = await world.services.creation(build.service(name, **settings).spec)
+async def plan_create(world: World, name: str = "web", **settings: Any) -> DryRunPlan:
+    _, write = await world.services.prepare_create(build.service(name, **settings).spec)
     return await planner(world).plan(write)
 
 
-async def plan_spec(world: World, service: Service, **changes: Any) -> Plan:
+async def plan_spec(world: World, service: Service, **changes: Any) -> DryRunPlan:
     current = world.services.get(service.id)
     template = current.spec.task_template
     if image := changes.pop("image", ""):
@@ -47,18 +47,18 @@ async def plan_spec(world: World, service: Service, **changes: Any) -> Plan:
         changes["mode"] = ServiceMode(replicated=ReplicatedService(replicas=replicas))
     spec = replace(current.spec, task_template=template, **changes)
     return await planner(world).plan(
-        await world.services.change(service.id, current.version.index, spec)
+        await world.services.prepare_update(service.id, current.version.index, spec)
     )
 
 
-async def plan_drain(world: World, id: str) -> Plan:
+async def plan_drain(world: World, id: str) -> DryRunPlan:
     nodes = Nodes(world.store, LoopClock(), list)
     node = nodes.get(id)
     spec = replace(node.spec, availability=Availability.DRAIN)
-    return await planner(world).plan(nodes.change(id, node.version.index, spec))
+    return await planner(world).plan(nodes.prepare_update(id, node.version.index, spec))
 
 
-def steps_of(plan: Plan) -> list[tuple[str, int, str, str]]:
+def steps_of(plan: DryRunPlan) -> list[tuple[str, int, str, str]]:
     return [(step.action, step.slot, step.from_node, step.to_node) for step in plan.steps]
 
 
@@ -128,7 +128,9 @@ async def test_a_global_service_can_be_planned_and_invalid_specs_are_refused(
     with pytest.raises(Conflict):
         await plan_create(full_world, "web")
     with pytest.raises(Conflict, match="out of sequence"):
-        await planner(full_world).plan(await full_world.services.change(web.id, 1 << 40, web.spec))
+        await planner(full_world).plan(
+            await full_world.services.prepare_update(web.id, 1 << 40, web.spec)
+        )
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
@@ -215,12 +217,12 @@ async def test_the_plan_has_the_tasks_that_follow_a_migration(full_world: World,
     once = build.service("migrate", restart=RestartPolicy(condition="none")).spec
     if is_job:
         once = replace(once, mode=ServiceMode(replicated_job=ReplicatedJob()))
-    _, create = await full_world.services.creation(once)
+    _, create = await full_world.services.prepare_create(once)
     current = full_world.services.get(web.id)
     task = replace(current.spec.task_template, force_update=1, placement=None)
     task = replace(task, container_spec=replace(task.container_spec, image="web:2"))
     spec = replace(current.spec, task_template=task, labels={DEPENDS_ON: "migrate:completed"})
-    change = await full_world.services.change(web.id, current.version.index, spec)
+    change = await full_world.services.prepare_update(web.id, current.version.index, spec)
     plan = await planner(full_world).plan(lambda tx: (create(tx), change(tx)))
     assert [step.service for step in plan.steps] == ["migrate", "web", "web"]
     assert (plan.counts["create"], plan.counts["replace"] + plan.counts["move"]) == (1, 2)
@@ -239,7 +241,7 @@ async def test_an_automatic_rollback_does_not_hide_that_tasks_fit_nowhere(
     await full_world.all_running(web, 2)
     web = full_world.services.get(web.id)
     spec = replace(web.spec, task_template=build.task_spec(memory=999 * build.GIB))
-    write = await full_world.services.change(web.id, web.version.index, spec)
+    write = await full_world.services.prepare_update(web.id, web.version.index, spec)
     [step] = (await planner(full_world).plan(write)).steps
     assert step.action == "wait"
     assert "insufficient resources" in step.reason

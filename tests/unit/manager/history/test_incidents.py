@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.access import AccessRole, Caller
 from common.model.alert import Incident, IncidentKind
 from common.model.extension_labels import ROUTE, STACK
@@ -16,18 +16,18 @@ from common.model.node import Node, NodeState, NodeStatus
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.usage_history import RouteTraffic
 from common.reasons import Reason
-from manager.access.scope import ScopedView
+from manager.access.scoped_view import ScopedView
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.crash_problems import crash_problems
-from manager.diagnosis.snapshot import ClusterSnapshot
 from manager.dispatcher import node_status
 from manager.history import incidents, route_incidents
-from manager.history.incident_watch import IncidentWatch
-from manager.history.last_leader import Gap
-from manager.routes.traffic import Traffic
+from manager.history.incident_detector import IncidentDetector
+from manager.history.leaderless_periods import LeaderlessPeriod
+from manager.routes.traffic_history import TrafficHistory
 from manager.store.store import Store
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import LoopClock, MemoryProposer
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
+from tests.support.simulation.loops import Loops
 
 _WEB = build.service("shop_web", replicas=1)
 WEB = replace(_WEB, spec=replace(_WEB.spec, labels={STACK: "shop"}))
@@ -38,9 +38,9 @@ now = LoopClock().now
 
 class World:
     def __init__(self) -> None:
-        self.store, self.ids = Store(LoopClock()), Ids(random.Random(1))
-        self.store.lead(MemoryProposer(self.store))
-        self.loops = Loops(self.store, IncidentWatch(self.ids, None))
+        self.store, self.ids = Store(LoopClock()), IdGenerator(random.Random(1))
+        self.store.become_leader(MemoryProposer(self.store))
+        self.loops = Loops(self.store, IncidentDetector(self.ids, None))
 
     async def write(self, change, then_s: float = 0) -> None:
         await self.store.update(change)
@@ -54,9 +54,9 @@ class World:
     async def elect(self, after_s: float, previous: Node) -> None:
         start = now()
         await asyncio.sleep(after_s)
-        gap = Gap(start, now(), previous.id, self.store.version)
-        self.loops = Loops(self.store, IncidentWatch(self.ids, gap))
-        await self.write(node_status.all_unknown)
+        gap = LeaderlessPeriod(start, now(), previous.id, self.store.version)
+        self.loops = Loops(self.store, IncidentDetector(self.ids, gap))
+        await self.write(node_status.set_all_unknown)
 
     async def lose(self, node: Node, then_s: float) -> None:
         grace = dt.timedelta(seconds=10)
@@ -170,7 +170,7 @@ async def test_a_noisy_stack_displaces_only_its_own_incidents_and_all_expire(wor
 
 async def test_lasting_errors_of_a_route_are_one_incident(world: World):
     await world.put(replace(WEB, spec=replace(WEB.spec, labels={ROUTE: "shop.test:80"})))
-    traffic = Traffic()
+    traffic = TrafficHistory()
     async with asyncio.TaskGroup() as group:
         task = group.create_task(route_incidents.run(world.store, traffic, LoopClock(), world.ids))
         for n in range(40):

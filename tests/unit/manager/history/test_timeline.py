@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from common.model.deployment import Deployment, Step
+from common.model.deployment import Deployment, DeploymentStep
 from common.model.node import NodeState
 from common.model.service import UpdateStatus
 from common.model.task import TaskState
@@ -19,13 +19,13 @@ from manager.history.timeline import AGE_MAX, ENTRIES_MAX, KINDS, TEXT_MAX, Time
 from manager.raft.keyring import Keyring
 from manager.store.store import Store
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, MemoryProposer
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
 
 
 @pytest.fixture
 async def store() -> AsyncIterator[Store]:
     store = Store(LoopClock())
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     yield store
     await store.close()
 
@@ -37,8 +37,8 @@ async def timeline(store: Store) -> AsyncIterator[Timeline]:
 
         class Current(Timeline):
             def __iter__(self):
-                for event in watcher.take():
-                    self.observe(event)
+                for event in watcher.take_events():
+                    self.record_event(event)
                 return super().__iter__()
 
         yield Current()
@@ -74,7 +74,9 @@ async def test_the_timeline_records_the_changes_of_a_service(store, timeline):
 
 async def test_a_change_by_a_deployment_has_its_number_and_message(store, timeline):
     await put(store, web := build.service("web"))
-    step = Step(name="web", is_changed=True, applied_at=LoopClock().now(), service_id=web.id)
+    step = DeploymentStep(
+        name="web", is_changed=True, applied_at=LoopClock().now(), service_id=web.id
+    )
     made = Deployment(id="d", stack="s", number=7, state="running", steps=(step,), message="a1b2")
     await put(store, replace(web, spec=replace(web.spec, labels={"a": "b"})), made)
     await put(store, replace(made, state="succeeded"))
@@ -129,7 +131,7 @@ async def test_a_removed_node_has_the_time_of_its_removal(store, timeline):
     now = LoopClock().now()
     await Nodes(store, LoopClock(), tuple).remove("n1")
     list(timeline)
-    timeline.expire(now)
+    timeline.drop_expired(now)
     [entry] = timeline
     assert (entry.text, entry.at >= now) == ("removed from the cluster", True)
 
@@ -149,13 +151,13 @@ async def test_the_timeline_limits_the_number_and_length_of_its_entries(store, t
 async def test_the_timeline_removes_old_entries(store, timeline):
     await put(store, build.node("m1"))
     [entry] = timeline
-    timeline.expire(entry.at + AGE_MAX)
+    timeline.drop_expired(entry.at + AGE_MAX)
     assert list(timeline) == [entry]
-    timeline.expire(entry.at + AGE_MAX + dt.timedelta(seconds=1))
+    timeline.drop_expired(entry.at + AGE_MAX + dt.timedelta(seconds=1))
     assert list(timeline) == []
     await put(store, build.node("m2"))
     [entry] = timeline
-    timeline.expire(entry.at - dt.timedelta(days=1))  # the clock was set back
+    timeline.drop_expired(entry.at - dt.timedelta(days=1))  # the clock was set back
     assert list(timeline) == []
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
@@ -20,15 +20,15 @@ from manager.orchestrator.reconcile_state import node_is_drained
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
 from tests.support import build
-from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running, until
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 
 class World:
     """A store with its loops and fake agents, and methods to change services and nodes."""
 
     def __init__(self, store: Store) -> None:
-        ids = Ids(random.Random(1))
+        ids = IdGenerator(random.Random(1))
         self.store = store
         self.agents = FakeAgents(store)
         self.leader = Leader(store, ids)
@@ -136,7 +136,7 @@ async def full_world() -> AsyncIterator[World]:
     store = memory_store(delay_s=0.005)
     world = World(store)
     world.agents.full = True
-    world.leader = Leader(store, Ids(random.Random(2)), lambda: [Allocator(), Scheduler()])
+    world.leader = Leader(store, IdGenerator(random.Random(2)), lambda: [Allocator(), Scheduler()])
     nodes = (build.node(f"n{i}", index=i) for i in (1, 2, 3))
     await world.put(build.cluster(), *nodes)
     agents = asyncio.get_running_loop().create_task(world.agents.run())

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.service import JobStatus, Service
 from common.model.task import Task, TaskState
 from manager.orchestrator.cron_jobs import CronJobs
-from tests.support.fake_agents import Leader
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_agents import Leader
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
 
 MINUTE = 60.0
@@ -21,7 +21,7 @@ MINUTE = 60.0
 async def world(world: World) -> AsyncIterator[World]:
     """Start a cluster with the loop for scheduled jobs, at the beginning of a minute."""
     await world.leader.kill()
-    world.leader = Leader(world.store, Ids(random.Random(2)), lambda: [CronJobs()])
+    world.leader = Leader(world.store, IdGenerator(random.Random(2)), lambda: [CronJobs()])
     now = LoopClock().now()
     await asyncio.sleep(MINUTE - now.second - now.microsecond / 1e6 + 0.5)
     world.leader.start()

@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.service import Service
-from common.protocol.task_usage import Used
+from common.protocol.task_usage import MeasuredUsage
 from manager.orchestrator.autoscale import Autoscaler
-from tests.support.fake_agents import Leader, running
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_agents import Leader, running
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
 
 
@@ -28,18 +28,18 @@ class Load:
     def request(self, tasks: Mapping[str, str]) -> None:
         self.asked = dict(tasks)
 
-    def get(self, task_id: str) -> Used | None:
+    def get(self, task_id: str) -> MeasuredUsage | None:
         if self.silent or task_id not in self.asked:
             return None
         replicas = len(running(self.world.tasks()))
-        return Used(self.cpus / max(replicas, 1), self.memory, LoopClock().now())
+        return MeasuredUsage(self.cpus / max(replicas, 1), self.memory, LoopClock().now())
 
 
 @pytest.fixture
 async def load(world: World) -> AsyncIterator[Load]:
     await world.leader.kill()
     load = Load(world)
-    world.leader = Leader(world.store, Ids(random.Random(2)), lambda: [Autoscaler(load)])
+    world.leader = Leader(world.store, IdGenerator(random.Random(2)), lambda: [Autoscaler(load)])
     world.leader.start()
     yield load
     await world.leader.kill()

@@ -11,11 +11,11 @@ from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ReplicatedService, ServiceMode
 from common.model.task import ResourceRequirements, Resources
-from common.protocol.task_usage import Used
-from manager.orchestrator.autoscale import wanted
-from manager.specs.extensions import Autoscale, Target
+from common.protocol.task_usage import MeasuredUsage
+from manager.orchestrator.autoscale import recommend_replicas
+from manager.specs.extensions import AutoscalePolicy, AutoscaleTarget
 from tests.support import build
-from tests.support.fake_agents import running
+from tests.support.fakes.fake_agents import running
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.manager.orchestrator.fake_load import Load, autoscale_labels, load, replicas
 
@@ -125,38 +125,38 @@ async def test_an_update_without_a_replica_number_keeps_the_autoscaled_number(lo
     assert replicas(world, web) == 1
 
 
-USED = Used(1.0, 100 * MIB, dt.datetime(2024, 1, 1, tzinfo=dt.UTC))
+USED = MeasuredUsage(1.0, 100 * MIB, dt.datetime(2024, 1, 1, tzinfo=dt.UTC))
 
 
 def test_replicas_without_load_reports_count_as_idle_or_as_busy() -> None:
     """For scaling up, such replicas count as idle, and for scaling down as busy."""
-    rule = Autoscale(1, 100, cpu=Target(0.5))
+    rule = AutoscalePolicy(1, 100, cpu=AutoscaleTarget(0.5))
     spec = build.task_spec()
-    up = wanted(rule, spec, 4, [USED, None, None, None])
+    up = recommend_replicas(rule, spec, 4, [USED, None, None, None])
     assert up is not None
     assert (up.up, up.down) == (4, 4)
-    down = wanted(rule, spec, 8, [USED, *[None] * 3])
+    down = recommend_replicas(rule, spec, 8, [USED, *[None] * 3])
     assert down is not None
     assert (down.up, down.down) == (8, 5)
-    assert wanted(rule, spec, 4, [None] * 4) is None
+    assert recommend_replicas(rule, spec, 4, [None] * 4) is None
 
 
 def test_autoscaling_follows_the_target_that_needs_the_most_replicas() -> None:
-    rule = Autoscale(1, 100, cpu=Target(0.5), memory=Target(10 * MIB))
-    found = wanted(rule, build.task_spec(), 1, [USED])
+    rule = AutoscalePolicy(1, 100, cpu=AutoscaleTarget(0.5), memory=AutoscaleTarget(10 * MIB))
+    found = recommend_replicas(rule, build.task_spec(), 1, [USED])
     assert found is not None
     assert (found.up, found.why) == (10, "memory 100 MiB for each replica, target 10 MiB")
 
 
 def test_percentage_targets_are_of_the_limit_or_else_the_reservation() -> None:
-    rule = Autoscale(1, 100, cpu=Target(50, percent=True))
+    rule = AutoscalePolicy(1, 100, cpu=AutoscaleTarget(50, percent=True))
     for limit, reserved, expected in ((2, 4, 1), (0, 4, 1), (1, 0, 2), (0, 0, None)):
         resources = ResourceRequirements(
             limits=Resources(nano_cpus=limit * 10**9),
             reservations=Resources(nano_cpus=reserved * 10**9),
         )
         spec = replace(build.task_spec(), resources=resources)
-        found = wanted(rule, spec, 1, [USED])
+        found = recommend_replicas(rule, spec, 1, [USED])
         assert (found.up if found is not None else None) == expected
 
 

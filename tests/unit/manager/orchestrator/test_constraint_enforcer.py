@@ -6,10 +6,10 @@ from common import generic_resources
 from common.model.node import Availability, Node
 from common.model.service import UpdateStatus
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
-from manager.orchestrator.constraint_enforcer import ConstraintEnforcer, misplaced
+from manager.orchestrator.constraint_enforcer import ConstraintEnforcer, tasks_to_evict
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 
 def node_with(*lines: str) -> Node:
@@ -21,7 +21,7 @@ def node_with(*lines: str) -> Node:
 
 
 def task_with(id: str, resource: generic_resources.GenericResource) -> Task:
-    wanted = Resources(generic_resources=(generic_resources.counted("any", 1),))
+    wanted = Resources(generic_resources=(generic_resources.discrete_resource("any", 1),))
     spec = replace(build.task_spec(), resources=ResourceRequirements(reservations=wanted))
     return build.task(
         id=id,
@@ -38,14 +38,14 @@ def test_tasks_end_if_their_node_lacks_their_generic_resources() -> None:
     If a node has less of a counted resource than before, its newest tasks end.
     """
     tasks = [
-        task_with("a", generic_resources.named("gpu", "A")),
-        task_with("b", generic_resources.named("gpu", "B")),
-        task_with("c", generic_resources.counted("ssd", 2)),
-        task_with("d", generic_resources.counted("ssd", 1)),
+        task_with("a", generic_resources.named_resource("gpu", "A")),
+        task_with("b", generic_resources.named_resource("gpu", "B")),
+        task_with("c", generic_resources.discrete_resource("ssd", 2)),
+        task_with("d", generic_resources.discrete_resource("ssd", 1)),
     ]
 
     def gone(node: Node) -> list[str]:
-        return [task.id for task in misplaced(node, tasks, lambda _: None)]
+        return [task.id for task in tasks_to_evict(node, tasks, lambda _: None)]
 
     assert gone(node_with("gpu=A", "gpu=B", "ssd=3")) == []
     assert gone(node_with("gpu=B", "gpu=C", "ssd=2")) == ["a", "d"]

@@ -15,8 +15,8 @@ from common.model.service import ReplicatedJob, Service, ServiceMode
 from common.model.task import RestartPolicy, TaskState
 from manager.orchestrator.reconcile_state import has_completed
 from tests.support import build
-from tests.support.fake_agents import until
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_agents import until
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.manager.orchestrator.cron_cluster import MINUTE, status, unfinished, world
 
@@ -60,7 +60,7 @@ async def test_a_scheduled_job_runs_on_time_and_keeps_its_last_runs(world: World
     for _ in range(4):
         await asyncio.sleep(MINUTE)
     assert runs(world) == {2: 2, 3: 2, 4: 2}
-    counts = world.services.statuses()[service.id]
+    counts = world.services.task_counts()[service.id]
     # these are the numbers of the last run
     assert (counts.running_tasks, counts.completed_tasks) == (0, 2)
     last = status(world, service)

@@ -17,8 +17,8 @@ from manager.orchestrator import dependencies
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.store.store import View
 from tests.support import build
-from tests.support.fake_agents import image_of, running, until
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.fake_agents import image_of, running, until
+from tests.support.fakes.memory_proposer import memory_store
 from tests.unit.manager.orchestrator.conftest import World
 
 FAST = UpdateConfig(parallelism=1, monitor=0)
@@ -141,7 +141,7 @@ async def test_a_service_is_updated_after_its_dependency(full_world: World) -> N
     seen: list[str] = []
     with full_world.store.watch() as watcher:
         await full_world.state(web, "completed")
-        for event in watcher.take():
+        for event in watcher.take_events():
             if isinstance(event.object, Service) and event.object.update_status:
                 seen.append(f"{event.object.spec.name} {event.object.update_status.state}")
             elif isinstance(event.object, Task) and image_of(event.object) == "web:2":
@@ -181,7 +181,7 @@ async def test_dependency_cycles_are_refused(full_world: World) -> None:
 
 def test_a_dependency_in_a_stack_can_use_the_name_from_the_stack_file() -> None:
     spec = build.service("s_web", labels={STACK: "s", **depends_on("DB")}).spec
-    assert dependencies.names(spec) == ["s_db", "db"]
+    assert dependencies.dependency_names(spec) == ["s_db", "db"]
 
 
 @pytest.mark.parametrize("text", ["db:ready", ":healthy", "db,db:started"])
@@ -193,7 +193,8 @@ async def test_invalid_dependency_labels_are_refused(full_world: World, text: st
 async def test_a_service_without_dependencies_waits_for_nothing(world: World) -> None:
     spec: Any = build.service("a").spec
     assert (
-        dependencies.waits(world.store.view(), Service(id="a", spec=spec)) is dependencies.NOTHING
+        dependencies.wait_reasons(world.store.view(), Service(id="a", spec=spec))
+        is dependencies.NOTHING
     )
 
 
@@ -214,8 +215,8 @@ async def test_an_update_waits_for_its_dependencys_update_unless_that_is_paused(
     await store.update(lambda tx: tx.put(replace(new, update_status=status)))
     told = "waits for the update of service db" if waits else ""
     reason = Reason.DEPENDENCY if told else Reason.NONE
-    expected = dependencies.Waits(update=told, update_reason=reason)
-    assert dependencies.waits(store.view(), web) == expected
+    expected = dependencies.WaitReasons(update=told, update_reason=reason)
+    assert dependencies.wait_reasons(store.view(), web) == expected
 
 
 async def test_a_command_that_has_completed_counts_as_started(full_world: World) -> None:

@@ -6,7 +6,7 @@ from common.model import extension_labels
 from common.model.node import Availability
 from common.model.service import GlobalJob, ServiceMode
 from tests.support import build
-from tests.support.fake_agents import until
+from tests.support.fakes.fake_agents import until
 from tests.unit.manager.orchestrator.conftest import World
 
 

@@ -7,17 +7,17 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Version
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
-from manager.control.chunked import finish
+from manager.control.chunked_iteration import run_all_steps
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.store.store import Event, Tx
 from tests.support import build
-from tests.support.fake_agents import running, until
-from tests.support.memory_proposer import START, memory_store
+from tests.support.fakes.fake_agents import running, until
+from tests.support.fakes.memory_proposer import START, memory_store
 from tests.unit.manager.orchestrator.conftest import World
 
 FAST = UpdateConfig(monitor=SECOND // 2)
@@ -142,7 +142,7 @@ async def test_when_a_node_is_ready_again_only_global_services_are_checked(
     Their tasks continue, so only missing tasks of global services matter.
     """
     store, looked_at = memory_store(), list[str]()
-    orchestrator = Orchestrator(Ids(random.Random(1)))
+    orchestrator = Orchestrator(IdGenerator(random.Random(1)))
     unknown = build.node("n1", state=NodeState.UNKNOWN)
     ready = build.node("n1", state=NodeState.READY)
     again = replace(ready, version=Version(index=9), updated_at=START, boot_id="b")
@@ -156,11 +156,11 @@ async def test_when_a_node_is_ready_again_only_global_services_are_checked(
     monkeypatch.setattr(orchestrator, "_reconcile", looked)
 
     async def wanted(old: Node, new: Node) -> set[str]:
-        finish(orchestrator.restore(store.view()))
+        run_all_steps(orchestrator.load_state(store.view()))
         await store.update(lambda tx: orchestrator.reconcile(tx, START))
         looked_at.clear()
-        orchestrator.observe(Event("update", new, old))
-        if orchestrator.dirty:
+        orchestrator.on_event(Event("update", new, old))
+        if orchestrator.is_dirty:
             await store.update(lambda tx: orchestrator.reconcile(tx, START))
         return {*looked_at}
 

@@ -11,8 +11,8 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import RestartPolicy, TaskState
 from manager.api.tasks import Tasks
-from tests.support.fake_agents import running
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_agents import running
+from tests.support.fakes.memory_proposer import LoopClock
 
 STOP_FIRST = UpdateConfig(order="stop-first")
 
@@ -110,7 +110,7 @@ async def test_a_drained_node_lists_its_proxy_only_on_request(full_world):
     await drain(full_world, web)
     tasks = Tasks(full_world.store)
     assert running(tasks.list({"node": ["n1"]})) == []
-    assert any(map(routes.is_proxy, running(tasks.list({"node": ["n2"]}))))
+    assert any(map(routes.is_proxy_task, running(tasks.list({"node": ["n2"]}))))
     assert len(running(tasks.list({"node": ["n1"], "service": [routes.PROXY]}))) == 1
 
 

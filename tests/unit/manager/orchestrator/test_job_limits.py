@@ -12,8 +12,8 @@ from common.model.cluster import Cluster
 from common.model.extension_labels import SCHEDULE, TIME_LIMIT
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
-from manager.access.allow_list import beyond_service
-from manager.volume_backups.backup_spec import backup_job
+from manager.access.spec_allow_list import service_violations
+from manager.backups.jobs.job_specs import backup_job_spec
 from tests.support import build
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.manager.orchestrator.cron_cluster import status, unfinished, world
@@ -136,7 +136,9 @@ async def test_a_run_that_ends_in_time_stays_a_success(world):
 
 async def test_a_backup_has_the_limits_of_a_job(world):
     template = replace(build.service("restic", labels={TIME_LIMIT: "1h"}).spec, mode=ONE)
-    spec = backup_job(build.service("db", labels={"shoal.backup": "@hourly"}), template, ["n1"])
+    spec = backup_job_spec(
+        build.service("db", labels={"shoal.backup": "@hourly"}), template, ["n1"]
+    )
     assert spec.labels[TIME_LIMIT] == "1h"
     world.agents.fails = {"web:1": TaskState.FAILED}
     service = await world.services.create(spec)
@@ -147,7 +149,7 @@ async def test_a_backup_has_the_limits_of_a_job(world):
 
 
 async def test_who_may_set_a_time_limit(world):
-    assert list(beyond_service(build.service("work", labels={TIME_LIMIT: "1m"}).spec)) == []
+    assert list(service_violations(build.service("work", labels={TIME_LIMIT: "1m"}).spec)) == []
     with pytest.raises(Invalid, match="time_limit is for jobs"):
         await world.create(labels={TIME_LIMIT: "1m"})
     with pytest.raises(Invalid, match="is not a duration"):

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from common.model.node import Availability, NodeState
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode
 from common.model.task import RestartPolicy, Task, TaskState
-from manager.orchestrator.jobs import iteration
+from manager.orchestrator.jobs import current_iteration
 from manager.orchestrator.reconcile_state import has_completed
 from manager.store.store import View
 from tests.support import build
-from tests.support.fake_agents import until
+from tests.support.fakes.fake_agents import until
 from tests.unit.manager.orchestrator.conftest import World
 
 GLOBAL = ServiceMode(global_job=GlobalJob())
@@ -37,7 +37,7 @@ async def done(world: World, job: Service, count: int) -> list[Task]:
         now = view.get(Service, job.id)
         assert now is not None
         tasks = view.find(Task, service_id=job.id)
-        return [task for task in tasks if task.job_iteration == iteration(now)]
+        return [task for task in tasks if task.job_iteration == current_iteration(now)]
 
     def over(view: View) -> bool:
         tasks = of_this_run(view)
@@ -62,7 +62,7 @@ async def test_a_job_never_runs_more_than_max_concurrent_tasks(world: World) -> 
     tasks = await done(world, job, 7)
     assert sorted(task.slot for task in tasks) == [1, 2, 3, 4, 5, 6, 7]
     assert {task.desired_state for task in tasks} == {TaskState.COMPLETE}
-    status = world.services.statuses()[job.id]
+    status = world.services.task_counts()[job.id]
     assert (status.running_tasks, status.desired_tasks, status.completed_tasks) == (0, 3, 7)
     await asyncio.sleep(60)
     assert len(world.tasks()) == 7

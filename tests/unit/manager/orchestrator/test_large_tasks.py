@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from common.model.node import Node
 from common.model.task import ContainerSpec, Task, TaskState
 from manager.api.nodes import Nodes
-from manager.control.chunked import finish
+from manager.control.chunked_iteration import run_all_steps
 from manager.dispatcher import node_status
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.store.store import Store
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 S = TaskState
 
@@ -28,14 +28,16 @@ async def remove_node(store: Store) -> None:
 
 
 async def orphan_tasks(store: Store) -> None:
-    while await store.update(partial(node_status.orphan, node_id="n1", now=LoopClock().now())):
+    while await store.update(
+        partial(node_status.mark_tasks_orphaned, node_id="n1", now=LoopClock().now())
+    ):
         pass
 
 
 async def enforce_constraints(store: Store) -> None:
     loop = ConstraintEnforcer()
-    finish(loop.restore(store.view()))
-    while loop.dirty:
+    run_all_steps(loop.load_state(store.view()))
+    while loop.is_dirty:
         await store.update(lambda tx: loop.reconcile(tx, LoopClock().now()))
 
 

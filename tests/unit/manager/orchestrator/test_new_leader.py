@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Object, Version
 from common.model.node import NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
-from manager.control import chunked
-from manager.control.chunked import finish
+from manager.control import chunked_iteration
+from manager.control.chunked_iteration import run_all_steps
 from manager.control.loop import Loop
 from manager.dispatcher.requests.task_usage import TaskUsageCache
-from manager.dispatcher.store_follower import observe_all
+from manager.dispatcher.store_watcher import observe_all
 from manager.orchestrator import orchestrator as loop
 from manager.orchestrator import slot_tracker
 from manager.orchestrator.autoscale import Autoscaler
@@ -31,13 +31,13 @@ from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
 from manager.store.view import O
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
+from tests.support.simulation.loops import Loops
 
 S = TaskState
 STEP = 40
 LARGE, SMALL, NODES = 300, 200, 200
-IDS = Ids(random.Random(0))
+IDS = IdGenerator(random.Random(0))
 
 
 class Counting(View):
@@ -93,7 +93,7 @@ LOOPS: list[Callable[[], Loop]] = [
 async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (chunked, slot_tracker, loop):
+    for module in (chunked_iteration, slot_tracker, loop):
         monkeypatch.setattr(module, "STEP", STEP)
     view = Counting(store.view().fork(), store.version)
 
@@ -102,7 +102,7 @@ async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
         return Slot(*of)
 
     monkeypatch.setattr(slot_tracker, "Slot", slot)
-    learning = [make().restore(view) for make in LOOPS]
+    learning = [make().load_state(view) for make in LOOPS]
     learning.append(observe_all(view, lambda object: None))
     for each in learning:
         before = view.shown
@@ -114,20 +114,20 @@ async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
 async def test_tasks_that_are_sorted_in_steps_have_the_same_order_as_in_the_store(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunked, "STEP", STEP)
+    monkeypatch.setattr(chunked_iteration, "STEP", STEP)
     found: list[Task] = []
 
     def learn() -> Iterator[None]:
-        found.extend((yield from chunked.sorted_by_age(store.view().all(Task))))
+        found.extend((yield from chunked_iteration.sorted_by_age(store.view().all(Task))))
 
-    finish(learn())
+    run_all_steps(learn())
     assert found == store.view().find(Task)
 
 
 async def test_a_new_leader_replaces_only_tasks_that_failed_or_should_not_run(store: Store) -> None:
     orchestrator = Orchestrator(IDS)
-    finish(orchestrator.restore(store.view()))
-    assert not orchestrator.dirty
+    run_all_steps(orchestrator.load_state(store.view()))
+    assert not orchestrator.is_dirty
     large = store.view().find(Service, name="large")[0]
     failed, lost, drained = store.view().find(Task, service_id=large.id)[:3]
     await put(

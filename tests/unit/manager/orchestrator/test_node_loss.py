@@ -8,7 +8,7 @@ from common.model import extension_labels
 from common.model.node import Availability, Node, NodeState
 from common.model.task import Task, TaskState
 from tests.support import build
-from tests.support.fake_agents import running, until
+from tests.support.fakes.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 TWO_MINUTES_GRACE = {extension_labels.LOSS_GRACE: "2m"}
@@ -73,7 +73,7 @@ async def test_tasks_on_a_lost_node_do_not_count_as_running(world: World) -> Non
     web = await world.create(replicas=6, labels=TWO_MINUTES_GRACE)
     await world.all_running(web, 6)
     await world.node("n1", state=NodeState.DOWN)
-    status = world.services.statuses()[web.id]
+    status = world.services.task_counts()[web.id]
     assert (status.running_tasks, status.desired_tasks) == (4, 6)
 
 
@@ -84,4 +84,4 @@ async def test_scaling_down_removes_the_task_of_a_lost_node_first(world: World, 
     await world.node(world.tasks()[lost].node_id, state=NodeState.DOWN)
     await world.update(web, mode=build.service(replicas=1).spec.mode)
     await asyncio.sleep(10)
-    assert world.services.statuses()[web.id].running_tasks == 1
+    assert world.services.task_counts()[web.id].running_tasks == 1

@@ -14,11 +14,11 @@ from common.model.base import Version
 from common.model.node import Availability, NodeState
 from common.model.service import Service, UpdateConfig, UpdateStatus
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
-from manager.orchestrator.orchestrator import plan
-from manager.orchestrator.reaper import expired
+from manager.orchestrator.orchestrator import plan_service
+from manager.orchestrator.reaper import expired_tasks
 from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan
-from manager.orchestrator.replicated import surplus
-from manager.orchestrator.update import is_under_way
+from manager.orchestrator.replicated import surplus_slots
+from manager.orchestrator.update import is_in_progress
 from manager.store.store import View
 from manager.store.tables import Tables
 from tests.support import build
@@ -47,7 +47,7 @@ def planned(
     free = (id for n in itertools.count() if (id := f"new-{n:03}") not in taken)
     context = ServiceContext(service=service, node=NODES.get, now=now, new_id=lambda: next(free))
     task_plan = TaskPlan(tasks)
-    after = plan(context, task_plan, EMPTY, lambda service: service)
+    after = plan_service(context, task_plan, EMPTY, lambda service: service)
     return after, task_plan.tasks(), task_plan
 
 
@@ -83,7 +83,7 @@ def test_scaling_down_ends_tasks_on_the_fullest_nodes_first(
         else Slot(number, (build.task(build.service(), slot=number),))
         for number, node in slots
     ]
-    assert {slot.key for slot in surplus(made, replicas)} == removed
+    assert {slot.key for slot in surplus_slots(made, replicas)} == removed
 
 
 @pytest.mark.parametrize(
@@ -95,14 +95,14 @@ def test_after_scaling_down_tasks_are_still_spread_over_zones_and_nodes(
 ) -> None:
     nodes = ["a1", "a1", "a1", "a2", "b1", "b1", "a2"]
     made = [running_slot(number, node) for number, node in enumerate(nodes, 1)]
-    gone = surplus(made, replicas, lambda node: (node[0],))
-    stay = sorted(slot.latest.node_id for slot in made if slot not in gone)
+    gone = surplus_slots(made, replicas, lambda node: (node[0],))
+    stay = sorted(slot.latest_task.node_id for slot in made if slot not in gone)
     assert " ".join(stay) == left
 
 
 def test_scaling_down_a_packed_service_empties_nodes() -> None:
     made = [running_slot(n, node) for n, node in enumerate(["a", "a", "a", "b", "c", "c"], 1)]
-    assert {slot.key for slot in surplus(made, 3, pack=True)} == {4, 5, 6}
+    assert {slot.key for slot in surplus_slots(made, 3, pack=True)} == {4, 5, 6}
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_a_slot_keeps_only_a_limited_number_of_ended_tasks(
         build.task(service, id=f"t{i}", state=kinds[kind][0], desired=kinds[kind][1])
         for i, kind in enumerate(states)
     )
-    gone = expired(Slot(1, tasks), limit, attempts)
+    gone = expired_tasks(Slot(1, tasks), limit, attempts)
     assert gone == list(tasks[: len(tasks) - left])
 
 
@@ -224,7 +224,7 @@ def test_without_an_update_a_second_pass_changes_nothing(case: tuple[Service, li
     """The loops do not check their own changes again, except during an update."""
     service, tasks = case
     after, tasks, first = planned(service, tasks)
-    assume(not is_under_way(after) and after == service)
+    assume(not is_in_progress(after) and after == service)
     tasks = [replace(task, updated_at=NOW) if task.id in first.changed else task for task in tasks]
     again, _, second = planned(after, tasks)
     assert not second.changed

@@ -5,11 +5,11 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster, OrchestrationConfig
 from common.model.service import UpdateStatus
 from common.model.task import NetworkAttachment, Task, TaskState
-from manager.orchestrator.reaper import DELETIONS_PER_PASS, Reaper, in_use
+from manager.orchestrator.reaper import DELETIONS_PER_PASS, Reaper, is_network_in_use
 from manager.store.store import Tx
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 
 async def test_old_tasks_are_removed_in_groups_of_a_limited_size() -> None:
@@ -42,10 +42,10 @@ async def test_a_network_stays_while_a_rollback_may_need_the_network() -> None:
     status = UpdateStatus(state="updating")
     service = replace(build.service(), previous_spec=before.spec, update_status=status)
     await store.update(lambda tx: [tx.put(each) for each in (service, old)])
-    assert in_use(store.view(), "net")
+    assert is_network_in_use(store.view(), "net")
     done = replace(service, update_status=UpdateStatus(state="completed"))
     await store.update(lambda tx: tx.put(done))
-    assert not in_use(store.view(), "net")
+    assert not is_network_in_use(store.view(), "net")
 
 
 async def test_a_lower_limit_of_ended_tasks_also_removes_existing_tasks() -> None:

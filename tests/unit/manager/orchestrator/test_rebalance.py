@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.cluster import Cluster
 from common.model.mounts import Mount
@@ -19,13 +19,13 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.api import cluster as cluster_api
-from manager.api.rebalance import Rebalancing
+from manager.api.rebalance import RebalanceApi
 from manager.control.loop import Loop
 from manager.orchestrator.rebalance import Rebalancer, is_movable
 from manager.scheduler.scheduler import Scheduler
 from tests.support import build
-from tests.support.fake_agents import Leader, running, until
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.fake_agents import Leader, running, until
+from tests.support.fakes.memory_proposer import memory_store
 from tests.unit.manager.orchestrator.conftest import World
 
 FAST = UpdateConfig(parallelism=1, monitor=0)
@@ -42,7 +42,7 @@ async def world() -> AsyncIterator[World]:
     store = memory_store(delay_s=0.005)
     world = World(store)
     world.agents.full = True
-    world.leader = Leader(store, Ids(random.Random(2)), others)
+    world.leader = Leader(store, IdGenerator(random.Random(2)), others)
     await world.put(build.cluster(), *(build.node(f"n{i}", index=i) for i in (1, 2, 3)))
     await world.node("n3", availability=Availability.DRAIN)
     agents = asyncio.get_running_loop().create_task(world.agents.run())
@@ -88,10 +88,10 @@ async def test_a_requested_rebalancing_follows_the_update_config(world: World, o
     await world.node("n3", availability=Availability.ACTIVE)
     await asyncio.sleep(120)
     assert counts(world, web) == {"n1": 3, "n2": 3}  # tasks do not move without a request
-    api = Rebalancing(world.store)
-    dry = await api.service("web", dry=True)
+    api = RebalanceApi(world.store)
+    dry = await api.rebalance_service("web", dry=True)
     assert not any(task.leaving for task in world.tasks())
-    told = await api.service("web")
+    told = await api.rebalance_service("web")
     assert told == dry
     assert [move.to_node for move in told] == ["n3", "n3"]
     least = 6
@@ -101,7 +101,7 @@ async def test_a_requested_rebalancing_follows_the_update_config(world: World, o
         assert service.update_status.rebalancing
         while counts(world, web) != {"n1": 2, "n2": 2, "n3": 2}:
             await watcher.wait(60)
-            watcher.take()
+            watcher.take_events()
             tasks = world.tasks(web.id)
             up = {task.slot for task in tasks if task.status.state is TaskState.RUNNING}
             least = min(least, len(up))
@@ -110,7 +110,7 @@ async def test_a_requested_rebalancing_follows_the_update_config(world: World, o
     assert done.update_status is not None
     assert done.update_status.message == "rebalancing completed"
     assert done.spec_version == web.spec_version
-    assert await api.service("web") == []
+    assert await api.rebalance_service("web") == []
 
 
 async def test_a_failed_move_ends_a_rebalancing_without_a_rollback(world: World) -> None:
@@ -120,7 +120,7 @@ async def test_a_failed_move_ends_a_rebalancing_without_a_rollback(world: World)
     await world.update(web, labels={"a": "b"})  # now there is an earlier spec for a rollback
     await world.node("n3", availability=Availability.ACTIVE)
     world.agents.fails["web:1"] = TaskState.FAILED
-    await Rebalancing(world.store).service("web")
+    await RebalanceApi(world.store).rebalance_service("web")
     done = await world.state(web, "completed")
     assert done.update_status is not None
     assert done.update_status.message.startswith("rebalancing ended early due to failure")
@@ -152,7 +152,7 @@ async def test_the_cluster_moves_only_the_allowed_number_of_tasks_a_minute(world
 
 async def test_rebalancing_skips_services_with_volumes_or_the_label_off(world: World) -> None:
     """Global services are skipped, too. A label allows moves of tasks with volumes."""
-    api = Rebalancing(world.store)
+    api = RebalanceApi(world.store)
     db = await world.create("db", replicas=4, update=FAST, container_spec=with_volume())
     off = await world.create(
         "off", replicas=4, update=FAST, labels={extension_labels.REBALANCE: "off"}
@@ -165,11 +165,11 @@ async def test_rebalancing_skips_services_with_volumes_or_the_label_off(world: W
     await allow_moves(world, 100)
     await asyncio.sleep(300)
     assert counts(world, db) == counts(world, off) == {"n1": 2, "n2": 2}
-    assert await api.node("n3") == []
+    assert await api.rebalance_onto_node("n3") == []
     for name, why in (("db", "volumes"), ("off", "label says so"), ("agent", "not replicated")):
         with pytest.raises(Conflict, match=why):
-            await api.service(name)
-    assert len(await api.service("off", force=True)) == 2
+            await api.rebalance_service(name)
+    assert len(await api.rebalance_service("off", force=True)) == 2
     await wait_for_counts(world, off, n1=1, n2=1, n3=2)  # n3 has the fewest tasks of all
     await world.update(db, labels={extension_labels.REBALANCE: "on"})
     await until(
@@ -184,18 +184,18 @@ async def test_packed_services_cannot_be_rebalanced(world: World) -> None:
     packed = await world.create("packed", labels=wants)
     assert not is_movable(packed)
     with pytest.raises(Conflict, match="is packed"):
-        await Rebalancing(world.store).service("packed", force=True)
+        await RebalanceApi(world.store).rebalance_service("packed", force=True)
 
 
 async def test_tasks_can_be_moved_to_a_node_except_during_an_update(world: World) -> None:
-    api = Rebalancing(world.store)
+    api = RebalanceApi(world.store)
     services = [await world.create(f"s{i}", update=FAST) for i in range(9)]
     for service in services:
         await world.all_running(service, 1)
     with pytest.raises(Conflict, match="accepts no tasks"):
-        await api.node("n3")
+        await api.rebalance_onto_node("n3")
     await world.node("n3", availability=Availability.ACTIVE)
-    assert len(await api.node("n3")) == 3
+    assert len(await api.rebalance_onto_node("n3")) == 3
     await until(
         world.store,
         lambda view: sum(t.node_id == "n3" for t in running(view.find(Task))) == 3,
@@ -206,14 +206,14 @@ async def test_tasks_can_be_moved_to_a_node_except_during_an_update(world: World
     await world.update(slow, image="web:2")
     await world.state(slow, "updating")
     with pytest.raises(Conflict, match="in progress or paused"):
-        await api.service("slow")
+        await api.rebalance_service("slow")
 
 
 async def test_an_update_during_a_rebalancing_replaces_the_rebalancing(world: World) -> None:
     web = await world.create(replicas=6, update=UpdateConfig(parallelism=1, monitor=10**9))
     await world.all_running(web, 6)
     await world.node("n3", availability=Availability.ACTIVE)
-    await Rebalancing(world.store).service("web")
+    await RebalanceApi(world.store).rebalance_service("web")
     await world.state(web, "updating")
     await world.update(web, image="web:2")
     done = await world.state(web, "completed")
@@ -228,8 +228,8 @@ def test_invalid_labels_of_the_cluster_are_refused() -> None:
         {"shoal.rebalanse": "1"},
     ):
         with pytest.raises(Invalid):
-            cluster_api.check(replace(build.cluster().spec, labels=bad))
-    cluster_api.check(
+            cluster_api.validate_cluster_spec(replace(build.cluster().spec, labels=bad))
+    cluster_api.validate_cluster_spec(
         replace(build.cluster().spec, labels={extension_labels.REBALANCE: "6", "a": "b"})
     )
 
@@ -240,7 +240,9 @@ async def test_the_plan_names_the_new_node_of_each_task(world: World) -> None:
     await world.all_running(web, 6)
     for name in ("n2", "n3"):
         await world.node(name, availability=Availability.ACTIVE)
-    plan = {move.slot: move.to_node for move in await Rebalancing(world.store).service("web")}
+    plan = {
+        move.slot: move.to_node for move in await RebalanceApi(world.store).rebalance_service("web")
+    }
     await world.state(web, "completed")
     actual = {task.slot: task.node_id for task in running(world.tasks(web.id))}
     assert plan == {slot: actual[slot] for slot in plan}
@@ -266,7 +268,9 @@ async def test_tasks_with_a_shared_cluster_volume_move_on_request(world: World) 
     web = await world.create(replicas=2, container_spec=build.with_volumes("data"))
     await world.all_running(web, 2)
     await world.put(build.node("n5", index=5, zone="a"))
-    assert [move.to_node for move in await Rebalancing(world.store).service("web")] == ["n5"]
+    assert [move.to_node for move in await RebalanceApi(world.store).rebalance_service("web")] == [
+        "n5"
+    ]
 
 
 async def test_a_failed_move_can_be_tried_again(world: World) -> None:
@@ -274,10 +278,10 @@ async def test_a_failed_move_can_be_tried_again(world: World) -> None:
     await world.all_running(web, 6)
     await world.node("n3", availability=Availability.ACTIVE)
     world.agents.fails["web:1"] = TaskState.FAILED
-    await Rebalancing(world.store).service("web")
+    await RebalanceApi(world.store).rebalance_service("web")
     await world.state(web, "completed")
     world.agents.fails.clear()
-    await Rebalancing(world.store).service("web")
+    await RebalanceApi(world.store).rebalance_service("web")
     await wait_for_counts(world, web, n1=2, n2=2, n3=2)
 
 
@@ -301,7 +305,7 @@ async def test_moves_follow_constraints_that_have_replaced_no_task(
     await world.all_running(web, 3)
     await world.node("n3", availability=Availability.ACTIVE)
     await world.update(web, task={"placement": build.task_spec(constraints=after).placement})
-    planned = await Rebalancing(world.store).service("web", dry=True)
+    planned = await RebalanceApi(world.store).rebalance_service("web", dry=True)
     assert [move.to_node for move in planned] == targets
     await allow_moves(world, 6)
     await asyncio.sleep(600)

@@ -9,7 +9,7 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
 from tests.support import build
-from tests.support.fake_agents import running, until
+from tests.support.fakes.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 

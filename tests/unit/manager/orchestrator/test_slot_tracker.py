@@ -10,7 +10,7 @@ from common.model.service import UpdateConfig
 from common.model.task import SECOND, Task, TaskState
 from manager.orchestrator import orchestrator, update
 from manager.store.store import View
-from tests.support.fake_agents import image_of, running
+from tests.support.fakes.fake_agents import image_of, running
 from tests.unit.manager.orchestrator.conftest import World
 
 
@@ -58,7 +58,7 @@ async def test_a_pass_leaves_out_the_slots_that_only_wait_for_their_nodes(
     sizes, advance = [], update.advance
 
     def counted(context, task_plan, updatable):
-        sizes.extend([len(task_plan.slots())] * task_plan.is_part)
+        sizes.extend([len(task_plan.slots())] * task_plan.is_partial)
         return advance(context, task_plan, updatable)
 
     monkeypatch.setattr(update, "advance", counted)

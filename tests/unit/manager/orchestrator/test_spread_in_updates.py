@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from common.model.service import UpdateConfig
-from tests.support.fake_agents import running
+from tests.support.fakes.fake_agents import running
 from tests.unit.manager.orchestrator.conftest import World
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.cluster import ClusterSpec, TaskDefaults
 from common.model.mounts import Mount
@@ -33,9 +33,9 @@ from common.model.task import (
 from manager.api.networks import Networks
 from manager.store.store import View
 from tests.support import build
-from tests.support.fake_agents import running, until
+from tests.support.fakes.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
-from worker.proxy import port_wait
+from worker.proxy import not_listening_status
 
 FAST = UpdateConfig(parallelism=1, monitor=SECOND // 2)
 
@@ -61,7 +61,7 @@ class Watch:
                 count = len(running(self._world.tasks(self._id)))
                 self.least, self.most = min(self.least, count), max(self.most, count)
                 await watcher.wait(None)
-                watcher.take()
+                watcher.take_events()
 
 
 async def create_running(world: World, count: int, config: UpdateConfig, **more: object) -> Service:
@@ -346,7 +346,7 @@ async def test_a_rollback_is_paused_if_another_service_has_its_port_by_now(world
 
 
 async def test_a_rollback_is_paused_if_its_network_was_removed(world: World) -> None:
-    networks = Networks(world.store, Ids(random.Random(3)))
+    networks = Networks(world.store, IdGenerator(random.Random(3)))
     front = await networks.create(build.network("front").spec)
     world.agents.fails["bad"] = TaskState.FAILED
     config = replace(FAST, parallelism=0)
@@ -481,9 +481,12 @@ async def test_an_update_is_rolled_back_if_a_routed_port_stays_closed(
     web = await create_running(world, replicas, config)
     world.agents.starts_s = 3600
     await world.update(web, image="deaf")
-    await asyncio.sleep(port_wait.LIMIT_S)
+    await asyncio.sleep(not_listening_status.LIMIT_S)
     [task] = [one for one in world.tasks(web.id) if one.status.state < TaskState.RUNNING]
-    for message, err in ((port_wait.WAITING, ""), (port_wait.OVERDUE, "port 8000 is closed")):
+    for message, err in (
+        (not_listening_status.WAITING, ""),
+        (not_listening_status.OVERDUE, "port 8000 is closed"),
+    ):
         status = replace(task.status, state=TaskState.STARTING, message=message, err=err)
         await world.put(replace(world.store.view().get(Task, task.id), status=status))
         await asyncio.sleep(1)

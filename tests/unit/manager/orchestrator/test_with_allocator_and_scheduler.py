@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
 from common.model.node import Availability, Node, NodeState
@@ -24,7 +24,7 @@ from common.model.task import (
 from manager.api.networks import Networks
 from manager.store.view import View
 from tests.support import build
-from tests.support.fake_agents import image_of, running, until
+from tests.support.fakes.fake_agents import image_of, running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 ELSEWHERE = VolumeOptions(driver_config=DriverConfig(name="elsewhere"))
@@ -33,7 +33,7 @@ NOWHERE = Placement(constraints=("node.id==mistyped",))
 
 async def test_a_service_is_created_updated_moved_and_removed(full_world: World) -> None:
     """The tasks move because a node is drained."""
-    networks = Networks(full_world.store, Ids(random.Random(3)))
+    networks = Networks(full_world.store, IdGenerator(random.Random(3)))
     net = await networks.create(build.network("front").spec)
     began = full_world.now
     web = await full_world.create(
@@ -156,7 +156,9 @@ async def test_tasks_that_never_got_a_node_are_removed(full_world: World) -> Non
 
 async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_world: World) -> None:
     """Such tasks are created as PENDING, with their ports, which saves a write."""
-    await Networks(full_world.store, Ids(random.Random(3))).create(build.network("front").spec)
+    await Networks(full_world.store, IdGenerator(random.Random(3))).create(
+        build.network("front").spec
+    )
     ports = [PortConfig(target_port=80, published_port=8080)]
     plain = await full_world.create(replicas=1, ports=ports)
     linked = await full_world.create("linked", replicas=1, networks=["front"])
@@ -167,7 +169,7 @@ async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_wor
             mode = ServiceMode(replicated=ReplicatedService(replicas=3))
             await full_world.update(service, mode=mode)
             await full_world.all_running(service, 3)
-        made = [event.object for event in watcher.take() if event.action == "create"]
+        made = [event.object for event in watcher.take_events() if event.action == "create"]
     states = [(task.service_id, task.status.state) for task in made if isinstance(task, Task)]
     new, pending = (linked.id, TaskState.NEW), (plain.id, TaskState.PENDING)
     assert sorted(states) == sorted([new, new, pending, pending])

@@ -13,9 +13,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from common.crypto.encryption import DecryptionFailed, Sealer, new_key, new_salt
-from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, NewerFormat
-from manager.raft.keyring import Keyring, LockedGuard, new_unlock_key
+from common.crypto.encryption import DecryptionFailed, FileCipher, new_key, new_salt
+from manager.raft.errors import (
+    EncryptionKeyMissing,
+    IntegrityCheckFailed,
+    LogCorrupted,
+    NewerFormat,
+)
+from manager.raft.keyring import AutolockKeyWrapper, Keyring, new_unlock_key
 from manager.raft.message import Entry, EntryKind, HardState
 from manager.raft.snapshot_file import SnapshotReader, SnapshotWriter
 from manager.raft.wal import (
@@ -24,14 +29,14 @@ from manager.raft.wal import (
     VERSION,
     Record,
     RecordKind,
-    Replay,
-    Writer,
+    RecordWriter,
+    WalReplay,
     entry_record,
     read_header,
-    scan,
+    scan_segment,
 )
-from manager.raft.wal_segments import Segments
-from tests.support.raft_files import (
+from manager.raft.wal_segments import WalSegments
+from tests.support.raft.files import (
     SMALL,
     entries,
     opened,
@@ -48,21 +53,21 @@ from tests.support.raft_files import (
 
 def test_data_is_decrypted_only_with_the_same_key_salt_and_context() -> None:
     key, salt = new_key(), new_salt()
-    sealed = Sealer.of(key, salt, "log 1").seal(b"secret", b"here")
+    sealed = FileCipher.for_file(key, salt, "log 1").seal(b"secret", b"here")
     assert b"secret" not in sealed
-    assert Sealer.of(key, salt, "log 1").open(sealed, b"here") == b"secret"
+    assert FileCipher.for_file(key, salt, "log 1").open(sealed, b"here") == b"secret"
     for other, context in (
-        (Sealer.of(new_key(), salt, "log 1"), b"here"),
-        (Sealer.of(key, new_salt(), "log 1"), b"here"),
-        (Sealer.of(key, salt, "log 2"), b"here"),
-        (Sealer.of(key, salt, "log 1"), b"there"),
+        (FileCipher.for_file(new_key(), salt, "log 1"), b"here"),
+        (FileCipher.for_file(key, new_salt(), "log 1"), b"here"),
+        (FileCipher.for_file(key, salt, "log 2"), b"here"),
+        (FileCipher.for_file(key, salt, "log 1"), b"there"),
     ):
         with pytest.raises(DecryptionFailed):
             other.open(sealed, context)
 
 
 def test_changed_or_shortened_data_is_not_decrypted() -> None:
-    sealer = Sealer.of(new_key(), new_salt(), "log 1")
+    sealer = FileCipher.for_file(new_key(), new_salt(), "log 1")
     sealed = sealer.seal(b"secret", b"")
     for position in range(len(sealed)):
         changed = bytearray(sealed)
@@ -74,9 +79,9 @@ def test_changed_or_shortened_data_is_not_decrypted() -> None:
 
 def test_the_same_log_record_is_encrypted_differently_each_time() -> None:
     """An incomplete write is repeated at the same position, and no nonce may be used twice."""
-    sealer = Sealer.of(new_key(), new_salt(), "log 1")
+    sealer = FileCipher.for_file(new_key(), new_salt(), "log 1")
     record = entry_record(Entry(1, 1, EntryKind.DATA, b"x" * 40))
-    first, second = (Writer(600, 7, sealer).encode([record]) for _ in range(2))
+    first, second = (RecordWriter(600, 7, sealer).encode([record]) for _ in range(2))
     head = 41
     assert first[head:] != second[head:]
     assert first[head : head + 12] != second[head : head + 12]
@@ -85,7 +90,7 @@ def test_the_same_log_record_is_encrypted_differently_each_time() -> None:
 def test_encrypted_log_records_leave_no_sector_of_zeros() -> None:
     """A sector of zeros means an incomplete write, so encrypted data must not contain one."""
 
-    class ManyZeros(Sealer):
+    class ManyZeros(FileCipher):
         def __init__(self) -> None:
             pass
 
@@ -93,11 +98,11 @@ def test_encrypted_log_records_leave_no_sector_of_zeros() -> None:
             return b"\0" * 12 + b"\0" * len(plain) + b"\0" * 16
 
     rng = random.Random(5)
-    for sealer in (ManyZeros(), Sealer.of(new_key(), new_salt(), "log 1")):
+    for sealer in (ManyZeros(), FileCipher.for_file(new_key(), new_salt(), "log 1")):
         for _ in range(400):
             begin = rng.randrange(3 * SECTOR)
             body = bytes(rng.randrange(1800))
-            writer = Writer(begin, 1, sealer)
+            writer = RecordWriter(begin, 1, sealer)
             data = bytes(begin) + writer.encode([Record(RecordKind.ENTRY, 1, 1, body)])
             begin += 1 if begin % SECTOR == SECTOR - 1 else 0
             for sector in range(begin // SECTOR * SECTOR, len(data), SECTOR):
@@ -125,7 +130,9 @@ async def test_the_keyring_of_another_member_is_not_reported_as_damage(
             await disk.write(HardState(1, "m1", 0), entries(1, 3))
     shutil.copy(tmp_path / "b" / "keyring", tmp_path / "a" / "keyring")
     before = {path: path.read_bytes() for path in segments(tmp_path / "a")}
-    with pytest.raises(KeyMissing, match=r"log-0+1\.wal is encrypted with data key .* not damaged"):
+    with pytest.raises(
+        EncryptionKeyMissing, match=r"log-0+1\.wal is encrypted with data key .* not damaged"
+    ):
         await reopened(tmp_path / "a")
     assert {path: path.read_bytes() for path in segments(tmp_path / "a")} == before
 
@@ -135,7 +142,7 @@ async def test_a_missing_keyring_is_reported_and_not_replaced(tmp_path: Path) ->
         await disk.write(HardState(1, "m1", 0), entries(1, 3))
     (tmp_path / "keyring").rename(tmp_path / "away")
     (tmp_path / "keyring.copy").unlink()
-    with pytest.raises(KeyMissing, match="Put back the keyring"):
+    with pytest.raises(EncryptionKeyMissing, match="Put back the keyring"):
         await reopened(tmp_path)
     assert not (tmp_path / "keyring").exists()
     (tmp_path / "away").rename(tmp_path / "keyring")
@@ -179,12 +186,12 @@ def test_locking_a_manager_leaves_no_readable_key_on_disk(tmp_path: Path, unlock
     """The copy of the keyring and old damaged files contain keys, too."""
     path = tmp_path / "keyring"
     keyring = Keyring(path)
-    secret = keyring.for_new_file("a").secret
+    secret = keyring.key_for_new_file("a").secret
     if unlock_key:
-        keyring.set_guard(LockedGuard(new_unlock_key(random.SystemRandom())))
+        keyring.set_wrapper(AutolockKeyWrapper(new_unlock_key(random.SystemRandom())))
     (tmp_path / "keyring.damaged").write_bytes(secret)
     (tmp_path / "keyring.copy.damaged-2").write_bytes(secret)
-    keyring.set_guard(LockedGuard(new_unlock_key(random.SystemRandom())))
+    keyring.set_wrapper(AutolockKeyWrapper(new_unlock_key(random.SystemRandom())))
     assert sorted(each.name for each in tmp_path.iterdir()) == ["keyring", "keyring.copy"]
     assert (tmp_path / "keyring.copy").read_bytes() == path.read_bytes()
     assert secret not in path.read_bytes()
@@ -195,15 +202,15 @@ async def test_moved_or_forged_log_records_are_refused(tmp_path: Path) -> None:
         await disk.write(HardState(1, "m1", 0), entries(1, 3))
     [path] = segments(tmp_path)
     content = path.read_bytes()
-    found = scan(content)
+    found = scan_segment(content)
     header, state, *others = found.records
     moved = [others[1], others[0], others[2]]
     forged = [entry_record(Entry(1, 1, EntryKind.DATA, b"forged")), *others[1:]]
     renumbered = [Record(RecordKind.ENTRY, 1, 2, others[0].payload), *others[1:]]
     for records in (moved, forged, renumbered):
-        data = Writer().encode([header, state, *records])
+        data = RecordWriter().encode([header, state, *records])
         path.write_bytes(data.ljust(len(content), b"\0"))
-        with pytest.raises(AuthenticationFailed, match=r"at byte \d+: the record is complete"):
+        with pytest.raises(IntegrityCheckFailed, match=r"at byte \d+: the record is complete"):
             await reopened(tmp_path)
     path.write_bytes(content)
     assert len((await reopened(tmp_path)).entries) == 3
@@ -215,8 +222,8 @@ async def test_an_unencrypted_log_is_read_and_new_entries_are_encrypted(tmp_path
     write_plain_log(tmp_path, HardState(3, "m1", 18), old)
     last = segments(tmp_path)[-1]
     content = last.read_bytes()
-    found = scan(content)
-    lost = Writer(found.end, found.chain).encode([entry_record(entries(21, 21, size=900)[0])])
+    found = scan_segment(content)
+    lost = RecordWriter(found.end, found.chain).encode([entry_record(entries(21, 21, size=900)[0])])
     boundary = found.end // SECTOR * SECTOR + SECTOR
     torn = content[: found.end] + lost[: boundary - found.end]
     last.write_bytes(torn.ljust(len(content), b"\0"))
@@ -225,7 +232,8 @@ async def test_an_unencrypted_log_is_read_and_new_entries_are_encrypted(tmp_path
         assert stored.entries == tuple(old)
         await disk.write(HardState(4, "m1", 20), entries(21, 22, term=4))
     versions = [
-        read_header(scan(path.read_bytes()).records[0]).version for path in segments(tmp_path)
+        read_header(scan_segment(path.read_bytes()).records[0]).version
+        for path in segments(tmp_path)
     ]
     assert versions == [PLAIN_VERSION] * count + [VERSION]
     stored = await reopened(tmp_path)
@@ -249,9 +257,9 @@ async def test_key_rotations_between_writes_and_restarts_lose_no_entry(tmp_path:
             for _ in range(rng.randrange(12)):
                 match rng.randrange(6):
                     case 0:
-                        before = disk.keyring.current_id
+                        before = disk.keyring.current_key_id
                         disk.keyring.rotate()
-                        assert disk.keyring.current_id != before
+                        assert disk.keyring.current_key_id != before
                     case 1 if len(written) > kept:
                         kept = rng.randrange(kept + 1, len(written) + 1)
                         await save(disk, snapshot(kept))
@@ -265,14 +273,14 @@ async def test_key_rotations_between_writes_and_restarts_lose_no_entry(tmp_path:
 async def test_an_old_key_is_removed_with_the_last_log_file_that_needs_it(tmp_path: Path) -> None:
     async with opened(tmp_path) as (disk, _):
         await disk.write(HardState(1, "m1", 0), entries(1, 3))
-        old = disk.keyring.current_id
+        old = disk.keyring.current_key_id
         disk.keyring.rotate()
         await disk.write(None, entries(4, 6))
         assert old in disk.keyring.key_ids
         await save(disk, snapshot(2))  # entry 3 is still in the segment with the old key
         assert old in disk.keyring.key_ids
         await save(disk, snapshot(3))
-        assert disk.keyring.key_ids == (disk.keyring.current_id,)
+        assert disk.keyring.key_ids == (disk.keyring.current_key_id,)
     assert (await reopened(tmp_path)).entries == tuple(entries(4, 6))
 
 
@@ -287,23 +295,23 @@ async def test_a_crash_between_new_key_and_new_segment_loses_no_entry(
     async with opened(tmp_path) as (disk, stored):
         assert stored.entries == tuple(entries(1, 3))
         await disk.write(None, entries(4, 4))
-    newest = read_header(scan(segments(tmp_path)[-1].read_bytes()).records[0])
-    assert newest.key_id == keyring.current_id
+    newest = read_header(scan_segment(segments(tmp_path)[-1].read_bytes()).records[0])
+    assert newest.key_id == keyring.current_key_id
     assert (await reopened(tmp_path)).entries == tuple(entries(1, 4))
 
 
 def test_each_segment_contains_the_id_of_its_key(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    log = WalSegments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     log.append([entry_record(entry) for entry in entries(1, 2)])
     log.close()
-    header = read_header(scan(segments(tmp_path)[0].read_bytes()).records[0])
-    assert (header.version, header.key_id) == (VERSION, keyring.current_id)
-    again = Segments(
+    header = read_header(scan_segment(segments(tmp_path)[0].read_bytes()).records[0])
+    assert (header.version, header.key_id) == (VERSION, keyring.current_key_id)
+    again = WalSegments(
         directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=Keyring(tmp_path / "other")
     )
-    with pytest.raises(KeyMissing):
-        again.load(Replay())
+    with pytest.raises(EncryptionKeyMissing):
+        again.load(WalReplay())
     again.close()
 
 
@@ -319,14 +327,14 @@ def write_snapshot(directory: Path, keyring: Keyring, index: int = 5) -> Path:
     meta = snapshot(index).meta
     path = directory / f"snapshot-{index:016x}-{1:016x}"
     writer = SnapshotWriter(directory / "snapshot.tmp", meta, keyring, frame_bytes=FRAME)
-    writer.add(STATE)
+    writer.write_chunk(STATE)
     writer.finish(path)
     return path
 
 
 def read_snapshot(path: Path, keyring: Keyring) -> bytes:
     with SnapshotReader(path, keyring) as reader:
-        return b"".join(reader.pieces())
+        return b"".join(reader.chunks())
 
 
 def test_an_encrypted_snapshot_can_be_read_from_any_position(tmp_path: Path) -> None:
@@ -357,7 +365,7 @@ def test_a_snapshot_of_another_keyring_is_not_reported_as_damage(tmp_path: Path)
     path = write_snapshot(tmp_path, Keyring(tmp_path / "keyring"))
     other = Keyring(tmp_path / "other")
     other.rotate()
-    with pytest.raises(KeyMissing, match=r"snapshot-0+5-0+1 is encrypted with data key"):
+    with pytest.raises(EncryptionKeyMissing, match=r"snapshot-0+5-0+1 is encrypted with data key"):
         read_snapshot(path, other)
 
 
@@ -382,7 +390,7 @@ def test_a_snapshot_with_moved_missing_or_foreign_frames_is_refused(tmp_path: Pa
     shorter = content[: begin + step] + end + struct.pack(">I", zlib.crc32(end, seed))
     for forged in (with_frame(1, frames[0]), with_frame(0, foreign), shorter):
         path.write_bytes(forged)
-        with pytest.raises(AuthenticationFailed, match="at byte"):
+        with pytest.raises(IntegrityCheckFailed, match="at byte"):
             read_snapshot(path, keyring)
 
 
@@ -426,12 +434,12 @@ async def test_locking_a_manager_replaces_its_readable_key(tmp_path: Path) -> No
     """
     async with opened(tmp_path) as (disk, _):
         await disk.write(HardState(1, "m1", 0), entries(1, 3))
-        open_key = disk.keyring.current_id
-        guard = LockedGuard(new_unlock_key(random.Random(1)))
-        disk.keyring.set_guard(guard)
-        assert disk.keyring.current_id != open_key
+        open_key = disk.keyring.current_key_id
+        guard = AutolockKeyWrapper(new_unlock_key(random.Random(1)))
+        disk.keyring.set_wrapper(guard)
+        assert disk.keyring.current_key_id != open_key
         await disk.write(None, entries(4, 4))
-    newest = read_header(scan(segments(tmp_path)[-1].read_bytes()).records[0])
+    newest = read_header(scan_segment(segments(tmp_path)[-1].read_bytes()).records[0])
     assert newest.key_id != open_key
     async with opened(tmp_path, keyring=Keyring(tmp_path / "keyring", guard)) as (disk, stored):
         assert stored.entries == tuple(entries(1, 4))
@@ -447,6 +455,6 @@ async def test_an_old_key_is_removed_with_the_last_snapshot_that_needs_it(tmp_pa
         old = disk.keyring.rotate() and disk.keyring.key_ids[0]
         assert old in disk.keyring.key_ids
         await save(disk, snapshot(3))
-        assert disk.keyring.key_ids == (disk.keyring.current_id,)
+        assert disk.keyring.key_ids == (disk.keyring.current_key_id,)
         assert len(snapshots(tmp_path)) == 1
     assert (await reopened(tmp_path)).snapshot == snapshot(3).meta

@@ -13,12 +13,12 @@ import pytest
 from common.errors import Conflict, NotLeader, ProposalUncertain
 from manager.raft.config import RaftConfig
 from manager.raft.errors import LogCorrupted, StorageFailed
-from manager.raft.membership import AddLearner, Promote, Remove, UpdateAddress
+from manager.raft.membership import AddLearner, PromoteLearner, RemoveMember, UpdateAddress
 from manager.raft.message import Append, Heartbeat, Member, SnapshotMeta, encode
 from manager.raft.node import RaftNode, bootstrap
-from manager.raft.storage import FileDisk
-from tests.support.raft_disk import FakeDisk, Platter
-from tests.support.raft_world import SIM_CONFIG, Checker, Machine, Process, World, member, until
+from manager.raft.storage import FileStorage
+from tests.support.raft.disk import FakeDisk, Platter
+from tests.support.raft.world import SIM_CONFIG, Checker, Machine, Process, World, member, until
 
 QUIET = RaftConfig()
 
@@ -111,11 +111,11 @@ async def test_the_leader_s_status_names_silent_members() -> None:
         w.crash("m3")
         nodes = {member.id: member.node_id for member in leader.status.members}
         # the leader has just received a message from m3
-        assert not leader.status.is_silent(nodes["m3"])
-        await until(lambda: leader.status.is_silent(nodes["m3"]))
-        assert not leader.status.is_silent(nodes["m2"])
-        assert not leader.status.is_silent(nodes["m1"])
-        assert not leader.status.is_silent("a worker")
+        assert not leader.status.is_peer_unreachable(nodes["m3"])
+        await until(lambda: leader.status.is_peer_unreachable(nodes["m3"]))
+        assert not leader.status.is_peer_unreachable(nodes["m2"])
+        assert not leader.status.is_peer_unreachable(nodes["m1"])
+        assert not leader.status.is_peer_unreachable("a worker")
 
 
 async def test_a_write_for_an_old_term_is_refused() -> None:
@@ -130,7 +130,11 @@ async def test_a_write_for_an_old_term_is_refused() -> None:
 async def test_a_follower_refuses_requests_and_names_the_leader() -> None:
     async with world(3) as w:
         follower = w.processes["m2"].driver
-        for call in (follower.propose(b"x"), follower.read_barrier(), follower.transfer()):
+        for call in (
+            follower.propose(b"x"),
+            follower.read_barrier(),
+            follower.transfer_leadership(),
+        ):
             with pytest.raises(NotLeader) as refused:
                 await call
             assert refused.value.leader_address == "m1.example:2377"
@@ -198,7 +202,7 @@ async def test_members_can_be_added_and_removed_between_writes() -> None:
             await w.add(f"m{number}")
             await leader.driver.propose(b"%d" % number)
         for number in range(2, 5):
-            await leader.driver.change_members(Remove(f"m{number}"))
+            await leader.driver.change_members(RemoveMember(f"m{number}"))
             await leader.driver.propose(b"-%d" % number)
         await until(lambda: all(w.processes[f"m{n}"].driver.status.removed for n in (2, 3, 4)))
         await w.await_applied(["m5"], leader.driver.status.commit)
@@ -215,7 +219,7 @@ async def test_concurrent_membership_changes_wait_for_each_other() -> None:
             driver.change_members(AddLearner(member("m5"))),
         )
         await until(lambda: all(f.match > 0 for f in driver.status.followers))
-        await driver.change_members(Promote("m4"))
+        await driver.change_members(PromoteLearner("m4"))
         learners = [m.id for m in driver.status.members if m.learner]
         assert learners == ["m5"]
 
@@ -248,7 +252,7 @@ async def test_a_leader_hands_over_before_it_stops() -> None:
 
 async def test_leadership_can_be_transferred_to_a_chosen_member() -> None:
     async with world(3) as w:
-        await w.processes["m1"].driver.transfer("m3")
+        await w.processes["m1"].driver.transfer_leadership("m3")
         leader = await w.await_leader()
         assert leader.member.id == "m3"
 
@@ -258,7 +262,7 @@ async def test_a_leader_stays_if_the_next_leader_is_unreachable() -> None:
         leader = w.processes["m1"].driver
         w.partition(["m2"])
         with pytest.raises(Conflict, match="did not take over"):
-            await leader.transfer("m2")
+            await leader.transfer_leadership("m2")
         await leader.propose(b"x")
 
 
@@ -325,7 +329,7 @@ async def test_a_leader_whose_disk_fails_hands_over_and_stops(
             await old.driver.propose(b"z")
 
 
-def single_member(disk: FakeDisk | FileDisk) -> RaftNode:
+def single_member(disk: FakeDisk | FileStorage) -> RaftNode:
     class Nowhere:
         def send(self, member: Member, message: bytes) -> None: ...
 
@@ -398,7 +402,7 @@ async def test_a_requested_snapshot_contains_all_earlier_writes() -> None:
 
 
 async def test_a_damaged_log_ends_run_with_the_name_of_the_file(tmp_path: Path) -> None:
-    disk = FileDisk(tmp_path, "m1")
+    disk = FileStorage(tmp_path, "m1")
     await bootstrap(disk, member("m1"))
     await disk.close()
     path = tmp_path / "log-0000000000000001.wal"
@@ -406,11 +410,11 @@ async def test_a_damaged_log_ends_run_with_the_name_of_the_file(tmp_path: Path) 
     content[200] ^= 1
     path.write_bytes(content)
     with pytest.raises(LogCorrupted, match=path.name):
-        await single_member(FileDisk(tmp_path, "m1")).run()
+        await single_member(FileStorage(tmp_path, "m1")).run()
 
 
 async def test_bootstrap_does_not_replace_an_existing_cluster(tmp_path: Path) -> None:
-    disk = FileDisk(tmp_path, "m1")
+    disk = FileStorage(tmp_path, "m1")
     await bootstrap(disk, member("m1"))
     with pytest.raises(Conflict, match="already"):
         await bootstrap(disk, member("m1"))
@@ -421,11 +425,11 @@ async def test_bootstrap_does_not_replace_an_existing_cluster(tmp_path: Path) ->
 async def test_a_single_member_finds_its_writes_in_real_files_after_a_restart(
     tmp_path: Path,
 ) -> None:
-    disk = FileDisk(tmp_path, "m1")
+    disk = FileStorage(tmp_path, "m1")
     await bootstrap(disk, member("m1"))
     await disk.close()
     for start in range(3):
-        driver = single_member(FileDisk(tmp_path, "m1"))
+        driver = single_member(FileStorage(tmp_path, "m1"))
         async with asyncio.timeout(10), asyncio.TaskGroup() as group:
             group.create_task(driver.run())
             seen = driver.status

@@ -12,7 +12,8 @@ import pytest
 
 from common.errors import Conflict, Invalid, NotFound, NotLeader, Unavailable
 from manager.raft.config import RaftConfig
-from manager.raft.membership import AddLearner, Promote, Remove, UpdateAddress
+from manager.raft.follower_progress import ReplicationMode
+from manager.raft.membership import AddLearner, PromoteLearner, RemoveMember, UpdateAddress
 from manager.raft.message import (
     Append,
     AppendReply,
@@ -31,11 +32,10 @@ from manager.raft.message import (
     Vote,
     VoteReply,
 )
-from manager.raft.progress import Mode
-from manager.raft.ready import Role
-from manager.raft.status import status_of
-from tests.support.raft_cores import CONFIG, Cores, core, without
-from tests.support.raft_world import member
+from manager.raft.pending_work import Role
+from manager.raft.status import build_status
+from tests.support.raft.cores import CONFIG, Cores, core, without
+from tests.support.raft.world import member
 
 
 def three(**logs: list[int]) -> Cores:
@@ -66,7 +66,7 @@ def test_a_timeout_elects_a_leader_for_all_members() -> None:
 def test_a_vote_is_on_disk_before_it_is_sent() -> None:
     voter = core("b")
     voter.step(Vote("a", "b", 2, False, 1, 1))
-    ready = voter.ready()
+    ready = voter.take_pending_work()
     assert not ready.messages
     assert ready.write is not None
     assert ready.write.hard_state == HardState(2, "a", 1)
@@ -77,7 +77,7 @@ def test_a_candidate_stores_its_own_vote_before_it_asks_others() -> None:
     candidate = core("a")
     candidate.leader_id = "b"
     candidate.step(TimeoutNow("b", "a", 1))
-    ready = candidate.ready()
+    ready = candidate.take_pending_work()
     assert ready.write is not None
     assert ready.write.hard_state == HardState(2, "a", 1)
     assert not ready.messages
@@ -197,7 +197,7 @@ def test_the_leader_counts_itself_only_after_its_own_disk_write() -> None:
     cores.elect("a")
     leader = cores["a"]
     index = leader.propose(b"x")
-    ready = leader.ready()
+    ready = leader.take_pending_work()
     cores.messages.extend(ready.messages)
     for _ in range(3):
         for message in cores.messages:
@@ -208,7 +208,7 @@ def test_the_leader_counts_itself_only_after_its_own_disk_write() -> None:
     assert leader.leadership.progress["b"].match == index
     assert leader.log.commit == index - 1
     assert ready.write is not None
-    leader.written(ready.write)
+    leader.on_persisted(ready.write)
     assert leader.log.commit == index
 
 
@@ -216,7 +216,7 @@ def test_an_entry_is_acknowledged_only_when_it_is_on_disk() -> None:
     follower = core("b")
     entry = Entry(2, 1, EntryKind.DATA, b"x")
     follower.step(Append("a", "b", 1, 1, 1, 1, (entry,)))
-    ready = follower.ready()
+    ready = follower.take_pending_work()
     assert not ready.messages
     assert ready.write is not None
     assert ready.write.entries == (entry,)
@@ -226,13 +226,13 @@ def test_an_entry_is_acknowledged_only_when_it_is_on_disk() -> None:
 def test_entries_proposed_during_a_sync_share_the_next_sync() -> None:
     leader = led()["a"]
     leader.propose(b"1")
-    first = leader.ready().write
+    first = leader.take_pending_work().write
     for number in range(50):
         leader.propose(b"%d" % number)
-    assert leader.ready().write is None
+    assert leader.take_pending_work().write is None
     assert first is not None
-    leader.written(first)
-    second = leader.ready().write
+    leader.on_persisted(first)
+    second = leader.take_pending_work().write
     assert second is not None
     assert len(second.entries) == 50
 
@@ -247,9 +247,9 @@ def test_an_entry_of_an_old_term_is_committed_only_with_a_newer_entry() -> None:
     leader.role = Role.CANDIDATE
     leader._votes = {"a": True}
     leader.step(VoteReply("b", "a", 4, False, True))
-    write = leader.ready().write
+    write = leader.take_pending_work().write
     assert write is not None
-    leader.written(write)
+    leader.on_persisted(write)
     leader.step(AppendReply("b", "a", 4, 2))
     assert leader.log.commit == 1
     leader.step(AppendReply("b", "a", 4, 3))
@@ -280,7 +280,7 @@ def test_a_leader_repairs_all_kinds_of_different_logs(follower: list[int]) -> No
     assert cores["a"].role is Role.LEADER
     cores["a"].propose(b"x")
     cores.settle()
-    terms = [cores["b"].log.term(index) for index in range(1, 14)]
+    terms = [cores["b"].log.term_at(index) for index in range(1, 14)]
     assert terms == [1, *good, 8, 8]
     assert data(cores, "b") == data(cores, "a")
 
@@ -382,11 +382,11 @@ def take_snapshot(cores: Cores, member_id: str, content: bytes) -> SnapshotMeta:
     raft = cores[member_id]
     index = raft.log.applied
     meta = SnapshotMeta(
-        index, raft.log.term(index) or 0, raft.log.configuration_at(index),
+        index, raft.log.term_at(index) or 0, raft.log.configuration_at(index),
         len(content), zlib.crc32(content),
     )  # fmt: skip
     cores.snapshots[member_id] = content
-    raft.snapshot_saved(meta)
+    raft.on_snapshot_saved(meta)
     return meta
 
 
@@ -419,7 +419,7 @@ def test_a_follower_that_is_far_behind_gets_a_snapshot_and_entries() -> None:
     assert data(cores, "c") == [b"after"]
     leadership = cores["a"].leadership
     assert leadership is not None
-    assert leadership.progress["c"].mode is Mode.REPLICATE
+    assert leadership.progress["c"].mode is ReplicationMode.REPLICATE
 
 
 def test_an_empty_snapshot_can_be_sent() -> None:
@@ -470,19 +470,19 @@ def test_no_entry_is_applied_or_confirmed_before_a_snapshot_is_on_disk() -> None
     content = b"state"
     meta = SnapshotMeta(9, 2, follower.log.configuration, 5, zlib.crc32(content))
     follower.step(SnapshotChunk("a", "c", 2, meta, 0, content))
-    ready = follower.ready()
+    ready = follower.take_pending_work()
     assert ready.write is not None
     assert ready.write.install is not None
     follower.step(Append("a", "c", 2, 9, 2, 10, (Entry(10, 2, EntryKind.DATA, b"x"),)))
-    during = follower.ready()
+    during = follower.take_pending_work()
     assert not during.committed
     assert not any(isinstance(m, AppendReply) for m in (*ready.messages, *during.messages))
-    follower.written(ready.write)
+    follower.on_persisted(ready.write)
     cores = Cores(follower)
     cores.work()
     assert data(cores, "c") == []  # the snapshot's state is not restored yet
     assert cores.messages  # the entries on the disk are confirmed already
-    follower.restored()
+    follower.on_snapshot_restored()
     cores.work()
     assert data(cores, "c") == [b"x"]
 
@@ -493,12 +493,12 @@ def test_a_complete_snapshot_is_kept_if_the_leader_changes() -> None:
     content = b"0123456789"
     meta = SnapshotMeta(9, 2, follower.log.configuration, 10, zlib.crc32(content))
     follower.step(SnapshotChunk("a", "c", 2, meta, 0, content[:5]))
-    first = follower.ready().write
+    first = follower.take_pending_work().write
     assert first
     follower.step(SnapshotChunk("a", "c", 2, meta, 5, content[5:]))
     follower.step(Heartbeat("b", "c", 3, 0, 0))
-    follower.written(first)
-    second = follower.ready().write
+    follower.on_persisted(first)
+    second = follower.take_pending_work().write
     assert second
     assert second.install == meta
     assert not second.discard
@@ -511,9 +511,9 @@ def test_the_parts_of_an_abandoned_snapshot_are_removed(why: str) -> None:
     meta = SnapshotMeta(9, 2, follower.log.configuration, 10, zlib.crc32(b"0123456789"))
     newer = msgspec.structs.replace(meta, index=12)
     follower.step(SnapshotChunk("a", "c", 2, meta, 0, b"01234"))
-    first = follower.ready().write
+    first = follower.take_pending_work().write
     assert first
-    follower.written(first)
+    follower.on_persisted(first)
     match why:
         case "another leader":
             follower.step(Heartbeat("b", "c", 3, 0, 0))
@@ -522,7 +522,7 @@ def test_the_parts_of_an_abandoned_snapshot_are_removed(why: str) -> None:
         case _:
             with pytest.raises(ProtocolError):
                 follower.step(SnapshotChunk("a", "c", 2, meta, 5, b"99999"))
-    write = follower.ready().write
+    write = follower.take_pending_work().write
     assert write
     assert write.discard
     assert write.install is None
@@ -535,7 +535,7 @@ def test_the_snapshot_data_that_waits_for_the_disk_is_limited() -> None:
     for offset in range(0, 100, 5):
         follower.step(SnapshotChunk("a", "c", 2, meta, offset, bytes(5)))
     follower.step(SnapshotChunk("a", "c", 2, meta, 10, b""))
-    write = follower.ready().write
+    write = follower.take_pending_work().write
     assert write
     assert [part.offset for part in write.parts] == [0, 5]
     assert write.messages[-1] == SnapshotReply("c", "a", 2, 9, 10)
@@ -554,7 +554,7 @@ def test_a_transfer_starts_again_if_its_snapshot_was_replaced() -> None:
     cores["a"].propose(b"more")
     cores.settle(without("c"))
     take_snapshot(cores, "a", b"a newer state")
-    cores["a"].snapshot_missing("c", old)
+    cores["a"].on_snapshot_missing("c", old)
     reconnect(cores)
     assert cores.snapshots["c"] == b"a newer state"
 
@@ -579,7 +579,7 @@ def test_a_read_is_answered_if_the_only_other_voter_is_removed_meanwhile() -> No
     cores.elect("a")
     cores["a"].read_index(1)
     cores.settle(without("b"))
-    cores["a"].propose_change(Remove("b"))
+    cores["a"].propose_member_change(RemoveMember("b"))
     cores.settle(without("b"))
     assert [token for token, _ in cores.reads] == [1]
 
@@ -598,11 +598,11 @@ def test_a_replaced_leader_answers_no_read() -> None:
 def test_a_heartbeat_reply_from_before_the_read_does_not_count() -> None:
     leader = led()["a"]
     leader.read_index(1)
-    leader.ready()
+    leader.take_pending_work()
     leader.step(HeartbeatReply("b", "a", 2, 0))
-    assert leader.ready().reads == ()
+    assert leader.take_pending_work().reads == ()
     leader.step(HeartbeatReply("b", "a", 2, 1))
-    assert leader.ready().reads == ((1, 2),)
+    assert leader.take_pending_work().reads == ((1, 2),)
 
 
 def test_a_new_leader_reads_only_after_its_first_commit() -> None:
@@ -626,64 +626,64 @@ def test_a_new_member_gets_all_entries_before_it_can_vote() -> None:
     cores = led(a=[1] * 5, b=[1] * 5, c=[1] * 5)
     cores.rafts["d"] = core("d", "")
     cores.applied["d"] = []
-    cores["a"].propose_change(AddLearner(member("d")))
+    cores["a"].propose_member_change(AddLearner(member("d")))
     cores.settle()
     assert data(cores, "d") == data(cores, "a")
     assert "d" not in cores["a"].log.configuration.voters
-    cores["a"].propose_change(Promote("d"))
+    cores["a"].propose_member_change(PromoteLearner("d"))
     cores.settle()
     assert cores["d"].log.configuration.voters == ("a", "b", "c", "d")
 
 
 def test_a_learner_that_lacks_many_entries_gets_no_vote() -> None:
     cores = led()
-    cores["a"].propose_change(AddLearner(member("d")))
+    cores["a"].propose_member_change(AddLearner(member("d")))
     cores.settle()
     for _ in range(CONFIG.promote_lag_max + 1):
         cores["a"].propose(b"x")
     cores.settle()
     with pytest.raises(Conflict, match="not caught up"):
-        cores["a"].propose_change(Promote("d"))
+        cores["a"].propose_member_change(PromoteLearner("d"))
 
 
 def test_a_learner_that_lacks_large_entries_gets_no_vote() -> None:
     cores = led()
-    cores["a"].propose_change(AddLearner(member("d")))
+    cores["a"].propose_member_change(AddLearner(member("d")))
     cores.settle()
     for _ in range(2):
         cores["a"].propose(bytes(CONFIG.promote_lag_bytes // 2 + 1))
     cores.settle()
     with pytest.raises(Conflict, match="not caught up"):
-        cores["a"].propose_change(Promote("d"))
+        cores["a"].propose_member_change(PromoteLearner("d"))
 
 
 def test_a_learner_that_never_answered_gets_no_vote() -> None:
     cores = led()
-    cores["a"].propose_change(AddLearner(member("d")))
+    cores["a"].propose_member_change(AddLearner(member("d")))
     cores.settle()
     assert cores["a"].log.last_index < CONFIG.promote_lag_max
     with pytest.raises(Conflict, match="not caught up"):
-        cores["a"].propose_change(Promote("d"))
+        cores["a"].propose_member_change(PromoteLearner("d"))
 
 
 def test_a_second_membership_change_at_the_same_time_is_refused() -> None:
     cores = led()
-    cores["a"].propose_change(AddLearner(member("d")))
+    cores["a"].propose_member_change(AddLearner(member("d")))
     with pytest.raises(Conflict, match="in progress"):
-        cores["a"].propose_change(AddLearner(member("e")))
+        cores["a"].propose_member_change(AddLearner(member("e")))
 
 
 def test_no_membership_change_before_the_first_commit_of_a_term() -> None:
     cores = three()
     cores.elect("a", lambda message: not isinstance(message, Append))
     with pytest.raises(Conflict, match="in progress"):
-        cores["a"].propose_change(Remove("c"))
+        cores["a"].propose_member_change(RemoveMember("c"))
 
 
 def test_a_membership_change_is_undone_if_its_entry_is_replaced() -> None:
     """A configuration is valid while it is in the log, committed or not (section 4.1)."""
     cores = led()
-    cores["a"].propose_change(Remove("c"))
+    cores["a"].propose_member_change(RemoveMember("c"))
     cores.work("a")
     assert cores["a"].log.configuration.voters == ("a", "b")
     cores.messages.clear()
@@ -698,7 +698,7 @@ def test_a_membership_change_is_undone_if_its_entry_is_replaced() -> None:
 def test_of_two_members_a_stopped_member_can_be_removed() -> None:
     cores = Cores(core("a", "ab"), core("b", "ab"))
     cores.elect("a")
-    cores["a"].propose_change(Remove("b"))
+    cores["a"].propose_member_change(RemoveMember("b"))
     cores.settle(without("b"))
     assert cores["a"].log.configuration.voters == ("a",)
     cores["a"].propose(b"x")
@@ -717,24 +717,24 @@ def test_a_new_leader_does_not_count_on_a_member_that_has_never_answered() -> No
     cores = three()
     cores.elect("a", without("c"))
     with pytest.raises(Conflict, match="not a majority"):
-        cores["a"].propose_change(Remove("b"))
-    assert cores["a"].propose_change(Remove("c"))
+        cores["a"].propose_member_change(RemoveMember("b"))
+    assert cores["a"].propose_member_change(RemoveMember("c"))
 
 
 def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
     cores = led()
     let_timeout_pass_without(cores, "c")
     with pytest.raises(Conflict, match="not a majority"):
-        cores["a"].propose_change(Remove("b"))
-    cores["a"].propose_change(Remove("c"))
+        cores["a"].propose_member_change(RemoveMember("b"))
+    cores["a"].propose_member_change(RemoveMember("c"))
 
 
 @pytest.mark.parametrize(
     ("change", "error"),
     [
-        pytest.param(Remove("a"), Conflict, id="the leader itself"),
-        pytest.param(Remove("x"), NotFound, id="an unknown member"),
-        pytest.param(Promote("x"), NotFound, id="promoting an unknown member"),
+        pytest.param(RemoveMember("a"), Conflict, id="the leader itself"),
+        pytest.param(RemoveMember("x"), NotFound, id="an unknown member"),
+        pytest.param(PromoteLearner("x"), NotFound, id="promoting an unknown member"),
         pytest.param(AddLearner(Member("x", "node-b", "x:1")), Conflict, id="a node twice"),
         pytest.param(AddLearner(Member("x", "n", "c.example:2377")), Conflict, id="one address"),
         pytest.param(AddLearner(Member("", "n", "x:1")), Invalid, id="no raft id"),
@@ -748,14 +748,14 @@ def test_invalid_membership_changes_are_refused(change: object, error: type[Exce
     cores = led()
     before = cores["a"].log.last_index
     with pytest.raises(error):
-        cores["a"].propose_change(change)  # type: ignore[arg-type]
+        cores["a"].propose_member_change(change)  # type: ignore[arg-type]
     assert cores["a"].log.last_index == before
 
 
 def test_two_members_can_exchange_their_addresses() -> None:
     cores = led()
     for one, other in ("bc", "cb"):
-        cores["a"].propose_change(UpdateAddress(one, member(other).address))
+        cores["a"].propose_member_change(UpdateAddress(one, member(other).address))
         cores.settle()
     found = [one.address for one in cores["c"].log.configuration.members]
     assert found == [member(name).address for name in "acb"]
@@ -763,27 +763,27 @@ def test_two_members_can_exchange_their_addresses() -> None:
 
 def test_joining_again_updates_the_address_and_keeps_the_vote() -> None:
     cores = led()
-    cores["a"].propose_change(AddLearner(Member("b", "node-b", "[fd00::2]:2377")))
+    cores["a"].propose_member_change(AddLearner(Member("b", "node-b", "[fd00::2]:2377")))
     cores.settle()
     assert cores["c"].log.configuration.find("b") == Member("b", "node-b", "[fd00::2]:2377")
-    assert cores["a"].propose_change(UpdateAddress("b", "[fd00::2]:2377")) == 0
+    assert cores["a"].propose_member_change(UpdateAddress("b", "[fd00::2]:2377")) == 0
 
 
 def test_a_removed_member_starts_no_election_and_cannot_join_again() -> None:
     cores = led()
-    cores["a"].propose_change(Remove("c"))
+    cores["a"].propose_member_change(RemoveMember("c"))
     cores.settle()
     assert cores["c"].removed
     for _ in range(100):
         cores["c"].tick()
     assert cores["c"].role is Role.FOLLOWER
     with pytest.raises(Conflict, match="cannot come back"):
-        cores["a"].propose_change(AddLearner(member("c")))
+        cores["a"].propose_member_change(AddLearner(member("c")))
 
 
 def test_a_member_that_missed_its_removal_does_not_disturb_others() -> None:
     cores = led()
-    cores["a"].propose_change(Remove("c"))
+    cores["a"].propose_member_change(RemoveMember("c"))
     cores.settle(without("c"))
     assert not cores["c"].removed
     cores.tick("c", CONFIG.election_max_ticks)
@@ -806,7 +806,7 @@ def test_a_transfer_of_leadership_loses_no_entry() -> None:
     """See section 3.10."""
     cores = led()
     cores["a"].propose(b"x")
-    cores["a"].transfer("b")
+    cores["a"].transfer_leadership("b")
     with pytest.raises(NotLeader, match="transferring leadership"):
         cores["a"].propose(b"y")
     cores.settle()
@@ -816,23 +816,23 @@ def test_a_transfer_of_leadership_loses_no_entry() -> None:
 
 def test_a_transfer_to_a_silent_member_is_given_up() -> None:
     cores = led()
-    cores["a"].transfer("c")
+    cores["a"].transfer_leadership("c")
     let_timeout_pass_without(cores, "c")
     assert cores["a"].role is Role.LEADER
     cores["a"].propose(b"x")
     with pytest.raises(Conflict, match="cannot lead"):
-        cores["a"].transfer("c")
+        cores["a"].transfer_leadership("c")
 
 
 def test_a_transfer_chooses_a_member_that_answers() -> None:
     cores = led()
     let_timeout_pass_without(cores, "b")
-    assert cores["a"].transfer() == "c"
+    assert cores["a"].transfer_leadership() == "c"
     alone = Cores(core("a", "a"))
     alone.tick("a")
     alone.work()
     with pytest.raises(Conflict, match="no other manager"):
-        alone["a"].transfer()
+        alone["a"].transfer_leadership()
 
 
 def test_only_the_leader_can_start_a_transfer() -> None:
@@ -860,7 +860,7 @@ def test_committed_entries_are_never_replaced() -> None:
     evil = Append("a", "b", 2, 1, 1, 0, (Entry(2, 1, EntryKind.DATA, b"evil"),))
     follower.step(evil)  # entries up to the commit index are not compared again
     assert follower.log.last_index == before
-    assert follower.log.term(2) == 2
+    assert follower.log.term_at(2) == 2
 
 
 def test_a_commit_index_beyond_the_log_is_ignored() -> None:
@@ -887,7 +887,7 @@ def test_messages_for_other_members_and_from_itself_are_ignored() -> None:
     raft.step(Vote("b", "c", 9, False, 9, 9))
     raft.step(Vote("a", "a", 9, False, 9, 9))
     assert raft.term == 1
-    assert raft.ready().messages == ()
+    assert raft.take_pending_work().messages == ()
 
 
 def test_the_same_inputs_give_the_same_outputs() -> None:
@@ -908,14 +908,14 @@ def test_the_same_inputs_give_the_same_outputs() -> None:
 def run_with_hung_disks(cores: Cores, hung: str, seconds: int) -> None:
     """Let time pass after a proposal of a. The members in `hung` never finish writing it."""
     cores["a"].propose(b"x")
-    ready = cores["a"].ready()
+    ready = cores["a"].take_pending_work()
     assert ready.write
     if "a" not in hung:
-        cores["a"].written(ready.write)
+        cores["a"].on_persisted(ready.write)
     for message in ready.messages:
         cores[message.target].step(message)
     for name in hung.replace("a", ""):
-        assert cores[name].ready().write
+        assert cores[name].take_pending_work().write
     for _ in range(seconds * 1000 // CONFIG.tick_ms):
         for name in cores.rafts:
             cores.tick(name)
@@ -942,8 +942,8 @@ def test_a_leader_stays_if_another_would_not_help(hung: str, seconds: int) -> No
 def test_a_follower_whose_disk_hangs_does_not_count_as_reachable() -> None:
     cores = led()
     run_with_hung_disks(cores, "b", 40)
-    followers = status_of(cores["a"], 0).followers
+    followers = build_status(cores["a"], 0).followers
     assert {one.id: one.recently_active for one in followers} == {"b": False, "c": True}
     assert [one.id for one in followers if one.disk_hangs] == ["b"]
     with pytest.raises(Conflict):
-        cores["a"].propose_change(Remove("c"))
+        cores["a"].propose_member_change(RemoveMember("c"))

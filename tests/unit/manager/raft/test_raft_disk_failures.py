@@ -14,10 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from common.disk import files
-from manager.force_new_cluster import make_survivor
-from manager.raft import durable_files
+from manager.force_new_cluster import make_sole_member
+from manager.raft import file_io
 from manager.raft.errors import LogCorrupted, StorageFailed
-from manager.raft.file_pipeline import SPARES_MAX, FilePipeline
 from manager.raft.keyring import Keyring
 from manager.raft.message import (
     Configuration,
@@ -28,11 +27,12 @@ from manager.raft.message import (
     encode_configuration,
 )
 from manager.raft.snapshot_file import SnapshotWriter
-from manager.raft.storage import FileDisk
-from manager.raft.wal import Replay, entry_record
-from manager.raft.wal_segments import Segments
-from tests.support.memory_proposer import LoopClock
-from tests.support.raft_files import (
+from manager.raft.storage import FileStorage
+from manager.raft.wal import WalReplay, entry_record
+from manager.raft.wal_preallocation import SPARES_MAX, SegmentPreallocator
+from manager.raft.wal_segments import WalSegments
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.raft.files import (
     SMALL,
     entries,
     opened,
@@ -42,7 +42,7 @@ from tests.support.raft_files import (
     snapshot,
     snapshots,
 )
-from tests.support.raft_world import member
+from tests.support.raft.world import member
 
 
 class FailingFiles:
@@ -86,7 +86,7 @@ class FailingFiles:
 
 
 async def write_until_failure(
-    disk: FileDisk, acknowledged: list[Entry], before: Callable[[int], None] = lambda index: None
+    disk: FileStorage, acknowledged: list[Entry], before: Callable[[int], None] = lambda index: None
 ) -> None:
     """Write two entries at a time until a write fails. Record the confirmed entries."""
     while True:
@@ -139,9 +139,9 @@ async def test_a_log_is_closed_on_a_disk_that_has_become_read_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The received part of a snapshot cannot be deleted, but the log can be opened again."""
-    disk = FileDisk(tmp_path, "m1")
+    disk = FileStorage(tmp_path, "m1")
     await disk.load()
-    await disk.receive(snapshot(3).meta, 0, b"the")
+    await disk.receive_chunk(snapshot(3).meta, 0, b"the")
     with monkeypatch.context() as patch:
         patch.setattr("pathlib.Path.unlink", Mock(side_effect=OSError(errno.EROFS, "read-only")))
         await disk.close()
@@ -210,8 +210,8 @@ async def test_force_new_cluster_succeeds_although_old_files_remain(
         await disk.write(HardState(1, "m1", 1), [Entry(1, 1, EntryKind.CONFIGURATION, both)])
     refused = Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
     with monkeypatch.context() as patch:
-        patch.setattr(Segments, "prune", refused)
-        await make_survivor(FileDisk(tmp_path, "m1"), member("m1"), LoopClock())
+        patch.setattr(WalSegments, "prune", refused)
+        await make_sole_member(FileStorage(tmp_path, "m1"), member("m1"), LoopClock())
     assert refused.called
     stored = await reopened(tmp_path)
     assert stored.snapshot is not None
@@ -250,14 +250,14 @@ async def test_removed_segments_that_come_back_are_ignored(tmp_path: Path) -> No
 
 
 def test_there_are_at_most_two_spare_files_filled_with_zeros(tmp_path: Path) -> None:
-    spares = FilePipeline(tmp_path, SMALL)
+    spares = SegmentPreallocator(tmp_path, SMALL)
     old = []
     for number in range(5):
         old.append(tmp_path / f"old-{number}")
         old[-1].write_bytes(b"\xff" * SMALL)
     spares.recycle(old)
     spares._thread.shutdown()
-    taken = [spares.take() for _ in range(SPARES_MAX + 1)]
+    taken = [spares.take_spare() for _ in range(SPARES_MAX + 1)]
     assert taken[SPARES_MAX] is None
     for path in taken[:SPARES_MAX]:
         assert path is not None
@@ -272,14 +272,14 @@ def test_an_old_segment_is_erased_only_after_its_removal_is_synced(
 ) -> None:
     """Otherwise, a power failure could bring the erased file back."""
     steps: list[str] = []
-    real_sync, real_write = files.sync_directory, durable_files.write_at
+    real_sync, real_write = files.sync_directory, file_io.write_at
     monkeypatch.setattr(files, "sync_directory", lambda at: (steps.append("names"), real_sync(at)))
     monkeypatch.setattr(
-        durable_files, "write_at", lambda *args: (steps.append("zeros"), real_write(*args))
+        file_io, "write_at", lambda *args: (steps.append("zeros"), real_write(*args))
     )
     old = tmp_path / "old"
     old.write_bytes(b"\xff" * SMALL)
-    spares = FilePipeline(tmp_path, SMALL)
+    spares = SegmentPreallocator(tmp_path, SMALL)
     spares.recycle([old])
     spares._thread.shutdown()
     assert steps == ["names", "zeros"]
@@ -293,12 +293,12 @@ def test_a_full_disk_prevents_only_the_spare_file(
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    spares = FilePipeline(tmp_path, SMALL)
+    spares = SegmentPreallocator(tmp_path, SMALL)
     with monkeypatch.context() as patch:
         patch.setattr("os.pwrite", full)
-        spares.prepare()
+        spares.prepare_spare()
         spares._thread.shutdown()
-    assert spares.take() is None
+    assert spares.take_spare() is None
     assert not list(tmp_path.iterdir())
     assert "free some space on its disk" in caplog.text
     spares.close()
@@ -306,7 +306,7 @@ def test_a_full_disk_prevents_only_the_spare_file(
 
 def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    log = WalSegments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     used: set[int] = set()
     index = 0
     for _ in range(30):
@@ -319,8 +319,8 @@ def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> 
         used |= {path.stat().st_ino for path in segments(tmp_path)}
         assert len(list(tmp_path.iterdir())) <= 3 + SPARES_MAX
     log.close()
-    found = Replay()
-    again = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    found = WalReplay()
+    again = WalSegments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     again.load(found)
     again.close()
     assert [entry.index for entry in found.entries][-5:] == list(range(index - 4, index + 1))

@@ -16,20 +16,20 @@ from common.errors import Conflict
 from manager.raft.errors import LogCorrupted, NewerFormat, SnapshotGone, StorageFailed
 from manager.raft.keyring import Keyring
 from manager.raft.message import Entry, EntryKind, HardState
-from manager.raft.storage import FileDisk, PersistedState, Storage
+from manager.raft.storage import FileStorage, PersistedState, Storage
 from manager.raft.wal import (
     SECTOR,
     VERSION,
-    Header,
     Record,
     RecordKind,
-    Writer,
+    RecordWriter,
+    SegmentHeader,
     header_record,
-    scan,
+    scan_segment,
 )
-from manager.raft.wal_segments import owner_of
-from tests.support.raft_disk import FakeDisk, Kept, Platter
-from tests.support.raft_files import (
+from manager.raft.wal_segments import wal_member_id
+from tests.support.raft.disk import FakeDisk, Kept, Platter
+from tests.support.raft.files import (
     SMALL,
     entries,
     install,
@@ -65,7 +65,7 @@ def open_disk(request: pytest.FixtureRequest, tmp_path: Path) -> Reopen:
 
     def reopen() -> Storage:
         if request.param == "files":
-            return FileDisk(tmp_path, "m1", segment_bytes=SMALL)
+            return FileStorage(tmp_path, "m1", segment_bytes=SMALL)
         return FakeDisk(platter, random.Random(1))
 
     return reopen
@@ -187,7 +187,7 @@ def modes_in(directory: Path) -> dict[str, int]:
 
 async def test_a_log_that_another_daemon_uses_is_refused(tmp_path: Path) -> None:
     async with opened(tmp_path):
-        other = FileDisk(tmp_path, "m1")
+        other = FileStorage(tmp_path, "m1")
         with pytest.raises(Conflict, match="in use"):
             await other.load()
         await other.close()
@@ -256,7 +256,7 @@ async def test_one_changed_byte_never_shortens_the_log(
     refused = 0
     for path in paths:
         content = path.read_bytes()
-        end = scan(content).end
+        end = scan_segment(content).end
         for position in range(min(end + SECTOR, len(content))):
             damaged = bytearray(content)
             damaged[position] ^= rng.randrange(1, 256)
@@ -271,7 +271,7 @@ async def test_a_byte_that_became_zero_never_shortens_the_log(
 ) -> None:
     for path in segments(tmp_path):
         content = path.read_bytes()
-        for position in range(scan(content).end):
+        for position in range(scan_segment(content).end):
             damaged = bytearray(content)
             damaged[position] = 0
             path.write_bytes(damaged)
@@ -283,7 +283,7 @@ async def test_a_byte_that_became_zero_never_shortens_the_log(
 async def test_a_shortened_file_is_refused(tmp_path: Path) -> None:
     for path in segments(tmp_path):
         content = path.read_bytes()
-        end = scan(content).end + 2
+        end = scan_segment(content).end + 2
         for length in (*range(min(end, len(content))), *range(end, len(content), 97)):
             path.write_bytes(content[:length])
             with pytest.raises(LogCorrupted):
@@ -424,9 +424,9 @@ def read_all(directory: Path, pattern: str) -> list[bytes]:
 
 
 async def readable_part_of(directory: Path) -> PersistedState:
-    disk = FileDisk(directory, "m1", segment_bytes=TINY)
+    disk = FileStorage(directory, "m1", segment_bytes=TINY)
     try:
-        return await disk.load_rest()
+        return await disk.load_intact_prefix()
     finally:
         await disk.close()
 
@@ -436,7 +436,7 @@ async def test_entries_before_the_damage_can_still_be_read(tmp_path: Path) -> No
     lengths = set()
     for path in segments(tmp_path):
         [content] = read_all(tmp_path, path.name)
-        for position in range(0, scan(content).end, 61):
+        for position in range(0, scan_segment(content).end, 61):
             damaged = content[:position] + bytes([content[position] ^ 1]) + content[position + 1 :]
             path.write_bytes(damaged)
             found = (await readable_part_of(tmp_path)).entries
@@ -488,7 +488,7 @@ async def test_a_log_with_damage_before_its_last_write_is_refused(tmp_path: Path
             await disk.write(HardState(1, "m1", index - 1), entries(index, index, size=600))
     [path] = segments(tmp_path)
     [content] = read_all(tmp_path, path.name)
-    last_state = scan(content).offsets[-2]
+    last_state = scan_segment(content).offsets[-2]
     for sector in range(SECTOR, last_state // SECTOR * SECTOR, SECTOR):
         damaged = content[:sector] + bytes(SECTOR) + content[sector + SECTOR :]
         path.write_bytes(damaged)
@@ -504,7 +504,7 @@ async def test_a_log_that_is_refused_is_not_changed(tmp_path: Path) -> None:
         await disk.write(None, entries(3, 3, size=900))
     [path] = segments(tmp_path)
     [content] = read_all(tmp_path, path.name)
-    cut = scan(content).end // SECTOR * SECTOR
+    cut = scan_segment(content).end // SECTOR * SECTOR
     torn = content[:cut].ljust(len(content), b"\0")
     path.write_bytes(torn)
     with pytest.raises(LogCorrupted, match="entries 3 to 3 are missing"):
@@ -513,8 +513,8 @@ async def test_a_log_that_is_refused_is_not_changed(tmp_path: Path) -> None:
 
 
 async def test_the_log_of_a_later_release_is_not_reported_as_damage(tmp_path: Path) -> None:
-    header = Header(VERSION + 1, "m1", 1, TINY, 0)
-    content = Writer().encode([header_record(header)]).ljust(TINY, b"\0")
+    header = SegmentHeader(VERSION + 1, "m1", 1, TINY, 0)
+    content = RecordWriter().encode([header_record(header)]).ljust(TINY, b"\0")
     path = tmp_path / "log-0000000000000001.wal"
     path.write_bytes(content)
     with pytest.raises(NewerFormat, match="Install that release again, or a later one"):
@@ -563,9 +563,9 @@ async def test_a_crash_after_a_received_snapshot_loses_no_state(tmp_path: Path, 
 
 def test_the_owner_of_a_log_is_read_from_the_first_valid_header(tmp_path: Path) -> None:
     unreadable = Record(RecordKind.HEADER, 0, 1, b"\xc1")
-    (tmp_path / "log-0000000000000001.wal").write_bytes(Writer().encode([unreadable]))
+    (tmp_path / "log-0000000000000001.wal").write_bytes(RecordWriter().encode([unreadable]))
     with pytest.raises(LogCorrupted, match="no file contains the id of the member"):
-        owner_of(tmp_path)
-    header = header_record(Header(VERSION, "m1", 2, TINY, 0))
-    (tmp_path / "log-0000000000000002.wal").write_bytes(Writer().encode([header]))
-    assert owner_of(tmp_path) == "m1"
+        wal_member_id(tmp_path)
+    header = header_record(SegmentHeader(VERSION, "m1", 2, TINY, 0))
+    (tmp_path / "log-0000000000000002.wal").write_bytes(RecordWriter().encode([header]))
+    assert wal_member_id(tmp_path) == "m1"

@@ -8,20 +8,20 @@ import pytest
 
 from common.errors import Invalid, Locked, Unauthorized
 from manager.raft.keyring import (
+    AutolockKeyWrapper,
     Keyring,
-    LockedGuard,
-    PlainGuard,
+    PlainKeyWrapper,
     format_unlock_key,
     is_locked,
     new_unlock_key,
     parse_unlock_key,
 )
-from tests.support.raft_files import entries, opened, reopened
+from tests.support.raft.files import entries, opened, reopened
 
 RNG = random.SystemRandom()
 
 
-def loaded(path: Path, guard: PlainGuard | LockedGuard | None = None) -> Keyring:
+def loaded(path: Path, guard: PlainKeyWrapper | AutolockKeyWrapper | None = None) -> Keyring:
     keyring = Keyring(path, guard)
     keyring.load()
     return keyring
@@ -29,9 +29,9 @@ def loaded(path: Path, guard: PlainGuard | LockedGuard | None = None) -> Keyring
 
 def test_the_keyring_file_is_private_and_contains_the_keys(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    key = keyring.for_new_file("a")
+    key = keyring.key_for_new_file("a")
     assert stat.S_IMODE(keyring.path.stat().st_mode) == 0o600
-    assert loaded(keyring.path).for_file(tmp_path / "a", key.id) == key
+    assert loaded(keyring.path).key_for_file(tmp_path / "a", key.id) == key
     assert key.secret.hex() not in repr(key)
 
 
@@ -39,16 +39,16 @@ def test_a_locked_keyring_opens_with_its_unlock_key_only(tmp_path: Path) -> None
     path = tmp_path / "keyring"
     unlock_key = new_unlock_key(RNG)
     keyring = Keyring(path)
-    secret = keyring.for_new_file("a").secret
+    secret = keyring.key_for_new_file("a").secret
     assert secret in path.read_bytes()
-    keyring.set_guard(LockedGuard(unlock_key))
+    keyring.set_wrapper(AutolockKeyWrapper(unlock_key))
     assert secret not in path.read_bytes()
     assert is_locked(path)
     with pytest.raises(Locked, match="Swarm is encrypted and needs to be unlocked"):
         loaded(path)
     with pytest.raises(Unauthorized, match="invalid key provided"):
-        loaded(path, LockedGuard(new_unlock_key(RNG)))
-    opened = loaded(path, LockedGuard(unlock_key))
+        loaded(path, AutolockKeyWrapper(new_unlock_key(RNG)))
+    opened = loaded(path, AutolockKeyWrapper(unlock_key))
     assert opened.key_ids == keyring.key_ids
     assert opened.is_locked
 
@@ -56,13 +56,13 @@ def test_a_locked_keyring_opens_with_its_unlock_key_only(tmp_path: Path) -> None
 def test_an_old_unlock_key_stops_working(tmp_path: Path) -> None:
     old, new = new_unlock_key(RNG), new_unlock_key(RNG)
     keyring = Keyring(tmp_path / "keyring")
-    keyring.set_guard(LockedGuard(old))
-    keyring.set_guard(LockedGuard(new))
+    keyring.set_wrapper(AutolockKeyWrapper(old))
+    keyring.set_wrapper(AutolockKeyWrapper(new))
     keyring.rotate()  # the lock stays the same when the key changes later
     with pytest.raises(Unauthorized):
-        loaded(keyring.path, LockedGuard(old))
-    assert loaded(keyring.path, LockedGuard(new)).key_ids == keyring.key_ids
-    keyring.set_guard(PlainGuard())
+        loaded(keyring.path, AutolockKeyWrapper(old))
+    assert loaded(keyring.path, AutolockKeyWrapper(new)).key_ids == keyring.key_ids
+    keyring.set_wrapper(PlainKeyWrapper())
     assert not is_locked(keyring.path)
     assert loaded(keyring.path).key_ids == keyring.key_ids
 
@@ -70,7 +70,7 @@ def test_an_old_unlock_key_stops_working(tmp_path: Path) -> None:
 def test_an_unlock_key_is_ignored_if_the_keyring_is_not_locked(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
     keyring.rotate()
-    assert not loaded(keyring.path, LockedGuard(new_unlock_key(RNG))).is_locked
+    assert not loaded(keyring.path, AutolockKeyWrapper(new_unlock_key(RNG))).is_locked
 
 
 @pytest.mark.parametrize("step", ["open", "write", "fsync", "replace"])
@@ -84,7 +84,7 @@ def test_a_failed_change_does_not_affect_the_keyring(
     def fails(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    changes = (keyring.rotate, lambda: keyring.set_guard(LockedGuard(new_unlock_key(RNG))))
+    changes = (keyring.rotate, lambda: keyring.set_wrapper(AutolockKeyWrapper(new_unlock_key(RNG))))
     for change in changes:
         with monkeypatch.context() as patch:
             patch.setattr("pathlib.Path.replace" if step == "replace" else f"os.{step}", fails)
@@ -96,16 +96,16 @@ def test_a_failed_change_does_not_affect_the_keyring(
 
 def test_keys_are_removed_when_no_file_needs_them(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    first = keyring.for_new_file("one").id
+    first = keyring.key_for_new_file("one").id
     second = keyring.rotate()
-    keyring.for_new_file("two")
+    keyring.key_for_new_file("two")
     third = keyring.rotate()
     keyring.drop_unused()
     assert first in keyring.key_ids
-    keyring.forget("one")
+    keyring.on_file_deleted("one")
     keyring.drop_unused()
     assert keyring.key_ids == (second, third)
-    keyring.forget("two")
+    keyring.on_file_deleted("two")
     keyring.drop_unused()
     assert loaded(keyring.path).key_ids == (third,)
     assert first not in loaded(keyring.path).key_ids
@@ -118,7 +118,7 @@ def test_keys_are_removed_when_no_file_needs_them(tmp_path: Path) -> None:
 )  # fmt: skip
 def test_an_invalid_unlock_key_is_refused(text: str) -> None:
     with pytest.raises(Invalid, match="SWMKEY-1- and 43 characters"):
-        LockedGuard(text)
+        AutolockKeyWrapper(text)
 
 
 def test_an_unlock_key_has_the_same_form_as_in_docker() -> None:
@@ -128,10 +128,10 @@ def test_an_unlock_key_has_the_same_form_as_in_docker() -> None:
 
 
 async def test_a_locked_log_can_be_read_only_with_the_unlock_key(tmp_path: Path) -> None:
-    guard = LockedGuard(new_unlock_key(RNG))
+    guard = AutolockKeyWrapper(new_unlock_key(RNG))
     async with opened(tmp_path) as (disk, _):
         await disk.write(None, entries(1, 3))
-        disk.keyring.set_guard(guard)
+        disk.keyring.set_wrapper(guard)
         await disk.write(None, entries(4, 5))
     with pytest.raises(Locked):
         await reopened(tmp_path)

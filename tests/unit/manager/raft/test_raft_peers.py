@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from manager.raft import peers as network
 from manager.raft.message import Member
 from manager.raft.peers import Peers
-from tests.support.raft_world import member
+from tests.support.raft.world import member
 
 
 class FakeConnection:
@@ -30,7 +30,7 @@ class FakeConnection:
         return self
 
     @property
-    def waiting_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         return sum(map(len, self.waiting))
 
     def send(self, message: bytes) -> None:
@@ -38,7 +38,7 @@ class FakeConnection:
             return
         (self.waiting if self.blocked else self.received).append(message)
 
-    async def lost(self) -> None:
+    async def wait_disconnected(self) -> None:
         await self.broken.wait()
 
     def cut(self) -> None:

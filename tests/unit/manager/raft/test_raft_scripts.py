@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import DATA
-from tests.support.raft_script import rewrite
+from tests.support.raft.script import rewrite
 
 DIRECTORY = DATA / "raft"
 SCRIPTS = sorted(DIRECTORY.glob("*.txt"))

@@ -13,7 +13,7 @@ from manager.raft.keyring import Keyring
 from manager.raft.message import SnapshotMeta
 from manager.raft.snapshot_file import SnapshotReader, SnapshotWriter
 from manager.raft.snapshot_store import SnapshotStore
-from tests.support.raft_files import CONFIGURATION, opened, save, snapshot, snapshots, state_in
+from tests.support.raft.files import CONFIGURATION, opened, save, snapshot, snapshots, state_in
 
 FRAME = 16
 META = SnapshotMeta(7, 2, CONFIGURATION, 0, 0)
@@ -39,7 +39,7 @@ def write_snapshot(path: Path, state: bytes = STATE) -> SnapshotMeta:
     rng, place = random.Random(2), 0
     while place < len(state):
         size = rng.randint(0, 40)
-        writer.add(state[place : place + size])
+        writer.write_chunk(state[place : place + size])
         place += size
     return writer.finish(path)
 
@@ -50,7 +50,7 @@ def open_snapshot(path: Path) -> SnapshotReader:
 
 def read_state(path: Path) -> bytes:
     with open_snapshot(path) as reader:
-        return b"".join(reader.pieces())
+        return b"".join(reader.chunks())
 
 
 @pytest.mark.parametrize("size", [0, 1, FRAME - 1, FRAME, FRAME + 1, 100, 10 * FRAME])
@@ -62,7 +62,7 @@ def test_any_part_of_a_snapshot_can_be_read(tmp_path: Path, size: int) -> None:
     assert not list(tmp_path.glob("*.tmp"))
     with open_snapshot(path) as reader:
         assert reader.meta == meta
-        assert b"".join(reader.pieces()) == state
+        assert b"".join(reader.chunks()) == state
         for offset in range(0, size + 3, 5):
             for length in (0, 1, FRAME, FRAME + 7, size):
                 assert reader.read(offset, length) == state[offset : offset + length]
@@ -180,8 +180,8 @@ def test_two_snapshots_of_the_same_entry_are_not_confused(tmp_path: Path) -> Non
     store = store_in(tmp_path)
     mine = save_at(store, 5)
     theirs = msgspec.structs.replace(mine, size=3, crc=zlib.crc32(b"abc"))
-    store.receive(theirs, 0, b"abc")
-    store.install(theirs)
+    store.receive_chunk(theirs, 0, b"abc")
+    store.install_received(theirs)
     assert store.read(mine, 0, 10) is None
     assert store.read(theirs, 1, 10) == b"bc"
 
@@ -199,8 +199,10 @@ def test_a_failed_save_leaves_no_file(tmp_path: Path) -> None:
 def test_an_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
     store = store_in(tmp_path)
     meta = msgspec.structs.replace(META, size=10, crc=zlib.crc32(b"0123456789"))
-    store.receive(meta, 0, b"01234")
-    store.receive(meta, 0, b"012")  # as if another leader sent the snapshot again from its start
+    store.receive_chunk(meta, 0, b"01234")
+    store.receive_chunk(
+        meta, 0, b"012"
+    )  # as if another leader sent the snapshot again from its start
     assert len(list(tmp_path.glob("snapshot-*"))) == 1
     store.discard_received()
     assert not list(tmp_path.glob("snapshot-*"))
@@ -215,7 +217,7 @@ async def test_an_incomplete_received_snapshot_is_removed_at_the_start(
 ) -> None:
     async with opened(tmp_path) as (disk, _):
         await save(disk, snapshot(3))
-        await disk.receive(snapshot(9).meta, 0, b"the")
+        await disk.receive_chunk(snapshot(9).meta, 0, b"the")
         [left] = received_files(tmp_path)
         content = left.read_bytes()
     left.write_bytes(content)

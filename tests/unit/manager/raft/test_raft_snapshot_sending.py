@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from manager.raft.config import RaftConfig
+from manager.raft.follower_progress import FollowerProgress, ReplicationMode
 from manager.raft.message import (
     AnyMessage,
     Configuration,
@@ -13,9 +14,8 @@ from manager.raft.message import (
     SnapshotChunk,
     SnapshotMeta,
 )
-from manager.raft.progress import Mode, Progress
-from manager.raft.snapshot_policy import is_due
-from tests.support.raft_cores import Cores, core, without
+from manager.raft.snapshot_policy import is_snapshot_due
+from tests.support.raft.cores import Cores, core, without
 
 MIB = 1 << 20
 META = SnapshotMeta(9, 2, Configuration(), 100, 0)
@@ -37,23 +37,23 @@ DUE = RaftConfig(snapshot_entries=1000, snapshot_log_bytes=32 * MIB, snapshot_st
 def test_after_a_large_snapshot_the_next_snapshot_is_taken_later(
     last_size: int, entries: int, size: int
 ) -> None:
-    assert is_due(DUE, entries, size, last_size)
-    assert not is_due(DUE, max(entries - 1, 0), max(size - 1, 0), last_size)
+    assert is_snapshot_due(DUE, entries, size, last_size)
+    assert not is_snapshot_due(DUE, max(entries - 1, 0), max(size - 1, 0), last_size)
 
 
-def sending() -> Progress:
+def sending() -> FollowerProgress:
     """Start to send a snapshot of 100 bytes, with at most 30 unconfirmed bytes."""
-    progress = Progress(next_index=10, now=0, window=4, window_bytes=100, chunks_bytes=30)
-    progress.send_snapshot(META, 0)
+    progress = FollowerProgress(next_index=10, now=0, window=4, window_bytes=100, chunks_bytes=30)
+    progress.enter_snapshot_mode(META, 0)
     return progress
 
 
-def sent(progress: Progress, now: int = 0) -> list[int]:
+def sent(progress: FollowerProgress, now: int = 0) -> list[int]:
     """Return the positions of the parts (10 bytes each) that can be sent now."""
     offsets = []
-    while progress.ready:
+    while progress.can_send:
         offsets.append(progress.offset)
-        progress.sent_chunk(min(10, META.size - progress.offset), now)
+        progress.on_chunk_sent(min(10, META.size - progress.offset), now)
     return offsets
 
 
@@ -61,41 +61,41 @@ def test_the_number_of_unconfirmed_chunks_is_limited() -> None:
     progress = sending()
     assert sent(progress) == [0, 10, 20]
     assert not sent(progress)
-    progress.chunk_wanted(9, 10, 1)
+    progress.on_chunk_requested(9, 10, 1)
     assert sent(progress) == [30]
-    progress.chunk_wanted(9, 40, 1)
+    progress.on_chunk_requested(9, 40, 1)
     assert sent(progress) == [40, 50, 60]
-    progress.chunk_wanted(8, 70, 1)  # this answer is about another snapshot
+    progress.on_chunk_requested(8, 70, 1)  # this answer is about another snapshot
     assert not sent(progress)
-    progress.chunk_wanted(9, 70, 1)
-    progress.chunk_wanted(9, 100, 1)
+    progress.on_chunk_requested(9, 70, 1)
+    progress.on_chunk_requested(9, 100, 1)
     assert not sent(progress)
-    progress.accepted(9)
-    assert progress.mode is Mode.REPLICATE
+    progress.on_accepted(9)
+    assert progress.mode is ReplicationMode.REPLICATE
 
 
 def test_a_lost_chunk_and_the_chunks_after_it_are_sent_again_once() -> None:
     progress = sending()
     sent(progress)
-    progress.chunk_wanted(9, 10, 1)
+    progress.on_chunk_requested(9, 10, 1)
     sent(progress)
     for _ in range(3):  # answers to the chunks after the lost one
-        progress.chunk_wanted(9, 10, 2)
+        progress.on_chunk_requested(9, 10, 2)
     assert sent(progress) == [10, 20, 30]
-    progress.chunk_wanted(9, 10, 3)
+    progress.on_chunk_requested(9, 10, 3)
     assert not sent(progress)
 
 
 def test_chunks_without_an_answer_are_sent_again_after_a_timeout() -> None:
     progress = sending()
     sent(progress)
-    progress.chunk_wanted(9, 30, 1)
+    progress.on_chunk_requested(9, 30, 1)
     assert sent(progress, 1) == [30, 40, 50]
-    progress.repeat_late_chunks(10, 10)
+    progress.resend_overdue_chunks(10, 10)
     assert not sent(progress)
-    progress.chunk_wanted(9, 0, 10)  # the follower has restarted, or this is an old answer
+    progress.on_chunk_requested(9, 0, 10)  # the follower has restarted, or this is an old answer
     assert not sent(progress)
-    progress.repeat_late_chunks(11, 10)
+    progress.resend_overdue_chunks(11, 10)
     assert sent(progress, 11) == [0, 10, 20]
 
 
@@ -117,13 +117,13 @@ def take_snapshot(cores: Cores) -> SnapshotMeta:
     content = b"the state after %d" % index
     meta = SnapshotMeta(
         index,
-        raft.log.term(index) or 0,
+        raft.log.term_at(index) or 0,
         raft.log.configuration_at(index),
         len(content),
         zlib.crc32(content),
     )
     cores.snapshots["a"] = content
-    raft.snapshot_saved(meta)
+    raft.on_snapshot_saved(meta)
     return meta
 
 
@@ -145,7 +145,7 @@ def with_slow_follower(**config: int) -> tuple[Cores, SnapshotMeta]:
     cores.tick("c", settings.election_max_ticks)
     for _ in range(4):
         pass_time(cores, 2)
-    assert cores["a"].pinned == (meta,)
+    assert cores["a"].pinned_snapshots == (meta,)
     return cores, meta
 
 
@@ -155,7 +155,7 @@ def pass_time(cores: Cores, ticks: int, keep: Keep = no_chunks) -> None:
         cores.settle(keep)
 
 
-def mode_of_c(cores: Cores) -> Mode:
+def mode_of_c(cores: Cores) -> ReplicationMode:
     leadership = cores["a"].leadership
     assert leadership
     return leadership.progress["c"].mode
@@ -167,14 +167,14 @@ def test_a_newer_snapshot_does_not_restart_a_slow_transfer() -> None:
     for _ in range(3):
         write(cores, 5)
         take_snapshot(cores)
-        assert cores["a"].pinned == (meta,)
+        assert cores["a"].pinned_snapshots == (meta,)
     cores.snapshots["a"] = content  # the disk has both snapshots, and this one is requested
     pass_time(cores, 30, everything)
     assert cores.snapshots["c"] == content
-    assert mode_of_c(cores) is Mode.REPLICATE
+    assert mode_of_c(cores) is ReplicationMode.REPLICATE
     assert cores["c"].log.base_index == meta.index
     assert cores["c"].log.commit == cores["a"].log.commit
-    assert cores["a"].pinned == ()
+    assert cores["a"].pinned_snapshots == ()
     write(cores, 1)
     assert take_snapshot(cores).index == cores["a"].log.base_index
 
@@ -194,9 +194,9 @@ def test_no_old_snapshot_is_kept_for_a_follower_that_does_not_answer() -> None:
     write(cores, 5)
     newer = take_snapshot(cores)
     pass_time(cores, 40)
-    assert cores["a"].pinned == (meta,)
+    assert cores["a"].pinned_snapshots == (meta,)
     pass_time(cores, 40)
-    assert cores["a"].pinned == (newer,)
+    assert cores["a"].pinned_snapshots == (newer,)
     pass_time(cores, 30, everything)
     assert cores.snapshots["c"] == cores.snapshots["a"]
 
@@ -204,4 +204,4 @@ def test_no_old_snapshot_is_kept_for_a_follower_that_does_not_answer() -> None:
 def test_a_former_leader_keeps_no_snapshot_for_followers() -> None:
     cores, _ = with_slow_follower()
     cores["a"].step(Heartbeat("b", "a", 9, 0, 0))
-    assert cores["a"].pinned == ()
+    assert cores["a"].pinned_snapshots == ()

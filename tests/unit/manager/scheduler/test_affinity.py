@@ -14,8 +14,8 @@ from common.model.task import Task, TaskState
 from manager.scheduler import node_order_cache, spread
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.placement import place
-from manager.scheduler.rebalance import moves
+from manager.scheduler.placement import place_tasks
+from manager.scheduler.rebalance import plan_moves
 from tests.support import build
 from tests.unit.manager.scheduler.world import World, nodes
 
@@ -224,7 +224,7 @@ def test_rebalancing_follows_near_rules() -> None:
     running = [build.task(web, slot=s, node="n1", state=TaskState.RUNNING) for s in range(1, 5)]
     for task in running:
         node_set.put_task(task)
-    assert [move.target for move in moves(node_set, running, 10)] == ["n2", "n2"]
+    assert [move.target for move in plan_moves(node_set, running, 10)] == ["n2", "n2"]
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -232,7 +232,7 @@ def test_near_and_apart_rules_hold_after_random_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The result is compared with a check that counts all tasks again."""
-    monkeypatch.setattr(spread, "PATIENCE", 1)
+    monkeypatch.setattr(spread, "SCAN_THRESHOLD", 1)
     monkeypatch.setattr("manager.scheduler.placement.NEAR_MAX", 1 if seed % 2 else 256)
     rng, now = random.Random(seed), NOW
     wishes = {"web": {APART: f"db:{ZONE},web"}, "db": {}, "log": {NEAR: f"web:{ZONE},log:{ZONE}"}}
@@ -252,7 +252,7 @@ def test_near_and_apart_rules_hold_after_random_changes(
             service = rng.choice(services)
             task = build.task(service, id=f"t{step}")
             allowed = {id for id in zones if is_allowed(service.spec.name, id, zones, tasks)}
-            placed, reason = place(node_set, [task], now, choices)
+            placed, reason = place_tasks(node_set, [task], now, choices)
             assert bool(placed) == bool(allowed) != bool(reason)
             if placed:
                 assert placed[task.id] in allowed
@@ -277,12 +277,12 @@ def test_near_and_apart_rules_do_not_make_the_scheduler_read_all_nodes() -> None
     class Counting(NodeSet):
         read = 0
 
-        def emptiest(self, *, last: bool = False):  # type: ignore[no-untyped-def]
-            for info in super().emptiest(last=last):
+        def least_loaded(self, *, last: bool = False):  # type: ignore[no-untyped-def]
+            for info in super().least_loaded(last=last):
                 self.read += 1
                 yield info
 
-        def ready(self) -> list[NodeInfo]:
+        def ready_nodes(self) -> list[NodeInfo]:
             raise AssertionError("walked over all nodes")
 
     node_set = Counting()
@@ -290,11 +290,11 @@ def test_near_and_apart_rules_do_not_make_the_scheduler_read_all_nodes() -> None
         node_set.put_node(build.node(f"n{number}", labels={"zone": f"z{number % 50}"}))
     db = build.service("db")
     node_set.put_service(db)
-    place(node_set, [build.task(db)], NOW)
+    place_tasks(node_set, [build.task(db)], NOW)
     for number in range(100):
         wish = {NEAR: f"db:{ZONE}"} if number % 2 else {APART: f"db:{ZONE}"}
         service = build.service(f"s{number}", labels=wish)
         node_set.put_service(service)
-        placed, _ = place(node_set, [build.task(service)], NOW)
+        placed, _ = place_tasks(node_set, [build.task(service)], NOW)
         assert placed
     assert node_set.read <= 300

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from common.model.node import Availability
 from common.model.task import Task, TaskState
 from manager.scheduler import node_order_cache, spread
-from manager.scheduler.filters import filters, passes
+from manager.scheduler.filters import filters_for_task, passes_filters
 from manager.scheduler.node_order_cache import NodeOrderCache
-from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, spec_key
+from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, service_version_key
 from manager.scheduler.nodeset import LOG_MAX, NodeSet
-from manager.scheduler.placement import place
-from manager.scheduler.task_demand import demand
+from manager.scheduler.placement import place_tasks
+from manager.scheduler.task_resources import required_resources
 from tests.support import build
 
 START = dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
@@ -48,7 +48,7 @@ class World:
                 self.nodes.remove_task(task.id)
             case "fail" if self.tasks:
                 for _ in range(FAILURES_MAX):
-                    self.nodes.note_failure(self.rng.choice(self.tasks), self.now)
+                    self.nodes.record_failure(self.rng.choice(self.tasks), self.now)
             case "gone":
                 self.nodes.remove_node(f"n{self.rng.randrange(NODES)}")
             case "node":
@@ -60,23 +60,27 @@ class World:
         self._made += self.rng.choice([1, 1, 5, 30])
         group = [build.task(service, id=f"t{number}") for number in range(first, self._made)]
         expected = copy.deepcopy(self.nodes)
-        placed, reason = place(self.nodes, group, self.now, self.choices)
+        placed, reason = place_tasks(self.nodes, group, self.now, self.choices)
         assert bool(reason) is (len(placed) < len(group))
         for task in group:
-            need = demand(task)
-            fit = [info for info in expected.ready() if passes(filters(task, need, expected), info)]
+            need = required_resources(task)
+            fit = [
+                info
+                for info in expected.ready_nodes()
+                if passes_filters(filters_for_task(task, need, expected), info)
+            ]
             ranks = {info.id: self._rank(task, info) for info in fit}
             if task.id not in placed:
                 assert not fit
                 return
             node_id = placed[task.id]
             assert ranks[node_id] == min(ranks.values())
-            expected.add(task.id, node_id, need)
+            expected.add_task(task.id, node_id, need)
             status = replace(task.status, state=TaskState.ASSIGNED)
             self.tasks.append(replace(task, node_id=node_id, status=status))
 
     def _rank(self, task: Task, info: NodeInfo) -> tuple[int, int, int, int]:
-        failures = info.failures(spec_key(task), self.now)
+        failures = info.recent_failure_count(service_version_key(task), self.now)
         return failures, info.active_of.get(task.service_id, 0), info.active, info.load
 
 
@@ -84,8 +88,8 @@ class World:
 def test_the_cached_order_of_nodes_always_gives_the_best_node(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spread, "PATIENCE", 1)
-    monkeypatch.setattr(node_order_cache, "KEPT_MAX", 2 if seed % 2 else 64)
+    monkeypatch.setattr(spread, "SCAN_THRESHOLD", 1)
+    monkeypatch.setattr(node_order_cache, "CACHED_MAX", 2 if seed % 2 else 64)
     monkeypatch.setattr("manager.scheduler.nodeset.LOG_MAX", 20 if seed % 4 == 0 else LOG_MAX)
     choices = NodeOrderCache()
     world = World(seed, choices)
@@ -98,7 +102,7 @@ def test_the_cached_order_of_nodes_always_gives_the_best_node(
 def test_a_search_that_ends_early_has_found_the_best_node(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spread, "PATIENCE", 1 + seed % 3)
+    monkeypatch.setattr(spread, "SCAN_THRESHOLD", 1 + seed % 3)
     world = World(seed, None)
     for _ in range(200):
         world.step()

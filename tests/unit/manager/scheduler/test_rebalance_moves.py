@@ -12,7 +12,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.rebalance import Move, may_gain, moves
+from manager.scheduler.rebalance import TaskMove, may_improve_balance, plan_moves
 from tests.support import build
 
 
@@ -32,14 +32,14 @@ def running_on(of: Service, *node_ids: str) -> list[Task]:
     ]
 
 
-def counts_after(tasks: Iterable[Task], found: Iterable[Move]) -> Counter[str]:
+def counts_after(tasks: Iterable[Task], found: Iterable[TaskMove]) -> Counter[str]:
     where = {task.id: task.node_id for task in tasks}
     return Counter((where | {move.task.id: move.target for move in found}).values())
 
 
 def test_an_empty_node_gets_an_equal_share_of_the_tasks() -> None:
     tasks = running_on(build.service(), "n1", "n1", "n1", "n2", "n2", "n2")
-    found = moves(node_set(map(build.node, ("n1", "n2", "n3")), tasks), tasks, 10)
+    found = plan_moves(node_set(map(build.node, ("n1", "n2", "n3")), tasks), tasks, 10)
     assert counts_after(tasks, found) == {"n1": 2, "n2": 2, "n3": 2}
     assert len(found) == 2
     # the newest task of each node moves
@@ -49,19 +49,19 @@ def test_an_empty_node_gets_an_equal_share_of_the_tasks() -> None:
 def test_planned_moves_keep_to_the_limit_and_change_no_records() -> None:
     tasks = running_on(build.service(), *["n1"] * 9)
     nodes = node_set(map(build.node, ("n1", "n2", "n3")), tasks)
-    assert len(moves(nodes, tasks, 2)) == 2
+    assert len(plan_moves(nodes, tasks, 2)) == 2
     assert {i: nodes.get(i).active for i in ("n1", "n2", "n3")} == {"n1": 9, "n2": 0, "n3": 0}  # type: ignore[union-attr]
-    assert len(moves(nodes, tasks, 100)) == 6
-    assert moves(nodes, tasks, 0) == []
+    assert len(plan_moves(nodes, tasks, 100)) == 6
+    assert plan_moves(nodes, tasks, 0) == []
 
 
 def test_single_task_services_are_spread_by_the_total_number_of_tasks() -> None:
     tasks = [running_on(build.service(f"s{i}"), "n1")[0] for i in range(6)]
     nodes = node_set(map(build.node, ("n1", "n2")), tasks)
-    moved: list[Move] = []
+    moved: list[TaskMove] = []
     for task in tasks:
-        assert may_gain(nodes, [task]) == (len(moved) < 3)
-        for move in moves(nodes, [task], 10):
+        assert may_improve_balance(nodes, [task]) == (len(moved) < 3)
+        for move in plan_moves(nodes, [task], 10):
             nodes.remove_task(task.id)
             nodes.put_task(build.task(id=task.id, node=move.target, state=TaskState.RUNNING))
             moved.append(move)
@@ -73,9 +73,9 @@ def test_tasks_move_only_to_requested_nodes_that_meet_their_constraints() -> Non
     tasks = running_on(gpu, "n1", "n1", "n1", "n1")
     labelled = [build.node(id, labels={"gpu": "yes"}) for id in ("n1", "n2", "n3")]
     nodes = node_set([*labelled, build.node("n4")], tasks)
-    assert {move.target for move in moves(nodes, tasks, 10)} == {"n2", "n3"}
-    assert [move.target for move in moves(nodes, tasks, 10, {"n3"})] == ["n3", "n3"]
-    assert moves(nodes, tasks, 10, {"n4"}) == []
+    assert {move.target for move in plan_moves(nodes, tasks, 10)} == {"n2", "n3"}
+    assert [move.target for move in plan_moves(nodes, tasks, 10, {"n3"})] == ["n3", "n3"]
+    assert plan_moves(nodes, tasks, 10, {"n4"}) == []
 
 
 def test_rebalancing_follows_spread_preferences_first() -> None:
@@ -84,13 +84,13 @@ def test_rebalancing_follows_spread_preferences_first() -> None:
     zones = {"a1": "a", "a2": "a", "b1": "b"}
     tasks = running_on(web, "a1", "a1", "a1", "a2", "a2", "a2")
     nodes = node_set([build.node(id, labels={"zone": z}) for id, z in zones.items()], tasks)
-    found = moves(nodes, tasks, 10)
+    found = plan_moves(nodes, tasks, 10)
     assert counts_after(tasks, found)["b1"] == 3
-    assert may_gain(nodes, tasks)
+    assert may_improve_balance(nodes, tasks)
     # the tasks are balanced over the zones, but not over the nodes of this zone
     tasks = running_on(web, "a1", "a1", "b1", "b1")
     nodes = node_set([build.node(id, labels={"zone": z}) for id, z in zones.items()], tasks)
-    assert counts_after(tasks, moves(nodes, tasks, 10)) == {"a1": 1, "a2": 1, "b1": 2}
+    assert counts_after(tasks, plan_moves(nodes, tasks, 10)) == {"a1": 1, "a2": 1, "b1": 2}
 
 
 @pytest.mark.parametrize("preferences", [[], ["node.labels.zone"]])
@@ -108,7 +108,7 @@ def test_after_a_rebalancing_there_is_nothing_more_to_move(
         build.task(id=f"o{i}", node=rng.choice(ids), state=TaskState.RUNNING) for i in range(10)
     ]
     nodes = node_set([build.node(id, labels={"zone": zones[id]}) for id in ids], [*tasks, *others])
-    found = moves(nodes, tasks, 1000)
+    found = plan_moves(nodes, tasks, 1000)
     assert len(found) <= len(tasks) * 2
     for move in found:
         task = next(task for task in tasks if task.id == move.task.id)
@@ -117,7 +117,7 @@ def test_after_a_rebalancing_there_is_nothing_more_to_move(
             web, slot=task.slot, node=move.target, state=TaskState.RUNNING
         )
         nodes.put_task(moved)
-    assert moves(nodes, tasks, 1000) == []
+    assert plan_moves(nodes, tasks, 1000) == []
     if not preferences:
         counts = [Counter(task.node_id for task in tasks)[id] for id in ids]
         assert max(counts) - min(counts) <= 1

@@ -9,19 +9,19 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.mounts import Mount
 from common.model.node import NodeState
 from common.model.task import ContainerSpec, Task, TaskState
 from manager import leader_loops
-from manager.control.chunked import finish
+from manager.control.chunked_iteration import run_all_steps
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import LoopClock, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
+from tests.support.simulation.loops import Loops
 
 S = TaskState
 STEPS = 100
@@ -46,7 +46,11 @@ async def test_the_schedulers_records_always_equal_those_of_a_new_leader(seed: i
         found = tx.get(Task, f"task-web-{slot}")
         if found is None:
             new = build.task(web, slot=slot, state=S.PENDING)
-            placed = scheduler.place_new(tx, [new], LoopClock().now()) if rng.random() < 0.5 else {}
+            placed = (
+                scheduler.place_new_tasks(tx, [new], LoopClock().now())
+                if rng.random() < 0.5
+                else {}
+            )
             tx.put(placed.get(new.id, new))
         elif found.status.state > S.RUNNING:
             tx.delete(Task, found.id)
@@ -66,13 +70,13 @@ async def test_the_schedulers_records_always_equal_those_of_a_new_leader(seed: i
         if rng.random() < 0.3:
             await loops.settle()
             new = Scheduler()
-            finish(new.restore(store.view()))
+            run_all_steps(new.load_state(store.view()))
             assert records_of(scheduler.nodes) == records_of(new.nodes)
 
 
 async def test_a_task_that_needs_only_a_node_is_created_with_its_node() -> None:
     """This saves a write. Tasks that fit nowhere wait."""
-    store, scheduler, ids = memory_store(), Scheduler(), Ids(random.Random(1))
+    store, scheduler, ids = memory_store(), Scheduler(), IdGenerator(random.Random(1))
     loops = Loops(store, *leader_loops.service_loops(ids, scheduler))
     await store.update(lambda tx: tx.put(build.node("n1", memory=2 * build.GIB)))
     await loops.settle()
@@ -80,14 +84,14 @@ async def test_a_task_that_needs_only_a_node_is_created_with_its_node() -> None:
         web = build.service("web", replicas=3, memory=build.GIB)
         await store.update(lambda tx: tx.put(web))
         await loops.settle()
-        events = [event for event in watcher.take() if isinstance(event.object, Task)]
+        events = [event for event in watcher.take_events() if isinstance(event.object, Task)]
     states = Counter((event.action, state_of(event.object)) for event in events)
     assert states == {("create", S.ASSIGNED): 2, ("create", S.PENDING): 1, ("update", S.PENDING): 1}
-    assert scheduler.waiting == 1
+    assert scheduler.pending_count == 1
 
 
 async def test_a_task_gets_its_addresses_and_its_node_in_the_same_write() -> None:
-    store, scheduler, ids = memory_store(), Scheduler(), Ids(random.Random(1))
+    store, scheduler, ids = memory_store(), Scheduler(), IdGenerator(random.Random(1))
     loops = Loops(store, *leader_loops.service_loops(ids, scheduler))
     net = build.network("net")
     await store.update(lambda tx: [tx.put(build.node("n1")), tx.put(net)])
@@ -96,7 +100,7 @@ async def test_a_task_gets_its_addresses_and_its_node_in_the_same_write() -> Non
         web = build.service("web", networks=[net.id])
         await store.update(lambda tx: tx.put(web))
         await loops.settle()
-        states = [state_of(event.object) for event in watcher.take()]
+        states = [state_of(event.object) for event in watcher.take_events()]
     assert [state for state in states if state is not None] == [S.NEW, S.ASSIGNED]
     (task,) = store.view().find(Task, service_id=web.id)
     assert (task.node_id, len(task.networks_attachments)) == ("n1", 1)
@@ -110,21 +114,21 @@ async def test_no_task_is_assigned_to_a_node_with_unread_changes() -> None:
     await loops.settle()
     await store.update(lambda tx: tx.put(build.node("n1", state=NodeState.DOWN)))
     new, now = build.task(build.service("web"), state=S.PENDING), LoopClock().now()
-    assert await store.update(lambda tx: scheduler.place_new(tx, [new], now)) == {}
+    assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) == {}
     assert scheduler.nodes.all()[0].held == 0
     await loops.settle()
     await store.update(lambda tx: tx.put(build.node("n1")))
     await loops.settle()
-    assert await store.update(lambda tx: scheduler.place_new(tx, [new], now)) != {}
+    assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) != {}
 
 
 async def test_a_new_scheduler_assigns_no_tasks_before_all_data_is_read() -> None:
     store, scheduler = memory_store(), Scheduler()
     await store.update(lambda tx: tx.put(build.node("n1")))
     new, now = build.task(build.service("web"), state=S.PENDING), LoopClock().now()
-    for _ in scheduler.restore(store.view()):
-        assert await store.update(lambda tx: scheduler.place_new(tx, [new], now)) == {}
-    assert await store.update(lambda tx: scheduler.place_new(tx, [new], now)) != {}
+    for _ in scheduler.load_state(store.view()):
+        assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) == {}
+    assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) != {}
 
 
 def state_of(object: Object) -> TaskState | None:
@@ -148,7 +152,7 @@ async def test_a_task_does_not_leave_its_volume_because_of_an_unread_event(unrea
     if unread == "the home has connected":
         await put(ended, build.node("home", state=NodeState.UNKNOWN))
     await put(build.node("other"), build.task(db, id="new", state=S.PENDING))
-    finish(scheduler.restore(store.view()))
+    run_all_steps(scheduler.load_state(store.view()))
     await put(ended, build.node("home"))
     await store.update(lambda tx: scheduler.reconcile(tx, LoopClock().now()))
     await loops.settle()

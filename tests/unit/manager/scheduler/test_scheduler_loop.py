@@ -292,15 +292,17 @@ async def test_a_new_leader_assigns_no_generic_resource_twice(world: World) -> N
     node = build.node("n1")
     resources = replace(node.description.resources, generic_resources=gpus)
     await world.put(replace(node, description=replace(node.description, resources=resources)))
-    wanted = Resources(generic_resources=(generic.counted("ssd", 1), generic.counted("gpu", 1)))
+    wanted = Resources(
+        generic_resources=(generic.discrete_resource("ssd", 1), generic.discrete_resource("gpu", 1))
+    )
     spec = replace(build.task_spec(), resources=ResourceRequirements(reservations=wanted))
     web = build.service("web", task=spec)
     await world.run(web)
     world.new_leader()
     await world.run(web, (2,))
     first, second = (world.task(f"task-web-{slot}").assigned_generic_resources for slot in (1, 2))
-    assert first == (generic.counted("ssd", 1), generic.named("gpu", "a"))
-    assert second == (generic.counted("ssd", 1), generic.named("gpu", "b"))
+    assert first == (generic.discrete_resource("ssd", 1), generic.named_resource("gpu", "a"))
+    assert second == (generic.discrete_resource("ssd", 1), generic.named_resource("gpu", "b"))
 
 
 async def test_a_privileged_task_runs_only_on_a_node_that_allows_its_rights(world: World) -> None:
@@ -393,12 +395,12 @@ async def test_waiting_tasks_of_a_removed_service_use_no_resources_later(world: 
     await world.run(other)
     (scheduler,) = world.loops.loops
     assert isinstance(scheduler, Scheduler)
-    assert scheduler.waiting == 4
+    assert scheduler.pending_count == 4
     tasks = world.store.view().find(Task, service_id=web.id)
     await world.delete(web, *tasks)
-    assert scheduler.waiting == 1
+    assert scheduler.pending_count == 1
     await world.put(build.node("n1"))
-    assert scheduler.waiting == 0
+    assert scheduler.pending_count == 0
     assert world.where(other) == "n1"
     assert world.spread(web) == {}
 
@@ -591,11 +593,13 @@ async def test_a_node_of_unknown_size_gets_only_tasks_without_reservations(world
 def test_task_failures_on_a_node_are_forgotten_after_five_minutes() -> None:
     info, start = NodeInfo("n1"), dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
     for minute in range(5):
-        info.note_failure(("s", 1), start + dt.timedelta(minutes=minute))
-    assert info.failures(("s", 1), start + dt.timedelta(minutes=4)) == 5
-    assert info.failures(("s", 1), start + dt.timedelta(minutes=5, seconds=1)) == 0
-    assert info.failures(("s", 1), start - dt.timedelta(days=1)) == 0  # the clock was set back
-    assert info.failures(("s", 2), start + dt.timedelta(minutes=4)) == 0
+        info.record_failure(("s", 1), start + dt.timedelta(minutes=minute))
+    assert info.recent_failure_count(("s", 1), start + dt.timedelta(minutes=4)) == 5
+    assert info.recent_failure_count(("s", 1), start + dt.timedelta(minutes=5, seconds=1)) == 0
+    assert (
+        info.recent_failure_count(("s", 1), start - dt.timedelta(days=1)) == 0
+    )  # the clock was set back
+    assert info.recent_failure_count(("s", 2), start + dt.timedelta(minutes=4)) == 0
 
 
 async def test_a_task_on_a_node_local_network_needs_a_node_with_its_config(world: World) -> None:

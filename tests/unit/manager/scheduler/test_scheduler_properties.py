@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from common.model.task import Task, TaskState
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.placement import place
-from manager.scheduler.task_demand import demand
+from manager.scheduler.placement import place_tasks
+from manager.scheduler.task_resources import required_resources
 from tests.support import build
 
 NOW = dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
@@ -71,16 +71,16 @@ def test_the_used_resources_of_a_node_are_the_sum_of_its_tasks(
                 nodes.put_node(build.node(f"n{number}"))
             case ("remove node", number):
                 nodes.remove_node(f"n{number}")
-        list(nodes.emptiest())
+        list(nodes.least_loaded())
     expected = NodeSet()
     for task in present.values():
         expected.put_task(task)
     for node_id in ("n0", "n1", "n2"):
         have, want = nodes.get(node_id), expected.get(node_id)
         assert records_of(have or NodeInfo(node_id)) == records_of(want or NodeInfo(node_id))
-    counts = [info.active for info in nodes.emptiest()]
+    counts = [info.active for info in nodes.least_loaded()]
     assert counts == sorted(counts)
-    assert {info.id for info in nodes.emptiest()} == {info.id for info in nodes.ready()}
+    assert {info.id for info in nodes.least_loaded()} == {info.id for info in nodes.ready_nodes()}
 
 
 @given(st.lists(st.integers(0, 6), min_size=1, max_size=6), st.integers(1, 30), st.integers(0, 3))
@@ -93,11 +93,13 @@ def test_tasks_of_a_service_are_spread_evenly_over_the_nodes(
     for number, tasks in enumerate(before):
         nodes.put_node(build.node(f"n{number}"))
         for slot in range(tasks):
-            nodes.add(f"old-{number}-{slot}", f"n{number}", demand(build.task(web)))
+            nodes.add_task(
+                f"old-{number}-{slot}", f"n{number}", required_resources(build.task(web))
+            )
         for slot in range(other * number):
-            nodes.add(f"x-{number}-{slot}", f"n{number}", demand(build.task()))
+            nodes.add_task(f"x-{number}-{slot}", f"n{number}", required_resources(build.task()))
     group = [build.task(web, slot=slot, state=TaskState.PENDING) for slot in range(count)]
-    placed, reason = place(nodes, group, NOW)
+    placed, reason = place_tasks(nodes, group, NOW)
     assert (len(placed), reason.text) == (count, "")
     got = Counter(placed.values())
     after = {f"n{number}": tasks + got[f"n{number}"] for number, tasks in enumerate(before)}
@@ -125,7 +127,7 @@ def test_spread_preferences_keep_no_task_from_a_free_node(
         labels = {"zone": zone, "rack": rack}
         nodes.put_node(build.node(f"n{number}", labels=labels, memory=room))
     group = [build.task(web, slot=slot, state=TaskState.PENDING) for slot in range(count)]
-    placed, reason = place(nodes, group, NOW)
+    placed, reason = place_tasks(nodes, group, NOW)
     total = Counter[str]()
     for zone, _, free in racks:
         total[zone] += free
@@ -143,7 +145,7 @@ def test_no_node_gets_more_tasks_than_fit_into_its_memory(count: int, rooms: lis
     for number, room in enumerate(rooms):
         nodes.put_node(build.node(f"n{number}", memory=2 * room + 1))
     group = [build.task(web, slot=slot, state=TaskState.PENDING) for slot in range(count)]
-    placed, _ = place(nodes, group, NOW)
+    placed, _ = place_tasks(nodes, group, NOW)
     assert len(placed) == min(count, sum(rooms))
     got = Counter(placed.values())
     assert all(got[f"n{number}"] <= room for number, room in enumerate(rooms))
@@ -157,8 +159,8 @@ def test_the_used_resources_do_not_depend_on_the_order_of_tasks(order: list[int]
         for number in range(3):
             nodes.put_node(build.node(f"n{number}"))
     group = [build.task(web, slot=slot, state=TaskState.PENDING) for slot in range(5)]
-    place(one, group, NOW)
-    place(two, [group[slot] for slot in order], NOW)
+    place_tasks(one, group, NOW)
+    place_tasks(two, [group[slot] for slot in order], NOW)
     assert [records_of(info) for info in one.all()] == [records_of(info) for info in two.all()]
 
 
@@ -168,19 +170,19 @@ def test_the_scheduler_does_not_read_all_nodes_for_each_task() -> None:
     class Counting(NodeSet):
         read = 0
 
-        def emptiest(self, *, last: bool = False) -> Iterator[NodeInfo]:
-            for info in super().emptiest(last=last):
+        def least_loaded(self, *, last: bool = False) -> Iterator[NodeInfo]:
+            for info in super().least_loaded(last=last):
                 self.read += 1
                 yield info
 
-        def ready(self) -> list[NodeInfo]:
+        def ready_nodes(self) -> list[NodeInfo]:
             raise AssertionError("walked over all nodes")
 
     nodes = Counting()
     for number in range(500):
         nodes.put_node(build.node(f"n{number}"))
     for number in range(100):
-        placed, _ = place(
+        placed, _ = place_tasks(
             nodes, [build.task(build.service(f"s{number}"), state=TaskState.PENDING)], NOW
         )
         assert placed
@@ -188,5 +190,5 @@ def test_the_scheduler_does_not_read_all_nodes_for_each_task() -> None:
     group = [
         build.task(build.service("big"), slot=slot, state=TaskState.PENDING) for slot in range(300)
     ]
-    placed, _ = place(nodes, group, NOW)
+    placed, _ = place_tasks(nodes, group, NOW)
     assert len(set(placed.values())) == 300

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.model.node import NodeState
 from common.model.task import TaskState
-from manager.scheduler.vacancies import HOLD_MAX
+from manager.scheduler.vacant_slots import HOLD_MAX
 from tests.support import build
 from tests.unit.manager.scheduler.world import World, nodes
 

@@ -7,7 +7,7 @@ from common.model.node import Availability, Node
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, PublishState
 from manager.scheduler.scheduler import CROWDED_OUT
-from manager.scheduler.volume_set import LINGER, Use, Users, VolumeSet, can_have
+from manager.scheduler.volume_set import LINGER, VolumeSet, VolumeUse, VolumeUsers, can_use_volume
 from tests.support import build
 from tests.unit.manager.scheduler.world import World
 
@@ -34,11 +34,11 @@ async def set_publish_state(world: World, state: PublishState, name: str = "data
     await world.put(replace(found, publish_status=statuses))
 
 
-def users(*uses: tuple[str, bool]) -> Users:
+def users(*uses: tuple[str, bool]) -> VolumeUsers:
     """Return the users of a volume: (node, whether it writes)."""
-    found = Users()
+    found = VolumeUsers()
     for number, use in enumerate(uses):
-        found.put(f"task-{number}", Use(*use))
+        found.put(f"task-{number}", VolumeUse(*use))
     return found
 
 
@@ -61,7 +61,7 @@ def test_scope_and_sharing_mode_decide_which_tasks_may_use_a_volume(
     scope: str, sharing: str, others: list[tuple[str, bool]], writes: bool, fits: bool
 ) -> None:
     node, made = build.node("n1", zone="a"), build.volume("data", scope, sharing)
-    assert can_have(made, users(*others), node, writes=writes) is fits
+    assert can_use_volume(made, users(*others), node, writes=writes) is fits
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_only_a_ready_volume_in_reach_of_the_node_can_be_used(
     made: ClusterVolume, fits: bool
 ) -> None:
     """The node must have the plugin of the volume, too."""
-    assert can_have(made, Users(), build.node("n1", zone="a"), writes=True) is fits
+    assert can_use_volume(made, VolumeUsers(), build.node("n1", zone="a"), writes=True) is fits
 
 
 async def test_a_task_is_assigned_to_a_node_in_reach_of_its_volume(world: World) -> None:
@@ -103,13 +103,13 @@ async def test_tasks_that_wait_for_the_same_volume_are_checked_together(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked = []
-    find = VolumeSet.find
+    find = VolumeSet.find_attachments
 
     def counted(volume_set: VolumeSet, task: Task, node: Node) -> object:
         checked.append(node.id)
         return find(volume_set, task, node)
 
-    monkeypatch.setattr(VolumeSet, "find", counted)
+    monkeypatch.setattr(VolumeSet, "find_attachments", counted)
     db = build.service("db", container_spec=build.with_volumes("data"))
     await world.put(build.volume(), *(build.node(f"n{number}", zone="a") for number in range(9)))
     await world.run(db, range(100))

@@ -15,8 +15,8 @@ from common.model.task import Task, TaskState
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
-from tests.support.loops import Loops
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
 
 
 class World:

@@ -16,12 +16,12 @@ from common.model.base import Object
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.store.change import BadEntry, Put, decode_entry, encode_entry, encode_put
+from manager.store.change import Put, UnreadableEntry, decode_entry, encode_entry, encode_put
 from manager.store.persistent_map import PersistentMap, TransientOwner
 from manager.store.store import Store, Tx
 from manager.store.tables import KINDS
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, MemoryProposer, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer, memory_store
 
 STEPS = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 200)), max_size=400)
 
@@ -81,7 +81,7 @@ async def test_a_view_does_not_change_with_later_or_failed_transactions() -> Non
 async def test_leader_and_follower_have_equal_objects_and_share_specs() -> None:
     """The leader does not decode its own entries."""
     leader, follower = Store(LoopClock()), Store(LoopClock())
-    leader.lead(MemoryProposer(leader, (follower,)))
+    leader.become_leader(MemoryProposer(leader, (follower,)))
 
     def write(tx: Tx) -> None:
         service = tx.put(build.service("web", networks=["net"], constraints=["node.id==1"]))
@@ -108,7 +108,7 @@ async def test_leader_and_follower_have_equal_objects_and_share_specs() -> None:
 async def test_a_changed_task_is_logged_without_its_unchanged_spec() -> None:
     leader, follower = Store(LoopClock()), Store(LoopClock())
     proposer = MemoryProposer(leader, (follower,))
-    leader.lead(proposer)
+    leader.become_leader(proposer)
     made = build.task(build.service("web", image="a-rather-long-name"), id="t1")
     await leader.update(lambda tx: tx.put(made))
     stored = leader.view().get(Task, "t1")
@@ -120,7 +120,7 @@ async def test_a_changed_task_is_logged_without_its_unchanged_spec() -> None:
     assert leader.digest() == follower.digest()
     assert follower.view().get(Task, "t1") == leader.view().get(Task, "t1")
     late = Store(LoopClock())
-    with pytest.raises(BadEntry, match="changes the task t1, which does not exist"):
+    with pytest.raises(UnreadableEntry, match="changes the task t1, which does not exist"):
         late.apply(2, proposer.entries[1][1])
 
 
@@ -139,7 +139,7 @@ async def test_a_store_stops_writing_after_an_entry_of_another_leader() -> None:
         async def confirm(self) -> None:
             """Do nothing, because this member always leads."""
 
-    store.lead(Overtaken())
+    store.become_leader(Overtaken())
     await store.update(lambda tx: tx.put(build.node("own")))
     assert {node.id: node.version.index for node in store.view().find(Node)} == {
         "other": 1,

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from common.model.task import Task, TaskState
-from manager.store import index
-from manager.store.index import Index
+from manager.store import secondary_index
 from manager.store.persistent_map import PersistentMap, TransientOwner
+from manager.store.secondary_index import Index
 from manager.store.store import Tx
 from tests.support import build
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
 
 Model = dict[str, frozenset[int]]  # object id -> its keys in the index
 
@@ -28,7 +28,7 @@ def test_earlier_states_of_an_index_keep_their_content(
 ) -> None:
     """The states can be read in any order."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(index, "NOTED_MAX", noted_max)
+        patch.setattr(secondary_index, "NOTED_MAX", noted_max)
         model: Model = {}
         now = Index(PersistentMap()).fork(TransientOwner())
         seen: list[tuple[Index, Model]] = []
@@ -40,7 +40,7 @@ def test_earlier_states_of_an_index_keep_their_content(
             elif step == 1:
                 _check(now, model)
             else:
-                now.move(id, model.get(id, frozenset()), keys)
+                now.update_keys(id, model.get(id, frozenset()), keys)
                 model[id] = keys
         seen.append((now, model))
         rng.shuffle(seen)
@@ -62,7 +62,7 @@ def test_many_ids_can_be_added_to_a_key_and_removed() -> None:
         for half in (0, 1):
             for number in range(half, 300, 2):
                 id = f"id{number}"
-                now.move(id, model.get(id, frozenset()), keys)
+                now.update_keys(id, model.get(id, frozenset()), keys)
                 model[id] = keys
             _check(now, model)
 

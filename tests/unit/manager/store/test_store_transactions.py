@@ -13,18 +13,18 @@ from common.model.base import Version
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.store import pipeline
+from manager.store import write_pipeline
 from manager.store.change import PROVISIONAL, decode_entry
 from manager.store.store import Store, Tx, View
 from manager.store.tables import Table
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, MemoryProposer, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer, memory_store
 
 
 def leading(delay_s: float = 0) -> tuple[Store, MemoryProposer]:
     store = Store(LoopClock())
     proposer = MemoryProposer(store, delay_s=delay_s)
-    store.lead(proposer)
+    store.become_leader(proposer)
     return store, proposer
 
 
@@ -69,7 +69,7 @@ async def test_the_number_of_changes_in_a_log_entry_is_limited(
 
     But a transaction is never split.
     """
-    monkeypatch.setattr(pipeline, "ENTRY_CHANGES_MAX", 10)
+    monkeypatch.setattr(write_pipeline, "ENTRY_CHANGES_MAX", 10)
     store, proposer = leading()
     proposer.hold()
 
@@ -127,7 +127,7 @@ async def test_a_transaction_that_raises_an_error_changes_nothing() -> None:
     with store.watch() as watcher:
         with pytest.raises(Invalid):
             await store.update(broken)
-        assert watcher.take() == []
+        assert watcher.take_events() == []
     assert store.view().find(Node) == []
     assert proposer.entries == []
 
@@ -195,15 +195,15 @@ async def test_the_size_of_log_entries_is_limited_and_their_order_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Changes that are too large for one log entry are split between transactions."""
-    monkeypatch.setattr(pipeline, "ENTRY_BYTES_MAX", 4000)
+    monkeypatch.setattr(write_pipeline, "ENTRY_BYTES_MAX", 4000)
     store, proposer = leading(delay_s=1)
     with store.watch() as watcher:
         await asyncio.gather(
             *(store.update(lambda tx, n=n: tx.put(build.node(f"n{n}"))) for n in range(100))
         )
-        order = [event.object.id for event in watcher.take()]
+        order = [event.object.id for event in watcher.take_events()]
     assert order == [f"n{n}" for n in range(100)]
-    assert len(proposer.entries) > pipeline.IN_FLIGHT_MAX
+    assert len(proposer.entries) > write_pipeline.IN_FLIGHT_MAX
     assert all(len(data) <= 4500 for _, data in proposer.entries)
 
 
@@ -342,7 +342,7 @@ async def test_writes_that_depend_on_a_failed_write_fail_too() -> None:
     with pytest.raises(NotLeader):
         await store.update(lambda tx: tx.put(build.node("e")))
     assert [node.id for node in store.view().find(Node)] == ["a"]
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     await store.update(lambda tx: tx.put(build.node("f")))
     assert {node.id for node in store.view().find(Node)} == {"a", "f"}
 
@@ -363,7 +363,7 @@ async def test_a_former_leader_finishes_proposed_writes_and_refuses_others() -> 
     await asyncio.sleep(0.1)
     second = asyncio.ensure_future(store.update(lambda tx: tx.put(build.node("b"))))  # noqa: TID251
     await asyncio.sleep(0)  # the second write is not proposed yet
-    store.follow()
+    store.become_follower()
     proposer.release()
     await first
     with pytest.raises(NotLeader):
@@ -405,7 +405,7 @@ async def test_a_write_fails_if_the_store_is_closed_just_before_it_is_proposed()
 
 
 async def test_a_transaction_that_is_too_big_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "TRANSACTION_BYTES_MAX", 1000)
+    monkeypatch.setattr(write_pipeline, "TRANSACTION_BYTES_MAX", 1000)
     store = memory_store()
     with pytest.raises(Invalid, match="at most 1000 are possible"):
         await store.update(lambda tx: [tx.put(build.node(f"n{i}")) for i in range(10)])
@@ -416,8 +416,8 @@ async def test_a_transaction_that_is_too_big_is_refused(monkeypatch: pytest.Monk
 async def test_new_writes_wait_while_too_many_writes_are_in_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipeline, "ENTRY_BYTES_MAX", 1)
-    monkeypatch.setattr(pipeline, "WAITING_BYTES_MAX", 1000)
+    monkeypatch.setattr(write_pipeline, "ENTRY_BYTES_MAX", 1)
+    monkeypatch.setattr(write_pipeline, "WAITING_BYTES_MAX", 1000)
     store, proposer = leading()
     proposer.hold()
     begun = list[str]()
@@ -440,12 +440,12 @@ async def test_new_writes_wait_while_too_many_writes_are_in_progress(
 async def test_waiting_writes_are_refused_at_the_end_of_the_term(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipeline, "WAITING_BYTES_MAX", 1)
+    monkeypatch.setattr(write_pipeline, "WAITING_BYTES_MAX", 1)
     store, proposer = leading()
     proposer.hold()
     calls = [asyncio.ensure_future(_refused_write(store, f"n{n}")) for n in range(9)]  # noqa: TID251
     await asyncio.sleep(1)
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     proposer.refuse()
     proposer.release()
     await asyncio.gather(*calls)
@@ -460,7 +460,7 @@ async def test_after_a_refused_log_entry_dependent_entries_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If a log entry is refused, the transaction after it fails, too, because it depends on it."""
-    monkeypatch.setattr(pipeline, "ENTRY_BYTES_MAX", 1)
+    monkeypatch.setattr(write_pipeline, "ENTRY_BYTES_MAX", 1)
 
     class Choosy:
         calls = 0
@@ -475,7 +475,7 @@ async def test_after_a_refused_log_entry_dependent_entries_are_refused(
             """Do nothing, because this member always leads."""
 
     store, choosy = Store(LoopClock()), Choosy()
-    store.lead(choosy)
+    store.become_leader(choosy)
     outcomes = await asyncio.gather(
         *(store.update(lambda tx, n=n: tx.put(build.node(n))) for n in "abc"),
         return_exceptions=True,

@@ -15,13 +15,13 @@ from common.model.base import Version
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
-from manager.store.change import BadEntry
+from manager.store.change import UnreadableEntry
 from manager.store.persistent_map import PersistentMap
 from manager.store.snapshot_codec import MAGIC, PIECE_BYTES
 from manager.store.store import Store, Tx, WatchLagged
 from manager.store.tables import KINDS
 from tests.support import build
-from tests.support.memory_proposer import LoopClock, MemoryProposer, memory_store
+from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer, memory_store
 
 
 def actions_and_ids(events: list[object]) -> list[tuple[str, str]]:
@@ -29,12 +29,12 @@ def actions_and_ids(events: list[object]) -> list[tuple[str, str]]:
 
 
 def restore(store: Store, index: int, pieces: Iterable[bytes]) -> None:
-    restoring = store.restoring(index)
+    restoring = store.begin_restore(index)
     for piece in pieces:
-        restoring.add(piece)
+        restoring.add_chunk(piece)
     for _ in restoring.end():
         pass
-    restoring.become()
+    restoring.activate()
 
 
 async def test_a_watcher_gets_each_change_with_the_old_object() -> None:
@@ -63,27 +63,27 @@ async def test_a_watcher_waits_for_the_next_commit() -> None:
 
 async def test_a_watch_from_an_earlier_version_replays_the_changes() -> None:
     store = Store(LoopClock(), commits_max=3)
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     for number in range(1, 6):
         await store.update(lambda tx, n=number: tx.put(build.node(f"n{n}")))
     with store.watch(since=3) as watcher:
-        assert actions_and_ids(list(watcher.take())) == [("create", "n4"), ("create", "n5")]
+        assert actions_and_ids(list(watcher.take_events())) == [("create", "n4"), ("create", "n5")]
     with store.watch(since=2) as watcher:
-        assert len(watcher.take()) == 3
+        assert len(watcher.take_events()) == 3
     with store.watch(since=1) as watcher:
         with pytest.raises(WatchLagged):
             await watcher.next()
         await store.update(lambda tx: tx.put(build.node("later")))
         assert actions_and_ids(list(await watcher.next())) == [("create", "later")]
     with store.watch(since=store.version) as watcher:
-        assert watcher.take() == []
+        assert watcher.take_events() == []
 
 
 async def test_a_watch_cannot_start_at_a_version_that_a_snapshot_skipped() -> None:
     """A snapshot gives only the difference to the version before it, not to those in between."""
     ahead = Store(LoopClock())
     behind = Store(LoopClock())
-    ahead.lead(MemoryProposer(ahead))
+    ahead.become_leader(MemoryProposer(ahead))
     await ahead.update(lambda tx: tx.put(build.node("a")))
     restore(behind, ahead.version, ahead.snapshot())
     await ahead.update(lambda tx: tx.put(build.node("b")))
@@ -92,11 +92,11 @@ async def test_a_watch_cannot_start_at_a_version_that_a_snapshot_skipped() -> No
     await ahead.update(lambda tx: tx.delete(Node, "b"))
     with behind.watch() as watching:
         restore(behind, ahead.version, ahead.snapshot())
-        assert actions_and_ids(list(watching.take())) == [("create", "c")]
+        assert actions_and_ids(list(watching.take_events())) == [("create", "c")]
     with behind.watch(since=seen) as watcher, pytest.raises(WatchLagged):
-        watcher.take()
+        watcher.take_events()
     with behind.watch(since=ahead.version) as watcher:
-        assert watcher.take() == []
+        assert watcher.take_events() == []
 
 
 async def test_a_watch_cannot_start_at_a_future_version() -> None:
@@ -105,9 +105,9 @@ async def test_a_watch_cannot_start_at_a_future_version() -> None:
     await store.update(lambda tx: tx.put(build.node("a")))
     with store.watch(since=store.version + 1) as watcher:
         with pytest.raises(WatchLagged):
-            watcher.take()
+            watcher.take_events()
         await store.update(lambda tx: tx.put(build.node("b")))
-        assert actions_and_ids(list(watcher.take())) == [("create", "b")]
+        assert actions_and_ids(list(watcher.take_events())) == [("create", "b")]
 
 
 @pytest.mark.parametrize(
@@ -117,21 +117,21 @@ async def test_a_slow_watcher_gets_an_error_and_other_watchers_continue(
     bounds: dict[str, int],
 ) -> None:
     store = Store(LoopClock(), **bounds)
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     with store.watch() as slow, store.watch() as quick:
         for number in range(6):
             await store.update(
                 lambda tx, n=number: [tx.put(build.node(f"n{n}-{i}")) for i in range(2)]
             )
-            assert len(quick.take()) == 2
+            assert len(quick.take_events()) == 2
         with pytest.raises(WatchLagged):
-            slow.take()
-        assert slow.take() == []
+            slow.take_events()
+        assert slow.take_events() == []
 
 
 async def test_a_watcher_of_some_kinds_ignores_changes_of_other_kinds() -> None:
     store = Store(LoopClock(), commits_max=4)
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     with store.watch(kinds=frozenset({Service})) as some:
         for number in range(10):
             await store.update(lambda tx, n=number: tx.put(build.node(f"n{n}")))
@@ -139,13 +139,13 @@ async def test_a_watcher_of_some_kinds_ignores_changes_of_other_kinds() -> None:
         await store.update(lambda tx: [tx.put(build.node("x")), tx.put(build.service("a"))])
         await store.update(lambda tx: tx.put(build.node("y")))
         assert await some.wait(0.1)
-        assert actions_and_ids(some.take()) == [("create", "service-a")]
+        assert actions_and_ids(some.take_events()) == [("create", "service-a")]
         for number in range(10):
             await store.update(lambda tx, n=number: tx.put(build.service(f"b{n}")))
         with pytest.raises(WatchLagged):
-            some.take()
+            some.take_events()
         await store.update(lambda tx: tx.put(build.node("z")))
-        assert some.take() == []
+        assert some.take_events() == []
 
 
 async def test_no_change_is_missed_between_view_and_watch() -> None:
@@ -155,7 +155,7 @@ async def test_no_change_is_missed_between_view_and_watch() -> None:
     with watcher:
         await store.update(lambda tx: tx.put(build.node("b")))
         assert [node.id for node in view.find(Node)] == ["a"]
-        assert actions_and_ids(list(watcher.take())) == [("create", "b")]
+        assert actions_and_ids(list(watcher.take_events())) == [("create", "b")]
 
 
 async def test_watchers_get_only_the_differences_of_a_restored_snapshot() -> None:
@@ -168,9 +168,9 @@ async def test_watchers_get_only_the_differences_of_a_restored_snapshot() -> Non
     with target.watch() as watcher:
         restore(target, 10, source.snapshot())
         expected = [("remove", "c"), ("update", "b"), ("create", "service-web")]
-        assert sorted(actions_and_ids(list(watcher.take()))) == sorted(expected)
+        assert sorted(actions_and_ids(list(watcher.take_events()))) == sorted(expected)
         restore(target, 11, source.snapshot())
-        assert watcher.take() == []
+        assert watcher.take_events() == []
     assert target.digest() == source.digest()
     assert target.view().find(Service, name="web")
     assert target.version == 11
@@ -194,7 +194,7 @@ async def test_restored_objects_are_found_by_every_index() -> None:
             for key in {key for object in source.view().find(kind.type) for key in keys(object)}:
                 by = {index: key}
                 assert target.view().find(kind.type, **by) == source.view().find(kind.type, **by)
-    target.lead(MemoryProposer(target))
+    target.become_leader(MemoryProposer(target))
     await target.update(lambda tx: tx.delete(Service, "service-s7"))
     assert not target.view().find(Service, name="s7")
 
@@ -222,9 +222,9 @@ async def test_a_snapshot_that_is_restored_at_the_start_causes_no_events() -> No
     await source.update(lambda tx: tx.put(build.node("a")))
     restore(target, 5, source.snapshot())
     with target.watch(since=5) as watcher:
-        assert watcher.take() == []
+        assert watcher.take_events() == []
     with target.watch(since=4) as watcher, pytest.raises(WatchLagged):
-        watcher.take()
+        watcher.take_events()
 
 
 async def test_the_garbage_collector_does_not_track_stored_objects() -> None:
@@ -244,20 +244,20 @@ async def test_a_watcher_that_starts_during_a_restore_gets_an_error() -> None:
     """
     source, target = memory_store(), memory_store()
     await source.update(lambda tx: tx.put(build.node("a")))
-    restoring = target.restoring(5)
+    restoring = target.begin_restore(5)
     for piece in source.snapshot():
-        restoring.add(piece)
+        restoring.add_chunk(piece)
     for _ in restoring.end():
         pass
     with target.watch() as watcher:
-        restoring.become()
+        restoring.activate()
         with pytest.raises(WatchLagged):
-            watcher.take()
-        assert watcher.take() == []
+            watcher.take_events()
+        assert watcher.take_events() == []
     with target.watch(since=4) as watcher, pytest.raises(WatchLagged):
-        watcher.take()
+        watcher.take_events()
     with target.watch(since=5) as watcher:
-        assert watcher.take() == []
+        assert watcher.take_events() == []
 
 
 async def test_a_snapshot_contains_no_later_writes() -> None:
@@ -300,7 +300,7 @@ async def test_a_snapshot_can_be_restored_from_pieces_of_any_size(
         for by in ({"service_id": "service-web"}, {}):
             found = [sorted(t.id for t in s.view().find(Task, **by)) for s in (source, target)]
             assert found[0] == found[1] != []
-        target.lead(MemoryProposer(target))
+        target.become_leader(MemoryProposer(target))
         await target.update(lambda tx: [tx.delete(Task, f"t{n}") for n in range(0, 700, 3)])
         assert len(target.view().find(Task)) == 700 - 234
 
@@ -312,7 +312,7 @@ async def test_a_snapshot_of_an_earlier_release_is_read() -> None:
     restore(target, 1, [whole[:1], whole[1:2000], whole[2000:]])
     assert target.view().find(Task, service_id="service-web")
     assert len(target.view().find(Task)) == 700
-    with pytest.raises(BadEntry, match="format 3"):
+    with pytest.raises(UnreadableEntry, match="format 3"):
         restore(target, 1, [msgspec.msgpack.encode((3, objects))])
 
 
@@ -322,7 +322,7 @@ async def test_an_incomplete_or_invalid_snapshot_is_refused() -> None:
     whole = b"".join(store.snapshot())
     target = memory_store()
     for length in range(len(whole)):
-        with pytest.raises(BadEntry):
+        with pytest.raises(UnreadableEntry):
             restore(target, 1, [whole[:length]])
     record = whole[len(MAGIC) : len(MAGIC) + 4 + int.from_bytes(whole[len(MAGIC) :][:4], "big")]
     twice = MAGIC + record * 2 + bytes(4) + bytes((0, 0, 0, 2))
@@ -337,7 +337,7 @@ async def test_an_incomplete_or_invalid_snapshot_is_refused() -> None:
         (MAGIC + b"\xff" * 9, "too long"),
         (b"SHOALSTATE 3\n", "does not know"),
     ):
-        with pytest.raises(BadEntry, match=why):
+        with pytest.raises(UnreadableEntry, match=why):
             restore(target, 1, [wrong])
     assert target.version == 0
 
@@ -346,7 +346,7 @@ async def test_followers_have_the_same_state_as_the_leader() -> None:
     """Followers get the leader's state from the log, or from a snapshot and the rest of the log."""
     leader, follower, late = (Store(LoopClock()) for _ in range(3))
     proposer = MemoryProposer(leader, (follower,), delay_s=0.1)
-    leader.lead(proposer)
+    leader.become_leader(proposer)
     web = build.service("web")
     await leader.update(lambda tx: tx.put(web))
 
@@ -375,11 +375,11 @@ async def test_followers_have_the_same_state_as_the_leader() -> None:
 
 async def test_errors_describe_damaged_log_entries_and_snapshots() -> None:
     store = memory_store()
-    with pytest.raises(BadEntry, match="cannot be read"):
+    with pytest.raises(UnreadableEntry, match="cannot be read"):
         store.apply(1, b"\x91\x93\x01\xa5thing\x80")
-    with pytest.raises(BadEntry, match="cannot be read"):
+    with pytest.raises(UnreadableEntry, match="cannot be read"):
         restore(store, 1, [b"\x00"])
-    with pytest.raises(BadEntry, match="unknown action 7"):
+    with pytest.raises(UnreadableEntry, match="unknown action 7"):
         store.apply(1, b"\x91\x93\x07\xa4node\x80")
     store.apply(1, b"\x90")
     with pytest.raises(ValueError, match="entry 1 after entry 1"):
@@ -408,7 +408,7 @@ def test_a_persistent_map_works_like_a_dict_that_never_changes(
 
 
 def built_at_once(items: dict[int, int]) -> PersistentMap[int, int]:
-    steps = PersistentMap.growing(items)
+    steps = PersistentMap.build_incrementally(items)
     while True:
         try:
             next(steps)
@@ -479,7 +479,7 @@ def test_a_persistent_map_can_have_keys_with_the_same_hash() -> None:
 
 async def test_an_observer_gets_all_objects_and_then_the_changed_ones() -> None:
     store = Store(LoopClock())
-    store.lead(MemoryProposer(store))
+    store.become_leader(MemoryProposer(store))
     await store.update(lambda tx: tx.put(build.node("a")))
     seen: asyncio.Queue[Node] = asyncio.Queue()
     async with asyncio.TaskGroup() as group:

@@ -18,9 +18,9 @@ from node.api.cluster.nodes import NodeUpdate
 from node.api.cluster.swarm import UnlockRequest
 from node.api.containers.exec import ExecStart
 from node.api.volumes import VolumeCreate
-from node.membership.addresses.requests import InitRequest, JoinRequest
-from tests.support import odd_values
-from worker.engine.config.update import ContainerUpdate
+from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
+from tests.support.finders import odd_values
+from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.exec import ExecConfig
 
 BODIES: dict[str, type] = {

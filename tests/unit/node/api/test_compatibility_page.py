@@ -31,7 +31,8 @@ async def test_the_page_says_correctly_which_requests_are_supported(
 
     A request that the page does not list has to be supported.
     """
-    for wrapper in ("gate", "identified", "recorded"):  # they need a connection and a daemon
+    # They need a connection and a daemon.
+    for wrapper in ("with_authorization", "with_authentication", "with_audit_log"):
         monkeypatch.setattr(f"node.api.app.{wrapper}", lambda _, __, handler, **___: handler)
     app = make_app(cast(Any, SimpleNamespace(config=DaemonConfig())))
     differing = []

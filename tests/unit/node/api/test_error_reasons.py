@@ -4,8 +4,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.client.client import Client
+from cli.client.errors import ApiError
 from common.asyncio_tasks import read_in_thread
 from common.errors import Hidden, NoLeader, NotFound, Unavailable
 from common.reasons import Reason

@@ -21,22 +21,24 @@ from node.api.containers import filters as container_filters
 from node.api.images import filters as image_filters
 from node.api.images import registries
 from node.api.images.images import ImageRoutes
-from node.api.server.route import API_VERSION_ASKED
-from worker.engine.model.container import Container, ContainerRecord, State
+from node.api.server.route import CLIENT_API_VERSION
+from worker.engine.model.container import Container, ContainerRecord, ContainerState
 from worker.images.registry.search import SearchResult
 from worker.images.store.image import Image
 from worker.network.model import HostPort, Interface, Sandbox
-from worker.volumes.api_view import Shown, passing
+from worker.volumes.api_json import VolumeJson, filter_volumes
 
 NOW = dt.datetime(2026, 1, 2, tzinfo=dt.UTC)
 
 
-def volume(name: str, **labels: str) -> Shown:
+def volume(name: str, **labels: str) -> VolumeJson:
     return {"Name": name, "Driver": "local", "Labels": labels or None}
 
 
 def volume_names(**filters: list[str]) -> list[str]:
-    found = passing([volume("used"), volume("free", tier="db")], filters, {"used"}.__contains__)
+    found = filter_volumes(
+        [volume("used"), volume("free", tier="db")], filters, {"used"}.__contains__
+    )
     return [each["Name"] for each in found]
 
 
@@ -56,10 +58,10 @@ def test_boolean_filters_accept_0_and_false(word: str) -> None:
 def test_other_values_of_boolean_filters_are_refused(word: str) -> None:
     for volumes in ([], [volume("used")]):
         with pytest.raises(Invalid, match=f"'dangling={word}': write true or false"):
-            passing(volumes, {"dangling": [word]}, {"used"}.__contains__)
+            filter_volumes(volumes, {"dangling": [word]}, {"used"}.__contains__)
     daemon: Any = SimpleNamespace()
     with pytest.raises(Invalid, match=f"'is-task={word}'"):
-        container_filters.selected(daemon, [], {"is-task": [word]})
+        container_filters.filter_containers(daemon, [], {"is-task": [word]})
 
 
 @pytest.mark.parametrize(
@@ -77,7 +79,7 @@ def test_the_name_filter_accepts_regular_expressions(pattern: str, found: bool) 
     """Scripts use `^data$`, for example, to check whether a volume exists."""
     assert ("used" in volume_names(name=[pattern])) is found
     row = {"Name": "used", "Scope": "local"}
-    assert networks.matches(row, {"name": [pattern]}) is found
+    assert networks.matches_filters(row, {"name": [pattern]}) is found
 
 
 def test_volumes_can_be_filtered_by_label() -> None:
@@ -87,12 +89,14 @@ def test_volumes_can_be_filtered_by_label() -> None:
 
 def test_networks_can_be_filtered_by_labels_name_type_and_scope() -> None:
     row = {"Name": "net", "Scope": "swarm", "Labels": {"tier": "db", "zone": "a"}}
-    assert networks.matches(row, {"label": ["tier=db", "zone"]})
-    assert not networks.matches(row, {"label": ["tier=db", "rack"]})
-    assert networks.matches(row, {"name": ["web", "ne"], "type": ["custom"], "scope": ["swarm"]})
-    assert not networks.matches(row, {"type": ["builtin"]})
+    assert networks.matches_filters(row, {"label": ["tier=db", "zone"]})
+    assert not networks.matches_filters(row, {"label": ["tier=db", "rack"]})
+    assert networks.matches_filters(
+        row, {"name": ["web", "ne"], "type": ["custom"], "scope": ["swarm"]}
+    )
+    assert not networks.matches_filters(row, {"type": ["builtin"]})
     with pytest.raises(Invalid, match="'type=own': write custom or builtin"):
-        networks.matches(row, {"type": ["own"]})
+        networks.matches_filters(row, {"type": ["own"]})
 
 
 async def test_on_a_worker_cluster_networks_do_not_count_as_dangling() -> None:
@@ -102,7 +106,7 @@ async def test_on_a_worker_cluster_networks_do_not_count_as_dangling() -> None:
         list=lambda: [row],
         overlays=lambda: [OverlayNetwork(id="n1", name="db", vni=1, subnets=())],
         containers=lambda id: {},
-        pool="10.1.0.0/16",
+        address_pool="10.1.0.0/16",
     )
     member = SimpleNamespace(state=SimpleNamespace(cluster_id="c1"), ingress="ingress")
     daemon: Any = SimpleNamespace(manager=None, swarm=SimpleNamespace(member=member), networks=here)
@@ -110,7 +114,7 @@ async def test_on_a_worker_cluster_networks_do_not_count_as_dangling() -> None:
     async def listed(*dangling: str) -> list[str]:
         wanted = json.dumps({"dangling": dangling})
         request = make_mocked_request("GET", f"/networks?{urlencode({'filters': wanted})}")
-        answer = await networks.NetworkRoutes(daemon).index(request)
+        answer = await networks.NetworkRoutes(daemon).list_networks(request)
         return [row["Name"] for row in json.loads(cast(web.Response, answer).text or "")]
 
     assert await listed("true") == ["free"]
@@ -126,7 +130,7 @@ def make_container() -> Container:
         id="c1", name="box", created_at=NOW, image_id="sha256:1", config=config,
         host_config=HostConfig(), path="true", args=(),
     )  # fmt: skip
-    container = Container(record, State(status="exited", exit_code=3, started_at=NOW))
+    container = Container(record, ContainerState(status="exited", exit_code=3, started_at=NOW))
     container.sandbox = Sandbox(
         id="c1",
         netns="",
@@ -170,7 +174,10 @@ def test_containers_can_be_filtered_by_port_network_name_and_state(
     name: str, value: str, passes: bool
 ) -> None:
     daemon: Any = SimpleNamespace()
-    assert bool(container_filters.selected(daemon, [make_container()], {name: [value]})) == passes
+    assert (
+        bool(container_filters.filter_containers(daemon, [make_container()], {name: [value]}))
+        == passes
+    )
 
 
 def test_search_results_of_repositories_can_be_filtered() -> None:
@@ -182,7 +189,7 @@ def test_search_results_of_repositories_can_be_filtered() -> None:
 
     def found(**filters: list[str]) -> list[str]:
         wanted = {name.replace("_", "-"): values for name, values in filters.items()}
-        return [hit.name for hit in filter(registries.hit_filter(wanted), hits)]
+        return [hit.name for hit in filter(registries.search_result_filter(wanted), hits)]
 
     assert found() == found(is_automated=["false"]) == ["web", "x/web"]
     assert found(is_official=["1"]) == found(is_official=["true"], stars=["5"]) == ["web"]
@@ -215,7 +222,7 @@ def pulled(*tags: str) -> Image:
 def test_the_reference_filter_hides_other_names_of_an_image(pattern: str, names: list[str]) -> None:
     images = SimpleNamespace(list=lambda: [pulled("web:1", "web:2", "lan:5000/team/db:1")])
     daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
-    found = image_filters.selected(daemon, {"reference": [pattern]})
+    found = image_filters.filter_images(daemon, {"reference": [pattern]})
     assert [name for image in found for name in image.repo_tags] == names
     assert all(len(image.repo_digests) == 1 for image in found)
 
@@ -223,7 +230,7 @@ def test_the_reference_filter_hides_other_names_of_an_image(pattern: str, names:
 def test_invalid_patterns_of_the_reference_filter_are_refused() -> None:
     daemon: Any = SimpleNamespace(images=None, clock=SystemClock())
     with pytest.raises(Invalid, match=r"'reference=\[': syntax error"):
-        image_filters.selected(daemon, {"reference": ["["]})
+        image_filters.filter_images(daemon, {"reference": ["["]})
 
 
 def test_the_ancestor_filter_includes_only_child_images_built_here() -> None:
@@ -250,38 +257,38 @@ def test_the_ancestor_filter_includes_only_child_images_built_here() -> None:
         parent = "base" if "committed" in ref else ""
         return SimpleNamespace(manifests=came, loaded=ref == "loaded", parent=parent)
 
-    images = SimpleNamespace(get=image, record=record)
+    images = SimpleNamespace(get=image, get_record=record)
     daemon: Any = SimpleNamespace(images=images)
     boxes: Any = [
         SimpleNamespace(image_id=id, config=SimpleNamespace(image="base"))
         for id in (*layers, "removed")
     ]
-    found = container_filters.selected(daemon, boxes, {"ancestor": ["base"]})
+    found = container_filters.filter_containers(daemon, boxes, {"ancestor": ["base"]})
     assert [one.image_id for one in found] == ["base", "built", "committed and pushed"]
-    assert container_filters.selected(daemon, boxes, {"ancestor": ["nowhere"]}) == []
+    assert container_filters.filter_containers(daemon, boxes, {"ancestor": ["nowhere"]}) == []
 
 
 @pytest.mark.parametrize("name", ["id", "volume"])
 def test_an_empty_id_or_volume_matches_no_container(name: str) -> None:
     bind = SimpleNamespace(type="bind", name="", source="/srv", destination="/data")
     box: Any = SimpleNamespace(id="c1", record=SimpleNamespace(mounts=[bind]))
-    assert container_filters.selected(cast(Any, None), [box], {name: [""]}) == []
+    assert container_filters.filter_containers(cast(Any, None), [box], {name: [""]}) == []
 
 
 @pytest.mark.parametrize("pattern", ["web", "web@sha256:1"])
 def test_the_reference_filter_finds_images_that_were_pulled_by_digest(pattern: str) -> None:
     images = SimpleNamespace(list=lambda: [pulled()])
     daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
-    found = image_filters.selected(daemon, {"reference": [pattern]})
+    found = image_filters.filter_images(daemon, {"reference": [pattern]})
     assert [image.repo_digests for image in found] == [("web@sha256:1",)]
-    assert image_filters.selected(daemon, {"reference": ["*:1"]}) == []
+    assert image_filters.filter_images(daemon, {"reference": ["*:1"]}) == []
 
 
 def test_an_image_must_match_all_time_filters() -> None:
     images = SimpleNamespace(list=lambda: [pulled()])
     daemon: Any = SimpleNamespace(images=images, clock=SystemClock())
-    assert image_filters.selected(daemon, {"until": ["2026-01-03", "2026-01-04"]})
-    assert not image_filters.selected(daemon, {"until": ["2026-01-01", "2026-01-04"]})
+    assert image_filters.filter_images(daemon, {"until": ["2026-01-03", "2026-01-04"]})
+    assert not image_filters.filter_images(daemon, {"until": ["2026-01-01", "2026-01-04"]})
 
 
 @pytest.mark.parametrize(("version", "count"), [((1, 40), 1), ((1, 41), 2)])
@@ -292,6 +299,6 @@ async def test_old_clients_filter_images_by_a_parameter(
     engine = SimpleNamespace(list=lambda all: [])
     daemon: Any = SimpleNamespace(images=images, engine=engine, clock=SystemClock())
     request = make_mocked_request("GET", "/images/json?filter=a")
-    request[API_VERSION_ASKED] = version
-    answer = cast(web.Response, await ImageRoutes(daemon).index(request))
+    request[CLIENT_API_VERSION] = version
+    answer = cast(web.Response, await ImageRoutes(daemon).list_images(request))
     assert len(json.loads(answer.text or "")) == count

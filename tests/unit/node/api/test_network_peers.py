@@ -5,10 +5,10 @@ from msgspec.structs import replace
 from common.model.node import NodeStatus
 from common.model.service import Endpoint, VirtualIP
 from common.model.task import NetworkAttachment, TaskState
-from node.api.network_peers import used_addresses, users
-from node.api.networks import addresses
+from node.api.network_peers import network_peers_json, used_addresses
+from node.api.networks import ipam_status
 from tests.support import build
-from tests.support.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import memory_store
 
 
 async def test_network_inspect_shows_services_tasks_and_nodes_of_an_overlay() -> None:
@@ -28,8 +28,8 @@ async def test_network_inspect_shows_services_tasks_and_nodes_of_an_overlay() ->
     await store.update(lambda tx: [tx.put(each) for each in objects])
     assert sorted(used_addresses(store.view(), "n")) == ["10.0.0.2/24", "10.0.0.3/24"]
     peers = {"Peers": [{"Name": "n1", "IP": "192.0.2.1"}]}
-    assert users(store.view(), "n", verbose=False) == peers
-    assert users(store.view(), "n", verbose=True) == peers | {
+    assert network_peers_json(store.view(), "n", verbose=False) == peers
+    assert network_peers_json(store.view(), "n", verbose=True) == peers | {
         "Services": {
             "web": {
                 "VIP": "10.0.0.2",
@@ -50,5 +50,5 @@ async def test_network_inspect_shows_services_tasks_and_nodes_of_an_overlay() ->
 
 def test_addresses_are_counted_in_a_range_with_host_bits() -> None:
     row = {"IPAM": {"Config": [{"Subnet": "10.0.5.0/24", "IPRange": "10.0.5.100/28"}]}}
-    found = addresses(row, ["10.0.5.96/24"])["IPAM"]["Subnets"]
+    found = ipam_status(row, ["10.0.5.96/24"])["IPAM"]["Subnets"]
     assert found == {"10.0.5.0/24": {"IPsInUse": 3, "DynamicIPsAvailable": 15}}

@@ -12,19 +12,19 @@ from grpclib.exceptions import GRPCError
 
 from common.errors import NotSupported, Unavailable
 from common.wire.protobuf import NUMBER, TEXT, Codec, Field
-from node.buildkit import definitions
+from node.buildkit import llb_definitions
 from node.buildkit import messages as m
-from node.buildkit.controller import Service, _handler
-from tests.support.memory_proposer import LoopClock
+from node.buildkit.controller import BuildKitService, _handler
+from tests.support.fakes.memory_proposer import LoopClock
 
 
 @pytest.fixture
-async def service() -> Service:
-    return Service(None, LoopClock())  # type: ignore[arg-type]
+async def service() -> BuildKitService:
+    return BuildKitService(None, LoopClock())  # type: ignore[arg-type]
 
 
 @pytest.fixture
-async def channel(service: Service, tmp_path: Path) -> AsyncIterator[Channel]:
+async def channel(service: BuildKitService, tmp_path: Path) -> AsyncIterator[Channel]:
     server, path = service._server, str(tmp_path / "socket")
     await server.start(path=path)
     async with Channel(path=path, codec=Codec(1000)) as channel:  # type: ignore[arg-type]
@@ -51,7 +51,7 @@ async def test_buildkit_requests_with_wrongly_encoded_fields_are_refused(channel
         await call(channel, m.SOLVE.path, other)({"ref": 1})
 
 
-async def test_only_the_latest_finished_builds_are_remembered(service: Service) -> None:
+async def test_only_the_latest_finished_builds_are_remembered(service: BuildKitService) -> None:
     builds = [service._build(f"{number}") for number in range(100)]
     assert service._build("0") is builds[0]
     for build in builds:
@@ -62,7 +62,7 @@ async def test_only_the_latest_finished_builds_are_remembered(service: Service) 
 
 
 async def test_builds_whose_client_disconnects_before_they_begin_are_forgotten(
-    service: Service, channel: Channel
+    service: BuildKitService, channel: Channel
 ) -> None:
     for number in range(3):
         with pytest.raises(TimeoutError):
@@ -73,7 +73,7 @@ async def test_builds_whose_client_disconnects_before_they_begin_are_forgotten(
 
 
 async def test_a_buildkit_client_that_disconnects_causes_no_logged_error(
-    service: Service, channel: Channel, caplog: pytest.LogCaptureFixture
+    service: BuildKitService, channel: Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
     begun, ended = asyncio.Event(), asyncio.Event()
 
@@ -99,11 +99,11 @@ async def test_a_buildkit_client_that_disconnects_causes_no_logged_error(
 
 def test_only_the_results_of_other_builds_are_accepted_as_inputs() -> None:
     image, attrs = f"sha256:{'1' * 64}", {"context:base": "input:0-a", "label:a": "input:0-a"}
-    inputs = [{"name": "0-a", "definition": definitions.of_image(image)}]
+    inputs = [{"name": "0-a", "definition": llb_definitions.image_definition(image)}]
     wanted = attrs | {"context:base": f"docker-image://{image}"}
-    assert definitions.with_inputs(attrs, inputs) == wanted
+    assert llb_definitions.resolve_input_contexts(attrs, inputs) == wanted
     with pytest.raises(NotSupported, match="named build contexts"):
-        definitions.with_inputs({}, inputs)
-    for other in (None, definitions.of_image("busybox")):
+        llb_definitions.resolve_input_contexts({}, inputs)
+    for other in (None, llb_definitions.image_definition("busybox")):
         with pytest.raises(NotSupported, match="anything but a Dockerfile"):
-            definitions.with_inputs(attrs, [{"name": "0-a", "definition": other}])
+            llb_definitions.resolve_input_contexts(attrs, [{"name": "0-a", "definition": other}])

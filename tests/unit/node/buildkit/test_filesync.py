@@ -24,7 +24,9 @@ class Client:
         self.metadata: list[tuple[str, str]] = []
 
     @contextlib.asynccontextmanager
-    async def talk(self, _: object, metadata: list[tuple[str, str]]) -> AsyncIterator["Client"]:
+    async def open_stream(
+        self, _: object, metadata: list[tuple[str, str]]
+    ) -> AsyncIterator["Client"]:
         self.metadata = metadata
         yield self
 
@@ -49,7 +51,7 @@ def _stat(**given: Any) -> dict[str, Any]:
 
 
 async def packed(client: Client, *ignored: str) -> tarfile.TarFile:
-    pieces = [piece async for piece in filesync.packed(client, "context", ignored)]  # type: ignore[arg-type]
+    pieces = [piece async for piece in filesync.stream_directory_tar(client, "context", ignored)]  # type: ignore[arg-type]
     return tarfile.open(fileobj=io.BytesIO(b"".join(pieces)))
 
 
@@ -95,7 +97,7 @@ async def test_a_link_to_a_missing_file_counts_as_missing() -> None:
     """A Dockerfile can be a symbolic link to a file outside of the context."""
     listed = [{"path": "Dockerfile", "mode": LINK | 0o777, "link": "../other/Dockerfile"}]
     client = Client(listed, {})
-    assert await filesync.texts(client, "dockerfile", ["Dockerfile"]) == {}  # type: ignore[arg-type]
+    assert await filesync.read_files(client, "dockerfile", ["Dockerfile"]) == {}  # type: ignore[arg-type]
 
 
 async def test_a_small_file_may_change_while_it_is_sent() -> None:
@@ -150,7 +152,7 @@ async def test_links_to_an_ignore_file_are_followed_within_the_directory(
         {"path": "ignore", "mode": LINK, "link": link},
         {"path": "short", "mode": LINK, "link": "a/b"},
     ]
-    found = await filesync.texts(Client(listed, {2: [b".env"]}), "context", ["ignore"])  # type: ignore[arg-type]
+    found = await filesync.read_files(Client(listed, {2: [b".env"]}), "context", ["ignore"])  # type: ignore[arg-type]
     assert found == ({"ignore": b".env"} if is_found else {})
 
 

@@ -6,14 +6,16 @@ import pytest
 from common.errors import Invalid, NotSupported
 from common.model.task import Ulimit
 from node.buildkit import exporter, frontend_attrs
-from node.buildkit.progress import Progress
-from tests.support.memory_proposer import LoopClock
+from node.buildkit.progress import BuildProgress
+from tests.support.fakes.memory_proposer import LoopClock
 
 IMPORT = msgspec.json.encode([{"Type": "registry", "Attrs": {"ref": "web:1"}}]).decode()
 
 
 def test_attestations_are_left_out_with_a_note() -> None:
-    wanted = frontend_attrs.asked({"attest:provenance": "mode=min", "attest:sbom": ""})
+    wanted = frontend_attrs.parse_build_request(
+        {"attest:provenance": "mode=min", "attest:sbom": ""}
+    )
     assert wanted.notes == ("attestations are not supported; the image has none: provenance, sbom",)
 
 
@@ -35,7 +37,7 @@ def test_buildkit_options_are_converted_to_a_build_request() -> None:
         "vcs:revision": "abc",
         "local-sessionid:context": "other",
     }
-    wanted = frontend_attrs.asked(attrs)
+    wanted = frontend_attrs.parse_build_request(attrs)
     assert (wanted.dockerfile, wanted.target, wanted.platform) == ("Other", "base", "linux/arm64")
     assert (wanted.arguments, wanted.labels) == ({"A": "b=c"}, {"x.y": "z"})
     assert (wanted.fresh, wanted.pull, wanted.cache_from) == (True, True, ("web:1",))
@@ -44,15 +46,17 @@ def test_buildkit_options_are_converted_to_a_build_request() -> None:
     ulimits = (Ulimit(name="nofile", soft=10, hard=20), Ulimit(name="core", soft=0, hard=0))
     assert host.ulimits == ulimits
     assert (host.network_mode, host.shm_size, host.memory) == ("none", 100, 5_000_000)
-    assert frontend_attrs.place(attrs, "own").shared == {"context": "other"}
+    assert frontend_attrs.context_location(attrs, "own").shared == {"context": "other"}
     address = "https://example.org/x.git"
     elsewhere = {"context": address, "context:More": address}
-    wanted = frontend_attrs.asked(elsewhere)
+    wanted = frontend_attrs.parse_build_request(elsewhere)
     assert (wanted.remote, wanted.directories) == (address, {"more": address})
-    assert not frontend_attrs.place(elsewhere, "own").uploaded
+    assert not frontend_attrs.context_location(elsewhere, "own").uploaded
     syntax = {"source": "docker/dockerfile:1", "cmdline": "docker/dockerfile:1"}
     syntax["dockerfilekey"] = "dockerfile"
-    assert frontend_attrs.asked({}) == frontend_attrs.asked({"filename": "Dockerfile", **syntax})
+    assert frontend_attrs.parse_build_request({}) == frontend_attrs.parse_build_request(
+        {"filename": "Dockerfile", **syntax}
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,7 +76,7 @@ def test_buildkit_options_are_converted_to_a_build_request() -> None:
 )
 def test_unsupported_buildkit_options_are_refused(attrs: dict[str, str], why: str) -> None:
     with pytest.raises(NotSupported, match=why):
-        frontend_attrs.asked(attrs)
+        frontend_attrs.parse_build_request(attrs)
 
 
 @pytest.mark.parametrize(
@@ -86,23 +90,25 @@ def test_unsupported_buildkit_options_are_refused(attrs: dict[str, str], why: st
 )
 def test_invalid_buildkit_options_are_refused(attrs: dict[str, str], why: str) -> None:
     with pytest.raises(Invalid, match=why):
-        frontend_attrs.asked(attrs)
+        frontend_attrs.parse_build_request(attrs)
 
 
 def test_build_outputs_that_are_not_supported_are_refused() -> None:
     given = [{"type": kind, "attrs": {"name": "web"}} for kind in ("local", "moby", "tar")]
-    assert exporter.asked(given) == exporter.Outputs({"name": "web"}, {0: "local", 2: "tar"})
-    assert exporter.asked([]) == exporter.Outputs(None, {})
+    assert exporter.parse_outputs(given) == exporter.BuildOutputs(
+        {"name": "web"}, {0: "local", 2: "tar"}
+    )
+    assert exporter.parse_outputs([]) == exporter.BuildOutputs(None, {})
     with pytest.raises(NotSupported, match="type=oci"):
-        exporter.asked([{"type": "oci", "attrs": {}}])
+        exporter.parse_outputs([{"type": "oci", "attrs": {}}])
     with pytest.raises(NotSupported, match="use --label"):
-        exporter.asked([{"type": "moby", "attrs": {"annotation.a": "b"}}])
+        exporter.parse_outputs([{"type": "moby", "attrs": {"annotation.a": "b"}}])
     with pytest.raises(Invalid, match="digest"):
-        frontend_attrs.names_of(f"web@sha256:{'0' * 64}")
+        frontend_attrs.parse_image_names(f"web@sha256:{'0' * 64}")
 
 
 async def test_messages_of_the_classic_builder_are_shown_as_buildkit_steps() -> None:
-    progress = Progress("a build", LoopClock())
+    progress = BuildProgress("a build", LoopClock())
     for text in (
         "Step 1/2 : FROM box:1\n",
         " ---> 0123456789ab\n",
@@ -111,7 +117,7 @@ async def test_messages_of_the_classic_builder_are_shown_as_buildkit_steps() -> 
         "\x1b[91mwrong\n\x1b[0m",
         "Successfully built 0123456789ab\n",
     ):
-        await progress.report({"stream": text})
+        await progress.on_builder_message({"stream": text})
     await progress.end()
     updates = [status async for status in progress.follow()]
     steps = {
@@ -128,9 +134,9 @@ async def test_messages_of_the_classic_builder_are_shown_as_buildkit_steps() -> 
 
 
 async def test_notes_before_the_first_step_are_shown_to_buildkit_clients() -> None:
-    progress = Progress("a build", LoopClock())
+    progress = BuildProgress("a build", LoopClock())
     for text in ("[Note] one\n", "[Warning] two\n", "Step 1/1 : FROM box:1\n"):
-        await progress.report({"stream": text})
+        await progress.on_builder_message({"stream": text})
     await progress.end()
     steps = [
         vertex for status in [s async for s in progress.follow()] for vertex in status["vertexes"]
@@ -146,18 +152,18 @@ async def test_notes_before_the_first_step_are_shown_to_buildkit_clients() -> No
 
 
 async def test_the_progress_of_a_pull_shows_only_layers() -> None:
-    progress = Progress("a build", LoopClock())
-    await progress.begin("FROM box:1")
-    await progress.report({"status": "Pulling from library/box", "id": "1"})
-    await progress.report({"status": "Pull complete", "id": "0123456789ab"})
+    progress = BuildProgress("a build", LoopClock())
+    await progress.begin_step("FROM box:1")
+    await progress.on_builder_message({"status": "Pulling from library/box", "id": "1"})
+    await progress.on_builder_message({"status": "Pull complete", "id": "0123456789ab"})
     await progress.end()
     updates = [part async for status in progress.follow() for part in status.get("statuses", ())]
     assert [part["name"] for part in updates] == ["0123456789ab"]
 
 
 async def test_a_build_does_not_wait_for_a_client_that_reads_no_progress() -> None:
-    progress = Progress("a build", LoopClock())
-    await progress.begin("a step")
+    progress = BuildProgress("a build", LoopClock())
+    await progress.begin_step("a step")
     for number in range(3000):
         await progress.log(f"{number}\n")
     await progress.end()
@@ -167,13 +173,15 @@ async def test_a_build_does_not_wait_for_a_client_that_reads_no_progress() -> No
 
 @pytest.mark.parametrize("text", ["Successfully built psycopg2\n", "Successfully tagged v1\n"])
 async def test_the_output_of_a_command_does_not_end_its_step(text: str) -> None:
-    progress = Progress("a build", LoopClock())
-    await progress.begin("RUN pip install psycopg2 && false")
-    await progress.report({"stream": text})
+    progress = BuildProgress("a build", LoopClock())
+    await progress.begin_step("RUN pip install psycopg2 && false")
+    await progress.on_builder_message({"stream": text})
     await progress.end()
     _, *rest = [status async for status in progress.follow()]
     assert [[log["data"] for log in one.get("logs", ())] for one in rest] == [[text.encode()]]
 
 
 def test_the_argument_buildkit_multi_platform_has_no_effect() -> None:
-    assert frontend_attrs.asked({"multi-platform": "true"}) == frontend_attrs.asked({})
+    assert frontend_attrs.parse_build_request(
+        {"multi-platform": "true"}
+    ) == frontend_attrs.parse_build_request({})

@@ -13,15 +13,15 @@ from aiohttp import ClientSession
 from common.histogram import Histogram
 from common.model.container import ContainerCreate
 from common.model.task import TaskState
-from node.listeners.strangers import connections_max
-from node.metrics.collector import Collector, serving
-from node.metrics.engine_metrics import network_metrics
+from node.listeners.unauthenticated_limits import connections_max
+from node.metrics.collector import MetricsCollector, serve_metrics
+from node.metrics.engine_metrics import network_drift_metrics
 from node.metrics.prometheus_text import Metric, gauge, render
 from tests.support import build
 from tests.support.api_daemon import api_daemon
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
-from worker.network.drift import Counts, Drift
+from worker.network.drift import Drift, DriftCounters
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def values(text: bytes) -> dict[str, float]:
 def test_metrics_are_written_in_the_text_format_of_prometheus():
     delay = Histogram()
     for seconds in (-1, 0.005, 0.3, 99):
-        delay.add(seconds)
+        delay.observe(seconds)
     text = render(
         [
             gauge("a_b", "One\nline.", 1, name='we"b\\\n'),
@@ -67,7 +67,7 @@ async def test_metrics_include_nodes_tasks_and_services_of_the_cluster(daemon):
             tx.put(build.task(web, slot=2, state=TaskState.PENDING)),
         ]
     )
-    found = values(await Collector(daemon).text())
+    found = values(await MetricsCollector(daemon).prometheus_text())
     assert found['swarm_manager_nodes{state="ready"}'] == 1
     assert found['swarm_manager_tasks_total{state="running"}'] == 1
     assert found["shoal_tasks_without_node"] == 1
@@ -85,9 +85,9 @@ async def test_metrics_include_nodes_tasks_and_services_of_the_cluster(daemon):
 
 @pytest.mark.parametrize("part", ["links", "a new part"])
 def test_differences_in_all_parts_of_the_network_state_are_reported(part):
-    counts = Counts()
-    counts.note([Drift(part, "", ("up", "shoal0"), missing=True)])
-    found = values(render(network_metrics(SimpleNamespace(counts=counts), 7)))
+    counts = DriftCounters()
+    counts.record([Drift(part, "", ("up", "shoal0"), missing=True)])
+    found = values(render(network_drift_metrics(SimpleNamespace(counts=counts), 7)))
     assert found["shoal_overlay_refused_packets_total"] == 7
     assert found[f'shoal_network_differences_total{{part="{part}"}}'] == 1
     assert found['shoal_network_differences_total{part="tunnel"}'] == 0
@@ -95,7 +95,7 @@ def test_differences_in_all_parts_of_the_network_state_are_reported(part):
 
 async def test_the_metrics_address_serves_only_the_metrics(daemon):
     address = f"127.0.0.1:{free_port()}"
-    async with serving(daemon, address), ClientSession(f"http://{address}") as client:
+    async with serve_metrics(daemon, address), ClientSession(f"http://{address}") as client:
         answer = await client.get("/metrics")
         assert answer.status == 200
         assert "swarm_manager_leader 1\n" in await answer.text()
@@ -113,7 +113,7 @@ async def test_the_metrics_address_serves_only_the_metrics(daemon):
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
 async def test_promtool_finds_no_error_in_the_metrics(daemon):
-    text = await Collector(daemon).text()
+    text = await MetricsCollector(daemon).prometheus_text()
     checked = await asyncio.to_thread(  # noqa: TID251
         subprocess.run, ["promtool", "check", "metrics"], input=text, capture_output=True
     )
@@ -183,13 +183,13 @@ async def test_a_container_that_ended_for_lack_of_memory_reports_the_kill(daemon
     ref = await daemon.engine.create(ContainerCreate(image="web", cmd=("db",)), "db")
     name, state = 'shoal_container_oom_kills_total{container="db"}', daemon.engine.find(ref).current
     state.status = "exited"
-    assert name not in values(await Collector(daemon).text())
+    assert name not in values(await MetricsCollector(daemon).prometheus_text())
     state.oom_killed = True
-    assert values(await Collector(daemon).text())[name] == 1
+    assert values(await MetricsCollector(daemon).prometheus_text())[name] == 1
 
 
 async def test_the_failures_of_a_service_begin_at_zero(daemon):
     """Prometheus does not count the first value of a series as an increase."""
     await daemon.manager.store.update(lambda tx: tx.put(build.service("web")))
-    found = values(await Collector(daemon).text())
+    found = values(await MetricsCollector(daemon).prometheus_text())
     assert found['shoal_task_failures_total{service="web"}'] == 0

@@ -23,9 +23,9 @@ from common.model.task import (
     TaskSpec,
 )
 from tests.support import build
-from worker.agent.container_config import Plan, plan, stop_grace_s
+from worker.agent.container_config import ContainerPlan, container_plan, stop_grace_s
 from worker.network.model import ISOLATED, HostPort
-from worker.volumes.cluster_volumes import Mounted
+from worker.volumes.cluster_volumes import MountedVolume
 
 NODE = NodeDescription(
     hostname="machine-1",
@@ -44,8 +44,8 @@ def task(container: ContainerSpec | None = None, *, slot: int = 3, **spec: objec
     )
 
 
-def plan_container(**container: object) -> Plan:
-    return plan(task(ContainerSpec(image="web:1", **container)), NODE)  # type: ignore[arg-type]
+def plan_container(**container: object) -> ContainerPlan:
+    return container_plan(task(ContainerSpec(image="web:1", **container)), NODE)  # type: ignore[arg-type]
 
 
 def mount(text: str) -> Mount:
@@ -73,14 +73,16 @@ def test_placeholders_are_filled_in_for_variables_and_mounts(text: str, expect: 
 
 def test_the_slot_placeholder_of_a_global_task_is_its_node_id() -> None:
     container = ContainerSpec(image="web:1", hostname="h-{{.Task.Slot}}")
-    assert plan(task(container, slot=0), NODE).body.hostname == "h-n1"
+    assert container_plan(task(container, slot=0), NODE).body.hostname == "h-n1"
 
 
 def test_devices_and_privileged_mode_need_service_rights_on_the_node() -> None:
     container = ContainerSpec(image="web:1", devices=("/dev/a:/dev/b:r",), privileged=True)
     with pytest.raises(Forbidden, match="services may not use devices on node machine-1"):
-        plan(task(container), NODE)
-    host = plan(task(container), replace(NODE, service_rights=SERVICE_RIGHTS)).body.host_config
+        container_plan(task(container), NODE)
+    host = container_plan(
+        task(container), replace(NODE, service_rights=SERVICE_RIGHTS)
+    ).body.host_config
     assert host.privileged
     assert [(d.path_on_host, d.path_in_container) for d in host.devices or ()] == [
         ("/dev/a", "/dev/b")
@@ -94,7 +96,7 @@ def test_tasks_without_data_or_a_memory_size_are_killed_first() -> None:
     assert score() == score(mounts=(replace(mount("data"), read_only=True),)) > 0
     assert (score(mounts=(mount("data"),)), score(oom_score_adj=-5)) == (0, -5)
     reserved = build.task(spec=build.task_spec(memory=1 << 30))
-    assert plan(reserved, NODE).body.host_config.oom_score_adj == 0
+    assert container_plan(reserved, NODE).body.host_config.oom_score_adj == 0
 
 
 def test_the_error_names_an_unknown_placeholder() -> None:
@@ -129,7 +131,7 @@ def test_container_settings_of_a_task_become_engine_options() -> None:
         memory_swappiness=9,
     )
     log = LogDriver(name="json-file", options={"max-size": "1m"})
-    body = plan(task(container, resources=resources, log_driver=log), NODE).body
+    body = container_plan(task(container, resources=resources, log_driver=log), NODE).body
     host = body.host_config
     assert (body.entrypoint, body.cmd, body.working_dir) == (("/bin/web",), ("-v",), "/srv")
     assert (host.nano_cpus, host.memory, host.pids_limit, host.memory_reservation) == (5, 6, 7, 4)
@@ -165,7 +167,7 @@ def test_a_container_gets_the_tasks_networks_and_host_mode_ports() -> None:
             ),
         ),
     )
-    found = plan(given, NODE)
+    found = container_plan(given, NODE)
     assert found.attachments is not None
     assert [(a.network_id, a.address, a.mac) for a in found.attachments] == [
         ("o1", "10.0.1.5/24", "m")
@@ -177,7 +179,7 @@ def test_a_container_gets_the_tasks_networks_and_host_mode_ports() -> None:
 
 
 def test_a_task_can_use_the_hosts_network() -> None:
-    found = plan(task(networks=(NetworkAttachmentConfig(target="host"),)), NODE)
+    found = container_plan(task(networks=(NetworkAttachmentConfig(target="host"),)), NODE)
     assert found.attachments is None
     assert found.body.host_config.network_mode == "host"
 
@@ -211,15 +213,17 @@ def test_a_task_can_use_a_network_created_by_its_node() -> None:
     """The service's name is an alias on this network. Published ports use the node's bridge."""
     lan = NetworkAttachment(network_id="n1", network_name="lan", aliases=("www",), config="ranges")
     made = replace(task(), networks_attachments=(lan,))
-    found = plan(made, NODE).attachments
+    found = container_plan(made, NODE).attachments
     assert found is not None
     assert [(item.network_name, item.address, item.aliases) for item in found] == [
         ("lan", "", ("web", "www"))
     ]
-    found = plan(replace(made, ports=(PortConfig(target_port=80),)), NODE).attachments
+    found = container_plan(replace(made, ports=(PortConfig(target_port=80),)), NODE).attachments
     assert found is not None
     assert [(item.network_name, item.priority) for item in found] == [("lan", 0), ("bridge", 1)]
-    bridged = plan(task(networks=(NetworkAttachmentConfig(target="bridge"),)), NODE).attachments
+    bridged = container_plan(
+        task(networks=(NetworkAttachmentConfig(target="bridge"),)), NODE
+    ).attachments
     assert bridged is not None
     assert [item.network_name for item in bridged] == ["bridge"]
 
@@ -231,11 +235,13 @@ def test_cluster_volumes_are_mounted_from_the_plugins_directory() -> None:
         for n, target in enumerate(("/{{.Task.Slot}}", "/v2", "/v3"), 1)
     )
     places = {
-        "/{{.Task.Slot}}": Mounted("/csi/a/published", is_block=False),
-        "/v2": Mounted("/csi/b/published", is_block=True),
-        "/v3": Mounted("/csi/c/published", is_block=True),
+        "/{{.Task.Slot}}": MountedVolume("/csi/a/published", is_block=False),
+        "/v2": MountedVolume("/csi/b/published", is_block=True),
+        "/v3": MountedVolume("/csi/c/published", is_block=True),
     }
-    host = plan(task(ContainerSpec(image="web:1", mounts=mounts)), NODE, places).body.host_config
+    host = container_plan(
+        task(ContainerSpec(image="web:1", mounts=mounts)), NODE, places
+    ).body.host_config
     assert host.mounts == (Mount(type="bind", source="/csi/a/published", target="/3"),)
     assert [
         (each.path_on_host, each.path_in_container, each.cgroup_permissions)
@@ -248,7 +254,10 @@ def test_the_soft_memory_limit_never_exceeds_the_limit(limit: int, soft_limit: i
     resources = ResourceRequirements(
         limits=Resources(memory_bytes=limit), reservations=Resources(memory_bytes=64)
     )
-    assert plan(task(resources=resources), NODE).body.host_config.memory_reservation == soft_limit
+    assert (
+        container_plan(task(resources=resources), NODE).body.host_config.memory_reservation
+        == soft_limit
+    )
 
 
 @pytest.mark.parametrize("overlays", [0, 1])
@@ -258,5 +267,5 @@ def test_published_ports_reach_a_task_on_a_network_of_its_node_and_open_nothing_
     overlay = NetworkAttachment(network_id="n2", addresses=("10.0.1.5/24",))
     networks = (NetworkAttachment(network_id="n1"), *[overlay] * overlays)
     made = replace(task(), networks_attachments=networks, ports=(PortConfig(target_port=80),))
-    *_, last = plan(made, NODE).attachments
+    *_, last = container_plan(made, NODE).attachments
     assert (last.network_name, last.priority, last.options) == ("bridge", 1, {ISOLATED: "true"})

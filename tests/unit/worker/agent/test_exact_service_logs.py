@@ -15,18 +15,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogRequest
 from manager.dispatcher.requests.log_broker import LogRelay
-from manager.dispatcher.requests.table import Requests
+from manager.dispatcher.requests.pending import PendingRequests
 from tests.support import build
 from tests.support.seeds import for_seeds
-from tests.support.virtual_time import VirtualTimeLoop
+from tests.support.simulation.virtual_time import VirtualTimeLoop
 from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.agent import log_publisher
 from worker.agent.executor import EngineExecutor
-from worker.engine.logs import logs
-from worker.engine.model.container import Container, State
+from worker.engine.logs import container_logs
+from worker.engine.model.container import Container, ContainerState
 from worker.runtime import logfile
 
 TASKS = ("a", "b")
@@ -42,19 +42,19 @@ class Node:
     def __init__(self, rng: random.Random, directory: Path) -> None:
         self.rng = rng
         self.offset_s = rng.choice((-100, 0, 100))
-        self.table = Requests(self.receive)
-        self.relay = LogRelay(Ids(rng), self.table, now_ns)
+        self.table = PendingRequests(self.receive)
+        self.relay = LogRelay(IdGenerator(rng), self.table, now_ns)
         self.session: asyncio.Task[None] | None = None
         self.inbox: asyncio.Queue[Any] = asyncio.Queue()
-        self.logs = logs.Logs(
+        self.logs = container_logs.ContainerLogs(
             directory=lambda task: directory / task, clock=self, follow=self.follow
         )
         self.containers, self.writers = {}, {}
         for task in TASKS:
             (directory / task).mkdir()
             record = msgspec.structs.replace(RECORD, id=task)
-            self.containers[task] = Container(record, State(status="running"))
-            self.writers[task] = logfile.Writer(str(directory / task / logfile.NAME), 2000, 500)
+            self.containers[task] = Container(record, ContainerState(status="running"))
+            self.writers[task] = logfile.LogWriter(str(directory / task / logfile.NAME), 2000, 500)
         self.unwritten = {(task, stream): b"" for task in TASKS for stream in (1, 2)}
         self.lines: dict[str, list[tuple[int, bytes]]] = {task: [] for task in TASKS}
         self.begun = dict(self.unwritten)
@@ -77,14 +77,14 @@ class Node:
         self.writers[task].write(stream, data, now_ns(self.offset_s))
         *whole, self.begun[key] = (self.begun[key] + data).split(b"\n")
         self.lines[task] += [(stream, line) for line in whole]
-        self.logs.grown(task)
+        self.logs.on_new_output(task)
 
     def end(self) -> None:
         for task, container in self.containers.items():
             self.writers[task].close()
             self.lines[task] += [(s, rest) for s in (1, 2) if (rest := self.begun[task, s])]
             container.current.status = "exited"
-            self.logs.grown(task)
+            self.logs.on_new_output(task)
 
     def receive(self, node_id: str, message: Any) -> bool:
         if self.session is not None:
@@ -94,15 +94,17 @@ class Node:
     async def send(self, message: LogChunk | LogEnd) -> None:
         await asyncio.sleep(self.rng.choice((0, 0.1, 1)))
         if isinstance(message, LogEnd):
-            self.table.take("n", message)
+            self.table.on_reply("n", message)
         else:
-            self.table.take("n", msgspec.convert(msgspec.to_builtins(message), LogChunk))
+            self.table.on_reply("n", msgspec.convert(msgspec.to_builtins(message), LogChunk))
 
     async def serve(self) -> None:
         engine = SimpleNamespace(
             find=self.containers.get,
             streams=SimpleNamespace(
-                logs=lambda task, query: logs.each(self.logs.batches(self.containers[task], query))
+                logs=lambda task, query: container_logs.flatten_batches(
+                    self.logs.read_batches(self.containers[task], query)
+                )
             ),
         )
         executor = EngineExecutor(
@@ -126,17 +128,17 @@ class Node:
                     )
                     group.create_task(sender.run())
                 elif isinstance(message, LogCredit):
-                    senders[message.request_id].take(message)
+                    senders[message.request_id].on_message(message)
 
     def connect(self, group: asyncio.TaskGroup) -> None:
         self.inbox, self.session = asyncio.Queue(), group.create_task(self.serve())
-        self.relay.connected("n")
+        self.relay.on_node_connected("n")
 
     def disconnect(self) -> None:
         assert self.session
         self.session.cancel()
         self.session = None
-        self.table.disconnected("n")
+        self.table.on_disconnected("n")
 
 
 async def play(seed: int, directory: Path, troubles: str) -> None:

@@ -13,9 +13,9 @@ from common.model.container import ContainerConfig, HostConfig, LogConfig
 from common.model.node import NodeDescription
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.task_usage import TaskUsage
-from worker.agent.executor import EngineExecutor, open_ports, task_usage
-from worker.agent.task_secrets import TaskFiles
-from worker.engine.logs.logs import LogQuery
+from worker.agent.executor import EngineExecutor, host_port_status, task_usage
+from worker.agent.task_secrets import TaskSecrets
+from worker.engine.logs.container_logs import LogQuery
 from worker.network.model import HostPort
 
 
@@ -26,7 +26,7 @@ class Engine:
         self.queries: list[dict[str, Any]] = []
 
     def list(self, *, all: bool) -> list[SimpleNamespace]:
-        return [SimpleNamespace(id="c1", task="t1")] if all else []
+        return [SimpleNamespace(id="c1", task_id="t1")] if all else []
 
     def find(self, id: str) -> SimpleNamespace:
         config = ContainerConfig(env=("A=1", "B=2"))
@@ -54,7 +54,7 @@ async def test_all_log_options_reach_the_engine() -> None:
         engine,
         None,
         NodeDescription,
-        TaskFiles(),
+        TaskSecrets(),
         None,
         peers=None,
         proxy=None,
@@ -97,5 +97,5 @@ def test_a_port_open_for_ipv4_and_ipv6_is_reported_once(
     opened: tuple[str, ...], reported: str
 ) -> None:
     ports = [HostPort(protocol="tcp", published=80, target=8080, host_ip=at) for at in opened]
-    (found,) = open_ports(ports).ports
+    (found,) = host_port_status(ports).ports
     assert (found.published_port, found.target_port, found.host_ip) == (80, 8080, reported)

@@ -8,14 +8,15 @@ import pytest
 
 from common.model.base import ZERO_TIME
 from worker.agent.executor import EngineExecutor
-from worker.engine.stats import stats
+from worker.engine.stats_and_top import stats_json
 
 
 @pytest.mark.parametrize(
-    "result", [OSError(errno.ENODEV, "No such device"), stats(None, "web", "c1", 0, ZERO_TIME)]
+    "result",
+    [OSError(errno.ENODEV, "No such device"), stats_json(None, "web", "c1", 0, ZERO_TIME)],
 )
 async def test_a_task_whose_cgroup_is_removed_has_no_usage(result):
-    found = SimpleNamespace(id="c1", task="t1", state="running")
+    found = SimpleNamespace(id="c1", task_id="t1", state="running")
     statistics = SimpleNamespace(stats=AsyncMock(side_effect=[result]))
     engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found, statistics=statistics)
     executor = EngineExecutor(

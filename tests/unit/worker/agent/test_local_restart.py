@@ -11,8 +11,8 @@ from common.model.base import Version
 from common.model.task import SECOND, RestartPolicy, TaskState, TaskStatus, VolumeAttachment
 from common.protocol.dispatcher import Assign
 from tests.support import build
-from tests.support.fake_engine import FakeEngine
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.memory_proposer import LoopClock
 from worker.agent.local_restart import restart_delay_s
 from worker.agent.node_tasks import NodeTasks
 
@@ -27,8 +27,8 @@ async def node(directory, task, has_leader=lambda: False):
     engine = FakeEngine(random.Random(1))
     tasks = NodeTasks(engine, directory / "db", LoopClock(), "boot", 4, has_leader=has_leader)
     async with asyncio.TaskGroup() as group:
-        await tasks.begin(group)
-        tasks.apply(Assign(sequence=1, tasks=(task,)))
+        await tasks.resume_stored_tasks(group)
+        tasks.apply_assignment(Assign(sequence=1, tasks=(task,)))
         await asyncio.sleep(1)
         yield engine, tasks
         await tasks.remove_all()
@@ -55,7 +55,7 @@ async def node(directory, task, has_leader=lambda: False):
 async def test_the_restart_policy_applies_without_a_leader(tmp_path, task, code, restarts):
     async with node(tmp_path, task) as (engine, _):
         for _ in range(4):
-            if engine.observe(task.id).live:
+            if engine.container_state(task.id).is_live:
                 engine.exit(task.id, code)
             await asyncio.sleep(10)
         assert len(engine.started) == 1 + restarts
@@ -81,13 +81,13 @@ async def test_an_end_that_no_leader_has_stored_is_taken_back(tmp_path):
     async with node(tmp_path, task, lambda: bool(leaders)) as (engine, tasks):
         engine.change(task.id, health="unhealthy")
         await asyncio.sleep(60)
-        assert tasks.reporter.next().updates[0].status.state is TaskState.FAILED
+        assert tasks.reporter.next_report().updates[0].status.state is TaskState.FAILED
         leaders.clear()
         await asyncio.sleep(6)
         tasks.reporter.begin_session()
-        status = tasks.reporter.next().updates[0].status
+        status = tasks.reporter.next_report().updates[0].status
         assert (status.state, status.err) == (TaskState.RUNNING, "")
-        assert status.container_status.pid == engine.observe(task.id).pid
+        assert status.container_status.pid == engine.container_state(task.id).pid
 
 
 async def test_a_restarted_task_stops_if_the_leader_had_stored_its_end(tmp_path):
@@ -95,9 +95,9 @@ async def test_a_restarted_task_stops_if_the_leader_had_stored_its_end(tmp_path)
     async with node(tmp_path, task) as (engine, tasks):
         engine.exit(task.id, 1)
         await asyncio.sleep(6)
-        assert engine.observe(task.id).live
+        assert engine.container_state(task.id).is_live
         failed = TaskStatus(state=TaskState.FAILED)
         ended = replace(task, status=failed, desired_state=TaskState.SHUTDOWN)
-        tasks.apply(Assign(sequence=2, tasks=(ended,)))
+        tasks.apply_assignment(Assign(sequence=2, tasks=(ended,)))
         await asyncio.sleep(60)
-        assert not engine.observe(task.id).live
+        assert not engine.container_state(task.id).is_live

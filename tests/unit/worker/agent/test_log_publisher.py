@@ -15,7 +15,7 @@ from worker.agent.log_publisher import LogSender
 class Executor:
     """Has one line for each task, which tells how the task's log was requested."""
 
-    def observe(self, task_id: str) -> str:
+    def container_state(self, task_id: str) -> str:
         return task_id
 
     async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
@@ -87,7 +87,7 @@ async def test_long_details_do_not_make_a_message_too_large_for_the_session() ->
 
     async def send(message: LogChunk | LogEnd) -> None:
         sizes.append(len(encode(message)))
-        sender.take(LogCredit(request_id="r"))
+        sender.on_message(LogCredit(request_id="r"))
 
     sender = LogSender(LogRequest(request_id="r", task_ids=("t1",)), Detailed(), None, send)
     await sender.run()

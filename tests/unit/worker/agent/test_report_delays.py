@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from common.model.mounts import Mount
 from common.model.task import ContainerSpec, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign
-from common.protocol.timing import GATHER_S
+from common.protocol.timeouts import GATHER_S
 from tests.support import build
-from tests.support.fake_engine import FakeEngine
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.memory_proposer import LoopClock
 from worker.agent.node_tasks import NodeTasks
-from worker.agent.reporter import may_wait
+from worker.agent.status_reporter import can_batch_status
 
 S = TaskState
 
@@ -35,11 +35,11 @@ S = TaskState
 )
 def test_only_expected_statuses_wait(desired, state, waits) -> None:
     task, status = build.task(desired=desired), TaskStatus(state=state)
-    assert may_wait(task, status) is waits
-    assert not may_wait(task, TaskStatus(state=state, err="why"))
+    assert can_batch_status(task, status) is waits
+    assert not can_batch_status(task, TaskStatus(state=state, err="why"))
     mounts = (Mount(type="volume", source="data", target="/data"),)
     spec = build.task_spec(container_spec=ContainerSpec(image="db", mounts=mounts))
-    assert not may_wait(build.task(desired=desired, spec=spec), status)
+    assert not can_batch_status(build.task(desired=desired, spec=spec), status)
 
 
 class SlowEngine(FakeEngine):
@@ -67,14 +67,14 @@ async def test_tasks_that_start_together_share_a_report(tmp_path, ids, reports) 
     engine.step_s = 0
     tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4)
     async with asyncio.TaskGroup() as group:
-        await tasks.begin(group)
+        await tasks.resume_stored_tasks(group)
         began = loop.time()
         assigned = tuple(build.task(id=id, node="a", state=S.ASSIGNED) for id in ids)
-        tasks.apply(Assign(sequence=1, tasks=assigned))
+        tasks.apply_assignment(Assign(sequence=1, tasks=assigned))
         for _ in reports:
             await tasks.reporter.changed.wait()
-            report = tasks.reporter.next()
-            tasks.reporter.stored(report.number)
+            report = tasks.reporter.next_report()
+            tasks.reporter.acknowledge(report.number)
             tasks.reporter.changed.clear()
             states = {one.task_id: one.status.state for one in report.updates}
             found.append((pytest.approx(loop.time() - began, abs=0.002), states))
@@ -90,16 +90,16 @@ async def test_a_status_is_sent_again_if_a_restored_cluster_lacks_it(tmp_path, o
     engine, task = FakeEngine(random.Random(1)), build.task(node="a", state=S.ASSIGNED)
     tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4)
     async with asyncio.TaskGroup() as group:
-        await tasks.begin(group)
-        tasks.apply(Assign(sequence=1, tasks=(task,)))
+        await tasks.resume_stored_tasks(group)
+        tasks.apply_assignment(Assign(sequence=1, tasks=(task,)))
         await asyncio.sleep(1)
-        first = tasks.reporter.next()
-        tasks.reporter.stored(first.number)
+        first = tasks.reporter.next_report()
+        tasks.reporter.acknowledge(first.number)
         known = replace(task, status=replace(first.updates[0].status, **outdated))
         tasks.reporter.begin_session()
-        tasks.apply(Assign(sequence=1, complete=True, tasks=(known,)))
+        tasks.apply_assignment(Assign(sequence=1, complete=True, tasks=(known,)))
         await asyncio.sleep(1)
-        again = tasks.reporter.next()
+        again = tasks.reporter.next_report()
         await tasks.remove_all()
     await tasks.close()
     assert again == (first if outdated else None)

@@ -12,14 +12,14 @@ import pytest
 
 from common.asyncio_tasks import cancel_and_wait
 from common.model.task import TaskState, TaskStatus
-from common.protocol.timing import RETRY_MAX_S
+from common.protocol.timeouts import RETRY_MAX_S
 from tests.support import build
-from worker.agent.task_db import Entry, TaskDatabase
+from worker.agent.task_db import StoredTask, TaskDatabase
 
 RUNNING = TaskStatus(state=TaskState.RUNNING)
 
 
-async def reopen(path: Path) -> tuple[list[Entry], dict[str, str]]:
+async def reopen(path: Path) -> tuple[list[StoredTask], dict[str, str]]:
     database = TaskDatabase(path)
     found = await database.open()
     await database.close()
@@ -34,11 +34,11 @@ async def test_tasks_and_states_are_kept_across_a_restart(tmp_path: Path) -> Non
     database.put(one, one.status)
     database.put(one, RUNNING)
     database.put(two, RUNNING)
-    database.put_fact("boot", "b1")
+    database.put_metadata("boot", "b1")
     await database.flush()
-    database.drop("two")
+    database.delete_task("two")
     await database.close()
-    assert await reopen(path) == ([Entry(one, RUNNING)], {"boot": "b1"})
+    assert await reopen(path) == ([StoredTask(one, RUNNING)], {"boot": "b1"})
 
 
 async def test_no_task_is_lost_if_the_agent_is_killed_after_a_flush(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ async def write_database(path: Path, count: int = 40) -> bytes:
     await database.open()
     for number in range(count):
         database.put(build.task(id=f"t{number}"), RUNNING)
-    database.put_fact("boot", "b1")
+    database.put_metadata("boot", "b1")
     await database.close()
     return read_directory(path.parent)[path.name]
 
@@ -176,7 +176,7 @@ async def test_an_agent_can_stop_while_it_reads_its_database(
         database = TaskDatabase(tmp_path / str(number) / "journal.db")
         opening = asyncio.get_running_loop().create_task(database.open())
         await asyncio.sleep(number / 20_000)
-        database.put_fact("a", "b")
+        database.put_metadata("a", "b")
         opening.cancel()
         await asyncio.gather(opening, return_exceptions=True)
         await database.close()

@@ -13,16 +13,16 @@ from msgspec.structs import replace
 from common.errors import Unavailable
 from common.model.base import Annotations
 from common.model.task import Task, TaskState, TaskStatus
-from common.protocol.timing import WORK_S
+from common.protocol.timeouts import WORK_S
 from common.reasons import Reason
 from tests.support import build
-from tests.support.fake_engine import FakeEngine
-from tests.support.memory_proposer import LoopClock
-from worker.agent.task_manager import TaskManager, remove_leftover
+from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.memory_proposer import LoopClock
+from worker.agent.task_manager import TaskManager, remove_orphaned_container
 from worker.agent.volume_fence import VolumeFence
-from worker.engine.slots import Slots
-from worker.proxy import port_wait
-from worker.proxy.status_check import BadResponse
+from worker.engine.concurrency_limit import ConcurrencyLimit
+from worker.proxy import not_listening_status
+from worker.proxy.http_status_check import BadResponse
 
 TASK = build.task(state=TaskState.ASSIGNED)
 
@@ -62,7 +62,7 @@ async def run_task(
         task,
         TASK.status,
         engine,
-        Slots(WORK_S),
+        ConcurrencyLimit(WORK_S),
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
@@ -74,7 +74,7 @@ async def run_task(
         assert statuses[-1].state is until
         yield task_manager
         task_manager.remove()
-    assert engine.observe(TASK.id) is None
+    assert engine.container_state(TASK.id) is None
 
 
 async def test_a_task_stays_running_until_its_container_has_stopped() -> None:
@@ -112,7 +112,7 @@ async def test_the_timeout_of_a_file_server_is_not_reported_as_a_container_that_
         TASK,
         TASK.status,
         engine,
-        Slots(WORK_S),
+        ConcurrencyLimit(WORK_S),
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
@@ -132,8 +132,8 @@ async def test_a_failed_removal_of_a_container_is_repeated() -> None:
         engine.failures = 9
     await engine.create(TASK)
     engine.failures = 9
-    await remove_leftover(TASK.id, engine)
-    assert engine.observe(TASK.id) is None
+    await remove_orphaned_container(TASK.id, engine)
+    assert engine.container_state(TASK.id) is None
 
 
 async def test_a_failed_health_check_is_reported_with_its_output() -> None:
@@ -145,7 +145,9 @@ async def test_a_failed_health_check_is_reported_with_its_output() -> None:
         assert statuses[-1].err == "task: unhealthy container: connection refused"
 
 
-@pytest.mark.parametrize(("wait_s", "message"), [(90, port_wait.WAITING), (900, port_wait.OVERDUE)])
+@pytest.mark.parametrize(
+    ("wait_s", "message"), [(90, not_listening_status.WAITING), (900, not_listening_status.OVERDUE)]
+)
 async def test_a_task_runs_once_its_routed_port_is_open_however_late(wait_s, message) -> None:
     engine, statuses = FailingEngine(), list[TaskStatus]()
     engine.closed_port = "closed"
@@ -209,7 +211,7 @@ async def test_a_completed_job_is_not_repeated_if_a_power_cut_took_its_last_stat
         job,
         replace(job.status, state=stored, boot_id="old"),
         engine,
-        Slots(WORK_S),
+        ConcurrencyLimit(WORK_S),
         LoopClock(),
         lambda *_: None,
         may_start=may_start,
@@ -251,7 +253,7 @@ async def test_after_a_reboot_a_log_is_followed_once_the_container_runs_again(de
         TASK,
         replace(TASK.status, state=TaskState.RUNNING, boot_id="old"),
         engine,
-        Slots(WORK_S),
+        ConcurrencyLimit(WORK_S),
         LoopClock(),
         lambda *_: None,
         may_start=may_start,
@@ -263,7 +265,7 @@ async def test_after_a_reboot_a_log_is_followed_once_the_container_runs_again(de
         await asyncio.sleep(1)
         manager.update(replace(TASK, desired_state=desired))
         may_start.set()
-        assert await manager.started()
-        seen = engine.observe(TASK.id)
+        assert await manager.wait_started()
+        seen = engine.container_state(TASK.id)
         manager.remove()
-    assert seen.live is desired.to_run
+    assert seen.is_live is desired.to_run

@@ -20,8 +20,8 @@ from common.model.task import (
 from common.protocol.dispatcher import Assign
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
-from tests.support.assignments import load
-from worker.agent.task_secrets import TaskFiles, wanted
+from tests.support.simulation.assignments import load
+from worker.agent.task_secrets import TaskSecrets, required_files
 
 NODE = NodeDescription(hostname="m1")
 GOLANG = Driver(name="golang")
@@ -54,66 +54,66 @@ def task(
 
 
 def test_secrets_go_to_run_secrets_and_configs_to_their_own_path() -> None:
-    paths = [file.path for file in wanted(task(("key",), ("app.conf",)))]
+    paths = [file.path for file in required_files(task(("key",), ("app.conf",)))]
     assert paths == ["/run/secrets/key", "/etc/app.conf"]
 
 
 async def test_a_task_waits_until_all_its_secrets_arrived() -> None:
-    files, consumer = TaskFiles(), task(("key", "lock"))
+    files, consumer = TaskSecrets(), task(("key", "lock"))
     async with asyncio.TaskGroup() as group:
-        waiting = group.create_task(files.ready(consumer))
-        files.take(Assign(sequence=1, secrets=(secret("key"),)), [consumer])
+        waiting = group.create_task(files.wait_ready(consumer))
+        files.apply_assignment(Assign(sequence=1, secrets=(secret("key"),)), [consumer])
         await asyncio.sleep(0)
         assert not waiting.done()
-        files.take(Assign(sequence=2, secrets=(secret("lock", b"bolt"),)), [consumer])
-    assert await files.contents(consumer, NODE) == [b"sesame", b"bolt"]
+        files.apply_assignment(Assign(sequence=2, secrets=(secret("lock", b"bolt"),)), [consumer])
+    assert await files.file_contents(consumer, NODE) == [b"sesame", b"bolt"]
 
 
 async def test_a_task_fails_if_its_manager_does_not_send_a_secret_in_time() -> None:
     """The time limit starts with the first message from a manager. Until then, the task waits."""
-    files, consumer = TaskFiles(), task(("key",))
-    waiting = asyncio.get_running_loop().create_task(files.ready(consumer))
+    files, consumer = TaskSecrets(), task(("key",))
+    waiting = asyncio.get_running_loop().create_task(files.wait_ready(consumer))
     await asyncio.sleep(24 * 3600)
     assert not waiting.done()
-    files.take(Assign(sequence=1), [consumer])
+    files.apply_assignment(Assign(sequence=1), [consumer])
     with pytest.raises(Conflict, match="no manager sent the file /run/secrets/key within"):
         await waiting
 
 
 async def test_a_secret_is_forgotten_when_no_task_uses_it() -> None:
-    files = TaskFiles()
-    files.take(Assign(sequence=1, secrets=(secret("key"),)), [task(("key",))])
-    files.take(Assign(sequence=2), [])
+    files = TaskSecrets()
+    files.apply_assignment(Assign(sequence=1, secrets=(secret("key"),)), [task(("key",))])
+    files.apply_assignment(Assign(sequence=2), [])
     with pytest.raises(KeyError):
-        await files.contents(task(("key",)), NODE)
+        await files.file_contents(task(("key",)), NODE)
 
 
 @pytest.mark.parametrize("key", [b"sesame", b"\xff\x00"])
 async def test_config_templates_are_filled_in(key: bytes) -> None:
     data = b'{{.Service.Name}}.{{.Task.Slot}} {{env "COLOUR"}} {{env "WHERE"}} {{secret "key"}}'
-    files, consumer = TaskFiles(), task(("key",), ("app",))
-    files.take(
+    files, consumer = TaskSecrets(), task(("key",), ("app",))
+    files.apply_assignment(
         Assign(sequence=1, secrets=(secret("key", key),), configs=(config("app", data),)),
         [consumer],
     )
-    assert (await files.contents(consumer, NODE))[1] == b"web.3 blue m1 " + key
+    assert (await files.file_contents(consumer, NODE))[1] == b"web.3 blue m1 " + key
 
 
 @pytest.mark.parametrize(
     "data", [b'{{config "NOPE"}}', b'{{secret "NOPE"}}', b"\xff{{.Task.Slot}}"]
 )
 async def test_an_invalid_config_template_is_refused(data: bytes) -> None:
-    files, consumer = TaskFiles(), task(configs=("app",))
-    files.take(Assign(sequence=1, configs=(config("app", data),)), [consumer])
+    files, consumer = TaskSecrets(), task(configs=("app",))
+    files.apply_assignment(Assign(sequence=1, configs=(config("app", data),)), [consumer])
     with pytest.raises(Invalid):
-        await files.contents(consumer, NODE)
+        await files.file_contents(consumer, NODE)
 
 
 async def test_a_config_without_templating_is_not_changed() -> None:
-    files, consumer = TaskFiles(), task(configs=("app",))
+    files, consumer = TaskSecrets(), task(configs=("app",))
     plain = config("app", b'{{env "NOPE"}}\xff', templating=None)
-    files.take(Assign(sequence=1, configs=(plain,)), [consumer])
-    assert await files.contents(consumer, NODE) == [plain.spec.data]
+    files.apply_assignment(Assign(sequence=1, configs=(plain,)), [consumer])
+    assert await files.file_contents(consumer, NODE) == [plain.spec.data]
 
 
 def test_nodes_get_only_the_secrets_of_their_tasks() -> None:
@@ -129,8 +129,8 @@ def test_nodes_get_only_the_secrets_of_their_tasks() -> None:
         [secret("key"), secret("other")],
     )
     assignments.flush()
-    assert [found.id for found in assignments.connect("n1").secrets] == ["key"]
-    assert not assignments.connect("n2").secrets
+    assert [found.id for found in assignments.subscribe_node("n1").secrets] == ["key"]
+    assert not assignments.subscribe_node("n2").secrets
     assignments.observe(task(("other",), id="t2", slot=4), removed=False)
     assignments.observe(task(("missing",), id="t4", slot=5), removed=False)
     assignments.observe(build.task(build.service("bare"), id="t3", node="n1"), removed=False)
@@ -140,15 +140,17 @@ def test_nodes_get_only_the_secrets_of_their_tasks() -> None:
 async def test_a_secret_that_arrives_at_the_last_moment_can_be_used(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    files, consumer = TaskFiles(), task(("key",))
-    files.take(Assign(sequence=1), [consumer])
-    answers = iter([wanted(consumer), wanted(consumer), []])
+    files, consumer = TaskSecrets(), task(("key",))
+    files.apply_assignment(Assign(sequence=1), [consumer])
+    answers = iter([required_files(consumer), required_files(consumer), []])
     monkeypatch.setattr(files, "_lacking", lambda _: next(answers))
-    await files.ready(consumer)
+    await files.wait_ready(consumer)
 
 
 async def test_a_one_off_command_gets_the_name_of_its_service_in_templates() -> None:
     job = Annotations(name="web-run-k3x9a1", labels={"shoal.run.of": "web"})
-    files, run = TaskFiles(), replace(task(configs=("app",)), service_annotations=job)
-    files.take(Assign(sequence=1, configs=(config("app", b"db={{.Service.Name}}"),)), [run])
-    assert await files.contents(run, NODE) == [b"db=web"]
+    files, run = TaskSecrets(), replace(task(configs=("app",)), service_annotations=job)
+    files.apply_assignment(
+        Assign(sequence=1, configs=(config("app", b"db={{.Service.Name}}"),)), [run]
+    )
+    assert await files.file_contents(run, NODE) == [b"db=web"]

@@ -5,7 +5,13 @@ from msgspec.structs import replace
 
 from common.model.task import ContainerStatus, TaskState, TaskStatus
 from common.reasons import Cause, Reason
-from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
+from worker.agent.task_states import (
+    ObservedContainer,
+    TaskStep,
+    final_task_state,
+    has_container_changed,
+    next_step,
+)
 
 KILLED = "out of memory: process web (pid 7) was killed"
 S = TaskState
@@ -18,78 +24,94 @@ def observed(state: str, **more: object) -> ObservedContainer:
 @pytest.mark.parametrize(
     ("state", "desired", "container", "expect"),
     [
-        pytest.param(S.ASSIGNED, S.RUNNING, None, Step.ACCEPT, id="new"),
-        pytest.param(S.ACCEPTED, S.RUNNING, None, Step.PREPARE, id="accepted"),
-        pytest.param(S.PREPARING, S.RUNNING, None, Step.PREPARE, id="crashed while preparing"),
+        pytest.param(S.ASSIGNED, S.RUNNING, None, TaskStep.ACCEPT, id="new"),
+        pytest.param(S.ACCEPTED, S.RUNNING, None, TaskStep.PREPARE, id="accepted"),
+        pytest.param(S.PREPARING, S.RUNNING, None, TaskStep.PREPARE, id="crashed while preparing"),
         pytest.param(
-            S.PREPARING, S.RUNNING, observed("created"), Step.REPORT_READY, id="container created"
+            S.PREPARING,
+            S.RUNNING,
+            observed("created"),
+            TaskStep.REPORT_READY,
+            id="container created",
         ),
         pytest.param(
             S.ACCEPTED,
             S.RUNNING,
             observed("created"),
-            Step.REPORT_READY,
+            TaskStep.REPORT_READY,
             id="container created earlier",
         ),
-        pytest.param(S.READY, S.READY, observed("created"), Step.WAIT, id="start is delayed"),
-        pytest.param(S.READY, S.RUNNING, observed("created"), Step.START, id="start is due"),
-        pytest.param(S.READY, S.COMPLETE, observed("created"), Step.START, id="a job starts too"),
-        pytest.param(S.STARTING, S.RUNNING, observed("created"), Step.START, id="crashed at start"),
-        pytest.param(S.STARTING, S.RUNNING, observed("running"), Step.REPORT_RUNNING, id="started"),
+        pytest.param(S.READY, S.READY, observed("created"), TaskStep.WAIT, id="start is delayed"),
+        pytest.param(S.READY, S.RUNNING, observed("created"), TaskStep.START, id="start is due"),
+        pytest.param(
+            S.READY, S.COMPLETE, observed("created"), TaskStep.START, id="a job starts too"
+        ),
+        pytest.param(
+            S.STARTING, S.RUNNING, observed("created"), TaskStep.START, id="crashed at start"
+        ),
+        pytest.param(
+            S.STARTING, S.RUNNING, observed("running"), TaskStep.REPORT_RUNNING, id="started"
+        ),
         pytest.param(
             S.STARTING,
             S.RUNNING,
             observed("running", health="starting"),
-            Step.WATCH,
+            TaskStep.WATCH,
             id="not healthy",
         ),
         pytest.param(
             S.STARTING,
             S.RUNNING,
             observed("running", health="healthy"),
-            Step.REPORT_RUNNING,
+            TaskStep.REPORT_RUNNING,
             id="healthy",
         ),
         pytest.param(
             S.RUNNING,
             S.RUNNING,
             observed("running", health="unhealthy"),
-            Step.STOP_UNHEALTHY,
+            TaskStep.STOP_UNHEALTHY,
             id="unhealthy",
         ),
-        pytest.param(S.RUNNING, S.RUNNING, observed("paused"), Step.WATCH, id="paused is live"),
-        pytest.param(S.RUNNING, S.RUNNING, observed("running"), Step.WATCH, id="running"),
-        pytest.param(S.RUNNING, S.COMPLETE, observed("running"), Step.WATCH, id="a job runs"),
-        pytest.param(S.RUNNING, S.RUNNING, observed("exited"), Step.REPORT_EXITED, id="ended"),
-        pytest.param(S.RUNNING, S.RUNNING, None, Step.REPORT_MISSING, id="removed by somebody"),
-        pytest.param(S.RUNNING, S.SHUTDOWN, observed("running"), Step.STOP, id="has to stop"),
-        pytest.param(S.RUNNING, S.SHUTDOWN, observed("exited"), Step.REPORT_SHUTDOWN, id="stopped"),
-        pytest.param(S.ASSIGNED, S.SHUTDOWN, None, Step.REPORT_SHUTDOWN, id="never begun"),
+        pytest.param(S.RUNNING, S.RUNNING, observed("paused"), TaskStep.WATCH, id="paused is live"),
+        pytest.param(S.RUNNING, S.RUNNING, observed("running"), TaskStep.WATCH, id="running"),
+        pytest.param(S.RUNNING, S.COMPLETE, observed("running"), TaskStep.WATCH, id="a job runs"),
+        pytest.param(S.RUNNING, S.RUNNING, observed("exited"), TaskStep.REPORT_EXITED, id="ended"),
+        pytest.param(S.RUNNING, S.RUNNING, None, TaskStep.REPORT_MISSING, id="removed by somebody"),
+        pytest.param(S.RUNNING, S.SHUTDOWN, observed("running"), TaskStep.STOP, id="has to stop"),
         pytest.param(
-            S.SHUTDOWN, S.SHUTDOWN, observed("exited"), Step.WAIT, id="stopped task keeps its log"
+            S.RUNNING, S.SHUTDOWN, observed("exited"), TaskStep.REPORT_SHUTDOWN, id="stopped"
+        ),
+        pytest.param(S.ASSIGNED, S.SHUTDOWN, None, TaskStep.REPORT_SHUTDOWN, id="never begun"),
+        pytest.param(
+            S.SHUTDOWN,
+            S.SHUTDOWN,
+            observed("exited"),
+            TaskStep.WAIT,
+            id="stopped task keeps its log",
         ),
         pytest.param(
             S.SHUTDOWN,
             S.REMOVE,
             observed("exited"),
-            Step.REMOVE,
+            TaskStep.REMOVE,
             id="removed task loses its container",
         ),
-        pytest.param(S.FAILED, S.REMOVE, None, Step.WAIT, id="failed task without container"),
+        pytest.param(S.FAILED, S.REMOVE, None, TaskStep.WAIT, id="failed task without container"),
         pytest.param(
             S.COMPLETE,
             S.RUNNING,
             observed("exited"),
-            Step.WAIT,
+            TaskStep.WAIT,
             id="complete task is not restarted",
         ),
         pytest.param(
-            S.FAILED, S.SHUTDOWN, observed("running"), Step.STOP, id="started by somebody"
+            S.FAILED, S.SHUTDOWN, observed("running"), TaskStep.STOP, id="started by somebody"
         ),
     ],
 )
 def test_state_and_container_decide_the_next_step_of_a_task(
-    state: TaskState, desired: TaskState, container: ObservedContainer | None, expect: Step
+    state: TaskState, desired: TaskState, container: ObservedContainer | None, expect: TaskStep
 ) -> None:
     assert next_step(state, desired, container) is expect
 
@@ -101,24 +123,24 @@ def test_a_new_pid_or_address_of_a_running_task_is_reported() -> None:
         node_address="10.0.0.2",
     )
     same = observed("running", pid=7, node_address="10.0.0.2")
-    assert not moved(reported, same)
+    assert not has_container_changed(reported, same)
     # A node that has lost its database takes the leader's status, which must not stay.
-    assert moved(reported.with_cause(Cause(Reason.RESTARTING)), same)
-    assert not moved(reported, None)
-    assert not moved(reported, observed("exited"))
+    assert has_container_changed(reported.with_cause(Cause(Reason.RESTARTING)), same)
+    assert not has_container_changed(reported, None)
+    assert not has_container_changed(reported, observed("exited"))
     for other in (replace(same, pid=8), replace(same, node_address="10.0.0.3")):
-        assert moved(reported, other)
-        assert next_step(S.RUNNING, S.RUNNING, other, moved=True) is Step.REPORT_RUNNING
-        assert next_step(S.RUNNING, S.SHUTDOWN, other, moved=True) is Step.STOP
+        assert has_container_changed(reported, other)
+        assert next_step(S.RUNNING, S.RUNNING, other, moved=True) is TaskStep.REPORT_RUNNING
+        assert next_step(S.RUNNING, S.SHUTDOWN, other, moved=True) is TaskStep.STOP
     sick = replace(same, pid=8, health="starting")
-    assert next_step(S.STARTING, S.RUNNING, sick, moved=True) is Step.WATCH
+    assert next_step(S.STARTING, S.RUNNING, sick, moved=True) is TaskStep.WATCH
 
 
 def test_running_tasks_are_started_again_after_a_reboot() -> None:
     ended = observed("exited", exit_code=137)
-    assert next_step(S.RUNNING, S.RUNNING, ended, revive=True) is Step.START
-    assert next_step(S.RUNNING, S.SHUTDOWN, ended, revive=True) is Step.REPORT_SHUTDOWN
-    assert next_step(S.FAILED, S.RUNNING, ended, revive=True) is Step.WAIT
+    assert next_step(S.RUNNING, S.RUNNING, ended, revive=True) is TaskStep.START
+    assert next_step(S.RUNNING, S.SHUTDOWN, ended, revive=True) is TaskStep.REPORT_SHUTDOWN
+    assert next_step(S.FAILED, S.RUNNING, ended, revive=True) is TaskStep.WAIT
 
 
 @pytest.mark.parametrize(
@@ -148,6 +170,6 @@ def test_running_tasks_are_started_again_after_a_reboot() -> None:
 def test_exit_code_and_errors_decide_the_final_state_of_a_task(
     container: ObservedContainer, state: TaskState, words: str
 ) -> None:
-    found, reason = ending(container)
+    found, reason = final_task_state(container)
     assert found is state
     assert reason.endswith(words)

@@ -4,7 +4,7 @@ import pytest
 
 from common.errors import Invalid
 from common.model import task_template
-from common.model.task_template import Context
+from common.model.task_template import TemplateContext
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from common.model.task_template import Context
     ],
 )
 def test_minus_signs_in_a_template_remove_white_space(text: str, filled: str) -> None:
-    assert task_template.expand(text, Context({".Service.Name": "web"}, {})) == filled
+    assert task_template.expand(text, TemplateContext({".Service.Name": "web"}, {})) == filled
 
 
 def test_a_template_with_many_unclosed_braces_is_read_quickly() -> None:
@@ -27,7 +27,7 @@ def test_a_template_with_many_unclosed_braces_is_read_quickly() -> None:
     text = "a {{.Service.Name}} " + "{{" * 500_000
     with pytest.raises(Invalid, match="has no end"):
         task_template.check(text)
-    filled = task_template.expand(text, Context({".Service.Name": "web"}, {}))
+    filled = task_template.expand(text, TemplateContext({".Service.Name": "web"}, {}))
     assert filled == "a web " + "{{" * 500_000
     with pytest.raises(Invalid):
         task_template.check("{{" * 500_000 + "}}")

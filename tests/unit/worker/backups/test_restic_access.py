@@ -4,7 +4,7 @@ import pytest
 
 from common.errors import Invalid
 from common.model.backups import Repository
-from worker.backups.access import access_to, without_credentials
+from worker.backups.repository_access import redact_credentials, restic_access
 
 KEYS = {"access_key_id": "the-id", "secret_access_key": "the-secret"}
 SSH = {"ssh_key": "the-key", "known_hosts": "the-host"}
@@ -26,7 +26,7 @@ SSH = {"ssh_key": "the-key", "known_hosts": "the-host"}
 )
 def test_other_addresses_are_refused(address: str) -> None:
     with pytest.raises(Invalid) as caught:
-        access_to(Repository(address=address, password="p", **KEYS, **SSH))
+        restic_access(Repository(address=address, password="p", **KEYS, **SSH))
     assert "the-secret" not in str(caught.value)
 
 
@@ -34,7 +34,7 @@ def test_other_addresses_are_refused(address: str) -> None:
 @pytest.mark.parametrize("value", ["", " ", "\0"])
 def test_s3_needs_both_keys(missing: str, value: str) -> None:
     with pytest.raises(Invalid, match="needs an access key"):
-        access_to(Repository(address="s3:host/bucket", password="p", **KEYS | {missing: value}))
+        restic_access(Repository(address="s3:host/bucket", password="p", **KEYS | {missing: value}))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_s3_needs_both_keys(missing: str, value: str) -> None:
     ],
 )
 def test_sftp_addresses_mean_what_they_mean_to_restic(address: str, server: str, path: str) -> None:
-    access = access_to(Repository(address=address, password="p", **SSH))
+    access = restic_access(Repository(address=address, password="p", **SSH))
     assert access.files["ssh_config"].startswith(server)
     assert access.options[:2] == ("--repo", f"sftp:server:{path}")
 
@@ -54,4 +54,4 @@ def test_sftp_addresses_mean_what_they_mean_to_restic(address: str, server: str,
 def test_errors_lose_their_credentials() -> None:
     repository = Repository(address="/b", password="the-password", **KEYS, **SSH)
     text = "the-id the-secret the-password the-key http://me:pw@proxy:1"
-    assert without_credentials(text, repository) == "*** *** *** *** http://***@proxy:1"
+    assert redact_credentials(text, repository) == "*** *** *** *** http://***@proxy:1"

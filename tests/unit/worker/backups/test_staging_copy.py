@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from common.disk.disk_room import Room
+from common.disk.disk_space import DiskSpace
 from common.errors import Invalid, ShoalError
 from tests.support.seeds import for_seeds
 from worker.backups import staging_copy
-from worker.backups.staging_copy import Copy
-from worker.backups.staging_writers import InUse, file_key, files_in_use
+from worker.backups.open_files import FilesInUse, files_in_use, inode_key
+from worker.backups.staging_copy import StagingCopy
 
 OLD = (10**18, 10**18)
 OPERATIONS = (
@@ -99,17 +99,17 @@ class Writer:
                 self.maps.append((path.stat().st_ino, mmap.mmap(file.fileno(), 1)))
 
 
-def in_use() -> InUse:
+def in_use() -> FilesInUse:
     return files_in_use([os.getpid()])
 
 
-NOTHING_OPEN = InUse(0, set(), set())
+NOTHING_OPEN = FilesInUse(0, set(), set())
 
 
-def new_copy(base: Path, name: str = "copy", also_copy: set[Path] = frozenset()) -> Copy:
+def new_copy(base: Path, name: str = "copy", also_copy: set[Path] = frozenset()) -> StagingCopy:
     for directory in ("volume", name):
         (base / directory).mkdir(parents=True, exist_ok=True)
-    return Copy({"v": base / "volume"}, base / name, also_copy)
+    return StagingCopy({"v": base / "volume"}, base / name, also_copy)
 
 
 def test_the_copy_equals_the_volume_in_the_last_pass(
@@ -125,25 +125,27 @@ def test_the_copy_equals_the_volume_in_the_last_pass(
         copy, writer = new_copy(base), Writer(base / "volume", tmp_path / "outside", rng)
         writer.act(150)
         if rng.random() < 0.5:
-            copy.plan(NOTHING_OPEN)
+            copy.plan_hard_links(NOTHING_OPEN)
         with monkeypatch.context() as patch:
             patch.setattr(copy, "_step", lambda _: writer.act(rng.random() < 0.3))
             for _ in range(2):
                 time.sleep(rng.choice((0, 0.03)))  # lets the files become settled
-                copy.update(in_use())
+                copy.copy_changes(in_use())
                 assert not any("secret" in one.files for one in copy._listing())
                 writer.act(rng.randrange(20))
-        copy.update(in_use())
+        copy.copy_changes(in_use())
         inodes, top = {inode for inode, _ in writer.maps}, writer.top
         mapped = {p.relative_to(top) for p in top.rglob("*") if p.lstat().st_ino in inodes}
         expected = described(top, mapped)
-        copy.finish()
+        copy.build_tree()
         assert described(copy.tree / "v", mapped) == expected
-        assert copy.changed() == set()
+        assert copy.changed_files() == set()
         time.sleep(0.02)  # restic runs for longer than a tick
         writer.act(30)
         found = described(copy.tree / "v", mapped)
-        assert {Path("v", p) for p in expected if found[p][:2] != expected[p][:2]} <= copy.changed()
+        assert {
+            Path("v", p) for p in expected if found[p][:2] != expected[p][:2]
+        } <= copy.changed_files()
         for _, mapping in writer.maps:
             mapping.close()
         shutil.rmtree(base)
@@ -166,8 +168,8 @@ def test_a_second_write_in_the_same_tick_is_copied(
         monkeypatch.setattr(os, name, lambda *a, real=real, **k: coarse(real(*a, **k)))
     for text in ("one", "two"):
         (tmp_path / "volume/file").write_text(text)
-        copy.update(in_use())
-    copy.finish()
+        copy.copy_changes(in_use())
+    copy.build_tree()
     assert (copy.tree / "v/file").read_text() == "two"
 
 
@@ -179,15 +181,15 @@ def test_a_changed_link_is_copied_the_next_time(
     for name in ("written", "deleted", "kept"):
         (volume / name).write_text("old")
         os.utime(volume / name, ns=OLD)
-    copy.update(in_use())
-    copy.finish()
+    copy.copy_changes(in_use())
+    copy.build_tree()
     (volume / "deleted").unlink()
     (volume / "written").write_text("newer")
     os.utime(volume / "written", ns=OLD)
-    assert copy.changed() == {Path("v/written")}
-    again = new_copy(tmp_path, "again", copy.changed())
-    again.update(in_use())
-    again.finish()
+    assert copy.changed_files() == {Path("v/written")}
+    again = new_copy(tmp_path, "again", copy.changed_files())
+    again.copy_changes(in_use())
+    again.build_tree()
     linked = [path.name for path in volume.iterdir() if path.samefile(again.tree / "v" / path.name)]
     assert linked == ["kept"]
 
@@ -210,41 +212,41 @@ def test_large_files_are_linked_if_they_are_not_expected_to_change(
     for name, size, age in (("old", 3, 1e7), ("today", 3, 60), ("new", 3, 0), ("small", 0, 60)):
         (volume / name).write_bytes(b"x" * (size << 20))
         os.utime(volume / name, (now - age,) * 2)
-    opened = {file_key((volume / "new").stat())} if is_database else set()
-    for step in (copy.plan, copy.update):
-        step(InUse(int(now * 1e9), opened, set()))
-    copy.finish()
+    opened = {inode_key((volume / "new").stat())} if is_database else set()
+    for step in (copy.plan_hard_links, copy.copy_changes):
+        step(FilesInUse(int(now * 1e9), opened, set()))
+    copy.build_tree()
     assert {one.name for one in volume.iterdir() if one.stat().st_nlink > 1} == linked
 
 
 def test_room_is_needed_for_data_but_not_for_holes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staging_copy, "read_room", lambda _: Room(10**9, 105 * 10**6))
-    monkeypatch.setattr(staging_copy.files, "has_reflinks", lambda _: False)
+    monkeypatch.setattr(staging_copy, "read_disk_space", lambda _: DiskSpace(10**9, 105 * 10**6))
+    monkeypatch.setattr(staging_copy.file_copy, "has_reflinks", lambda _: False)
     copy, file = new_copy(tmp_path), tmp_path / "volume/file"
     file.write_text("data")
     os.truncate(file, 1 << 30)
-    copy.plan(in_use())
-    copy.update(in_use())
-    copy.finish()
+    copy.plan_hard_links(in_use())
+    copy.copy_changes(in_use())
+    copy.build_tree()
     assert (copy.tree / "v/file").stat().st_blocks < 1000
     file.write_bytes(b"x" * 20 * 10**6)
     with pytest.raises(ShoalError, match="needs 20 MB: 105 MB are free, of which 100 MB must"):
-        new_copy(tmp_path, "early").plan(in_use())
+        new_copy(tmp_path, "early").plan_hard_links(in_use())
     with pytest.raises(ShoalError, match="has run out of room"):
-        new_copy(tmp_path, "late").update(in_use())
+        new_copy(tmp_path, "late").copy_changes(in_use())
 
 
 def test_a_tree_may_be_as_deep_as_for_a_move(tmp_path: Path) -> None:
     copy, deep = new_copy(tmp_path), Path(*"d" * 499)
     (tmp_path / "volume" / deep).mkdir(parents=True)
-    copy.update(in_use())
-    copy.finish()
+    copy.copy_changes(in_use())
+    copy.build_tree()
     assert (copy.tree / "v" / deep).is_dir()
     (tmp_path / "volume" / deep / "d").mkdir()
     with pytest.raises(Invalid, match="deeper than 500"):
-        new_copy(tmp_path, "again").update(in_use())
+        new_copy(tmp_path, "again").copy_changes(in_use())
 
 
 @pytest.mark.parametrize("age_ns", [0, 10 * staging_copy.SETTLED_NS])
@@ -265,6 +267,6 @@ def test_files_that_have_one_inode_in_turn_keep_their_contents_without_a_pause(
         return key
 
     monkeypatch.setattr(copy, "_visit", visit_and_reuse)
-    copy.update(InUse(first_ns + age_ns, set(), set()))
-    copy.finish()
+    copy.copy_changes(FilesInUse(first_ns + age_ns, set(), set()))
+    copy.build_tree()
     assert [(copy.tree / name).read_text() for name in ("v/old", "v/later/new")] == ["old", "new"]

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from worker.builder.build_request import BuildRequest
 from worker.builder.build_state import BuildState
-from worker.builder.request import Request
 
 
 async def test_stages_that_run_at_the_same_time_get_the_same_image(
@@ -27,7 +27,7 @@ async def test_stages_that_run_at_the_same_time_get_the_same_image(
     )
     others = dict.fromkeys([*names.split(), "planned"])
     state = BuildState(request=SimpleNamespace(images={}, platform=""), **others)
-    stages = (state.image("web:1", "", None) for _ in range(3))
+    stages = (state.get_or_pull_image("web:1", "", None) for _ in range(3))
     assert await asyncio.gather(*stages) == ["image 1"] * 3
 
 
@@ -40,7 +40,7 @@ async def test_a_pull_ends_if_its_progress_cannot_be_sent() -> None:
     async def tell(item: object) -> None:
         raise OSError("no space left")
 
-    state: Any = SimpleNamespace(request=Request(), images=SimpleNamespace(pull=pull))
+    state: Any = SimpleNamespace(request=BuildRequest(), images=SimpleNamespace(pull=pull))
     with pytest.raises(OSError, match="no space left"):
         async with asyncio.timeout(60):
-            await BuildState._pull(state, "web:1", "", SimpleNamespace(tell=tell))
+            await BuildState._pull(state, "web:1", "", SimpleNamespace(write_message=tell))

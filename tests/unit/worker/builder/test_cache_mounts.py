@@ -11,10 +11,10 @@ import pytest
 
 from common.errors import Invalid
 from common.model.container import HostConfig
-from worker.builder.run_mounts import Caches, RunMounts, directory_name
-from worker.builder.workspace import Workspace
+from worker.builder.run_mounts import CacheMounts, RunMounts, cache_directory_name
+from worker.builder.temp_directory import BuildTempDir
 from worker.dockerfile.instructions import Command, Run
-from worker.dockerfile.run_mount import Mount, read_mount
+from worker.dockerfile.run_mount import Mount, parse_mount
 
 pytestmark = pytest.mark.real_time
 
@@ -24,21 +24,21 @@ async def test_stages_that_need_a_new_cache_directory_at_once_share_it(
 ) -> None:
     """None of them gets the directory before it is complete."""
     monkeypatch.setattr(os, "chown", lambda *_: time.sleep(0.02))
-    caches = Caches(tmp_path)
+    caches = CacheMounts(tmp_path)
     mount = Mount("cache", {"target": "/root", "mode": "0700"})
     async with contextlib.AsyncExitStack() as stack:
 
         async def mode() -> int:
-            return os.stat(await caches.enter(mount, stack)).st_mode & 0o7777
+            return os.stat(await caches.acquire(mount, stack)).st_mode & 0o7777
 
         assert await asyncio.gather(*(mode() for _ in range(4))) == [0o700] * 4
-        assert caches.in_use() == {"mount-%2Froot,mode=700"}
+        assert caches.names_in_use() == {"mount-%2Froot,mode=700"}
     assert os.listdir(tmp_path) == ["mount-%2Froot,mode=700"]
 
 
 async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: Path) -> None:
     """A RUN with a locked mount waits for all other users of the cache, and they wait for it."""
-    caches = Caches(tmp_path)
+    caches = CacheMounts(tmp_path)
     users: list[str] = []
     most = {"locked": 0, "shared": 0}
     all_shared = asyncio.Event()  # set when the four shared mounts are in use at the same time
@@ -47,7 +47,7 @@ async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: 
         async with contextlib.AsyncExitStack() as stack:
             for target in "/a", "/b":  # one RUN may have several mounts of the same directory
                 mount = Mount("cache", {"id": "apt", "target": target, "sharing": sharing})
-                await caches.enter(mount, stack)
+                await caches.acquire(mount, stack)
             users.append(sharing)
             most[sharing] = max(most[sharing], len(users))
             if users.count("shared") == 4:
@@ -59,14 +59,14 @@ async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: 
         wanted = ["shared", "shared", "locked", "shared", "locked", "shared"]
         await asyncio.gather(*(run(sharing) for sharing in wanted))
     assert most == {"locked": 1, "shared": 4}
-    assert caches.in_use() == set()
+    assert caches.names_in_use() == set()
 
 
 async def test_a_cache_mount_with_an_invalid_owner_is_refused(tmp_path: Path) -> None:
     mount = Mount("cache", {"target": "/root", "uid": str(2**40)})
     async with contextlib.AsyncExitStack() as stack:
         with pytest.raises(Invalid, match="cache"):
-            await Caches(tmp_path).enter(mount, stack)
+            await CacheMounts(tmp_path).acquire(mount, stack)
 
 
 async def test_a_new_cache_directory_can_start_with_files(tmp_path: Path) -> None:
@@ -75,13 +75,13 @@ async def test_a_new_cache_directory_can_start_with_files(tmp_path: Path) -> Non
     (made / "sub").mkdir(parents=True)
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(2):
-            path = await Caches(tmp_path / "caches").enter(mount, stack, lambda: made)
+            path = await CacheMounts(tmp_path / "caches").acquire(mount, stack, lambda: made)
             assert os.listdir(path) == ["sub"]
     assert path.stat().st_mode & 0o777 == 0o700
 
 
 def test_directory_names_of_long_cache_ids_stay_different() -> None:
-    one, other = (directory_name(Mount("cache", {"id": "/a" * 200 + end})) for end in "12")
+    one, other = (cache_directory_name(Mount("cache", {"id": "/a" * 200 + end})) for end in "12")
     assert one != other
     assert len(one) == len(other) <= 255
 
@@ -91,7 +91,9 @@ async def test_cache_mounts_with_another_owner_or_mode_have_their_own_directory(
 ) -> None:
     async def directory(**options: str) -> Path:
         async with contextlib.AsyncExitStack() as stack:
-            return await Caches(tmp_path).enter(Mount("cache", {"target": "/c", **options}), stack)
+            return await CacheMounts(tmp_path).acquire(
+                Mount("cache", {"target": "/c", **options}), stack
+            )
 
     made = [
         await directory(uid="7"),
@@ -116,28 +118,28 @@ async def test_a_source_that_is_a_link_is_followed_inside_its_stage(
         directory.mkdir(parents=True)
         (directory / "file").write_text(text)
     (stage / "current").symlink_to(outside if is_absolute else inside.relative_to(stage))
-    do = Run(Command(("true",)), (read_mount(f"type={kind},from=a,source=current,target=/m"),))
-    mounts = RunMounts(Workspace(tmp_path), Caches(tmp_path / "caches"), HostConfig(), {})
+    do = Run(Command(("true",)), (parse_mount(f"type={kind},from=a,source=current,target=/m"),))
+    mounts = RunMounts(BuildTempDir(tmp_path), CacheMounts(tmp_path / "caches"), HostConfig(), {})
     async with contextlib.AsyncExitStack() as stack:
         root = os.open(stage, os.O_PATH)
         stack.callback(os.close, root)
-        await mounts.read(do, AsyncMock(return_value=root), str, str)
-        (bound,) = (await mounts.host(stack)).mounts or ()
+        await mounts.resolve_mounts(do, AsyncMock(return_value=root), str, str)
+        (bound,) = (await mounts.prepare_host_config(stack)).mounts or ()
         assert (Path(bound.source) / "file").read_text() == "of the stage"
 
 
 async def test_a_stored_cache_that_is_a_link_is_replaced(tmp_path: Path) -> None:
     mount = Mount("cache", {"target": "/m", "uid": str(os.getuid()), "gid": str(os.getgid())})
-    (tmp_path / directory_name(mount)).symlink_to(tmp_path)
+    (tmp_path / cache_directory_name(mount)).symlink_to(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
-        assert os.listdir(await Caches(tmp_path).enter(mount, stack)) == []
+        assert os.listdir(await CacheMounts(tmp_path).acquire(mount, stack)) == []
 
 
 @pytest.mark.parametrize(("option", "expect"), [("rw", "exec"), ("ro", "ro,exec")])
 async def test_a_tmpfs_mount_may_say_whether_it_is_writable(
     tmp_path: Path, option: str, expect: str
 ) -> None:
-    do = Run(Command(("true",)), (read_mount(f"type=tmpfs,target=/m,{option}"),))
-    mounts = RunMounts(Workspace(tmp_path), Caches(tmp_path), HostConfig(), {})
-    await mounts.read(do, AsyncMock(), str, str)
-    assert (await mounts.host(contextlib.AsyncExitStack())).tmpfs == {"/m": expect}
+    do = Run(Command(("true",)), (parse_mount(f"type=tmpfs,target=/m,{option}"),))
+    mounts = RunMounts(BuildTempDir(tmp_path), CacheMounts(tmp_path), HostConfig(), {})
+    await mounts.resolve_mounts(do, AsyncMock(), str, str)
+    assert (await mounts.prepare_host_config(contextlib.AsyncExitStack())).tmpfs == {"/m": expect}

@@ -12,13 +12,13 @@ import pytest
 
 from common.clock import SystemClock
 from common.config import DaemonConfig
-from common.disk import disk_room
+from common.disk import disk_space
 from common.errors import Unavailable
-from tests.support.memory_proposer import LoopClock
-from worker.builder.build_service import Builds
-from worker.builder.request import Request
-from worker.builder.workspace import Workspace
-from worker.images.image_service import Images
+from tests.support.fakes.memory_proposer import LoopClock
+from worker.builder.build_request import BuildRequest
+from worker.builder.build_service import BuildService
+from worker.builder.temp_directory import BuildTempDir
+from worker.images.image_service import ImageService
 
 
 class World:
@@ -28,10 +28,10 @@ class World:
         self.started, self.events = asyncio.Event(), list[str]()
         engine = SimpleNamespace(references=SimpleNamespace(used_images=set))
         images = SimpleNamespace(build_cache=SimpleNamespace(save=self._save))
-        self.builds = Builds(cast(Any, engine), cast(Any, images), LoopClock(), directory)
+        self.builds = BuildService(cast(Any, engine), cast(Any, images), LoopClock(), directory)
         self.builds._builder = cast(Any, SimpleNamespace(build=self._build))
         self.builds._free_cache = lambda _: asyncio.sleep(0)
-        work = self.builds.build(Request(), None, cast(Any, None))
+        work = self.builds.build(BuildRequest(), None, cast(Any, None))
         self.client = asyncio.get_running_loop().create_task(work, name="client")
 
     async def _build(self, *_: object) -> str:
@@ -61,7 +61,7 @@ async def test_a_build_ends_at_the_reserve_of_the_disk(
 ) -> None:
     world = World(tmp_path)
     await world.started.wait()
-    monkeypatch.setattr(disk_room, "read_room", lambda _: disk_room.Room(10**9, 10**6))
+    monkeypatch.setattr(disk_space, "read_disk_space", lambda _: disk_space.DiskSpace(10**9, 10**6))
     with pytest.raises(Unavailable, match="no room for this build: its last 50 MB are kept"):
         await world.client
     assert world.events == ["container removed", "steps kept"]
@@ -86,7 +86,7 @@ async def test_a_build_cleans_up_even_if_it_is_cancelled_twice(tmp_path: Path) -
 async def test_a_build_that_is_cancelled_at_its_start_leaves_no_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Slow(Workspace):
+    class Slow(BuildTempDir):
         def __init__(self, parent: Path) -> None:
             super().__init__(parent)
             time.sleep(0.05)
@@ -95,15 +95,15 @@ async def test_a_build_that_is_cancelled_at_its_start_leaves_no_directory(
         await asyncio.Event().wait()
         yield b""
 
-    images = Images(DaemonConfig(state_dir=tmp_path))
+    images = ImageService(DaemonConfig(state_dir=tmp_path))
     await images.open()
     engine = cast(
         Any, SimpleNamespace(list=lambda all: [], references=SimpleNamespace(used_images=set))
     )
-    builds = Builds(engine, images, SystemClock(), tmp_path / "builds")
+    builds = BuildService(engine, images, SystemClock(), tmp_path / "builds")
     await builds.open()
-    monkeypatch.setattr("worker.builder.build.Workspace", Slow)
-    work = builds.build(Request(), endless(), cast(Any, None))
+    monkeypatch.setattr("worker.builder.build.BuildTempDir", Slow)
+    work = builds.build(BuildRequest(), endless(), cast(Any, None))
     client = asyncio.get_running_loop().create_task(work)
     await asyncio.sleep(0.02)
     client.cancel()

@@ -10,11 +10,11 @@ import pytest
 
 from common.errors import Invalid
 from worker.builder import copy_sources
-from worker.builder.context import Context
-from worker.builder.context_paths import used_paths
-from worker.builder.workspace import Workspace
-from worker.dockerfile.instructions import Copy, parse
-from worker.dockerfile.parser import read_one
+from worker.builder.build_context import BuildContext
+from worker.builder.context_paths import used_context_paths
+from worker.builder.temp_directory import BuildTempDir
+from worker.dockerfile.instructions import Copy, parse_instruction
+from worker.dockerfile.parser import parse_single_line
 
 pytestmark = pytest.mark.real_time
 
@@ -36,14 +36,14 @@ def test_a_pattern_may_match_nothing_only_in_a_directory_that_the_build_reads(
 ) -> None:
     (tmp_path / "dist").mkdir()
     do = Copy(("dist/*.css",), "/app/")
-    used = list(used_paths([do, parse(read_one(other), "\\")], ""))
+    used = list(used_context_paths([do, parse_instruction(parse_single_line(other), "\\")], ""))
     root = os.open(tmp_path, os.O_PATH)
     try:
         if builds:
-            assert copy_sources.chosen(root, do, used=lambda: used)[0] == []
+            assert copy_sources.select_sources(root, do, used=lambda: used)[0] == []
         else:
             with pytest.raises(Invalid, match=r"no file matches dist/\*\.css"):
-                copy_sources.chosen(root, do, used=lambda: used)
+                copy_sources.select_sources(root, do, used=lambda: used)
     finally:
         os.close(root)
 
@@ -64,10 +64,10 @@ async def test_the_client_is_asked_for_all_used_paths_only_if_a_file_is_missing(
     async def say(text: str) -> None:
         pass
 
-    context = Context(Workspace(tmp_path), ask)
+    context = BuildContext(BuildTempDir(tmp_path), ask)
     try:
-        await context.root(["a", "optional*"], say, lambda: ["."])
-        root = await context.root(["!n"], say, lambda: ["."])
+        await context.open_client_files(["a", "optional*"], say, lambda: ["."])
+        root = await context.open_client_files(["!n"], say, lambda: ["."])
         assert (context.directories[root] / "!n").exists()
     finally:
         context.close()

@@ -73,10 +73,10 @@ def change(rng: random.Random, context: Path) -> None:
         shutil.rmtree(old) if old.is_dir() else old.unlink()
 
 
-def layer(path: Path, image: int, found: list[copy_sources.Source], do: Copy) -> object:
+def layer(path: Path, image: int, found: list[copy_sources.CopySource], do: Copy) -> object:
     """Return everything in the layer but the times, or the error."""
     try:
-        copy_instruction.write(path, image, found, do, do.target, 0)
+        copy_instruction.write_copy_layer(path, image, found, do, do.target, 0)
     except Invalid as error:
         return str(error)
     with tarfile.open(path) as tar:
@@ -105,7 +105,7 @@ def test_equal_cache_keys_give_equal_layers(seed: int, memory: Path) -> None:
             change(rng, context)
             for do in instructions:
                 try:
-                    found, key = copy_sources.chosen(root, do)
+                    found, key = copy_sources.select_sources(root, do)
                 except Invalid:
                     continue
                 made = layer(memory / "layer", image, found, do)

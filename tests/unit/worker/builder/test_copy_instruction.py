@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid, NotSupported
-from worker.builder import context, context_paths, copy_instruction, copy_sources
-from worker.builder.file_modes import read_mode
-from worker.dockerfile.instructions import Copy, parse
-from worker.dockerfile.parser import read_one
+from worker.builder import build_context, context_paths, copy_instruction, copy_sources
+from worker.builder.chmod_flag import parse_chmod
+from worker.dockerfile.instructions import Copy, parse_instruction
+from worker.dockerfile.parser import parse_single_line
 from worker.images.tar.unpack import unpack
 
 NOW = 1_700_000_000
@@ -37,23 +37,23 @@ class World:
 
     def copy(self, text: str, *downloads: str) -> dict[str, tarfile.TarInfo]:
         """Run an instruction, and return the files of the new layer."""
-        do = parse(read_one(text), "\\")
+        do = parse_instruction(parse_single_line(text), "\\")
         assert isinstance(do, Copy)
-        more = [copy_sources.Source(root=self._roots[0], path=path) for path in downloads]
-        found, _ = copy_sources.chosen(self._roots[0], do, more)
-        copy_instruction.write(self._out, self._roots[1], found, do, do.target, NOW)
+        more = [copy_sources.CopySource(root=self._roots[0], path=path) for path in downloads]
+        found, _ = copy_sources.select_sources(self._roots[0], do, more)
+        copy_instruction.write_copy_layer(self._out, self._roots[1], found, do, do.target, NOW)
         with tarfile.open(self._out) as tar:
             return {member.name: member for member in tar}
 
     def workdir(self, path: str) -> dict[str, tarfile.TarInfo]:
-        copy_instruction.directories(self._out, self._roots[1], [path], "", NOW)
+        copy_instruction.write_mkdir_layer(self._out, self._roots[1], [path], "", NOW)
         with tarfile.open(self._out) as tar:
             return {member.name: member for member in tar}
 
     def cache_key(self, text: str) -> str:
-        do = parse(read_one(text), "\\")
+        do = parse_instruction(parse_single_line(text), "\\")
         assert isinstance(do, Copy)
-        return copy_sources.chosen(self._roots[0], do)[1]
+        return copy_sources.select_sources(self._roots[0], do)[1]
 
 
 @pytest.fixture
@@ -229,7 +229,7 @@ def test_chmod_does_not_apply_to_the_directories_for_an_archive(world: World) ->
     ],
 )
 def test_chmod_accepts_octal_and_symbolic_modes(text: str, file: int, directory: int) -> None:
-    change = read_mode(text)
+    change = parse_chmod(text)
     assert change is not None
     assert (oct(change(0o644, False)), oct(change(0o755, True))) == (oct(file), oct(directory))
 
@@ -246,7 +246,7 @@ def test_chmod_accepts_octal_and_symbolic_modes(text: str, file: int, directory:
 )
 def test_chmod_treats_special_bits_as_buildkit_does(text: str, before: int, after: int) -> None:
     """For example, a copied program must not stay setuid after `--chmod=u=rwX,go=rX`."""
-    change = read_mode(text)
+    change = parse_chmod(text)
     assert change is not None
     assert oct(change(before, False)) == oct(after)
 
@@ -263,9 +263,9 @@ def test_chmod_treats_special_bits_as_buildkit_does(text: str, before: int, afte
 def test_only_paths_that_copy_needs_are_requested_from_the_client(
     text: str, paths: list[str]
 ) -> None:
-    do = parse(read_one(text), "\\")
+    do = parse_instruction(parse_single_line(text), "\\")
     assert isinstance(do, Copy)
-    assert context_paths.needed_paths(do) == paths
+    assert context_paths.copy_source_paths(do) == paths
 
 
 def test_copy_chmod_does_not_change_existing_directories(world: World) -> None:
@@ -497,7 +497,7 @@ def test_an_ignored_dockerfile_is_removed_from_the_build_context(world: World) -
     (world.context / "dockerfile").write_text("FROM x")
     (world.context / ".dockerignore").write_text("dockerfile")
     root = os.open(world.context, os.O_PATH)
-    assert context.dockerfile(root, "Dockerfile") == "FROM x"
+    assert build_context.read_dockerfile(root, "Dockerfile") == "FROM x"
     os.close(root)
     assert not (world.context / "dockerfile").exists()
     assert (world.context / ".dockerignore").exists()
@@ -505,7 +505,10 @@ def test_an_ignored_dockerfile_is_removed_from_the_build_context(world: World) -
 
 def test_a_download_that_is_unpacked_has_its_own_cache_entry() -> None:
     texts = ("ADD https://x/y.tar /", "ADD --unpack=true https://x/y.tar /")
-    packed, unpacked = (copy_instruction.flags(parse(read_one(text), "\\")) for text in texts)
+    packed, unpacked = (
+        copy_instruction.flags_cache_key(parse_instruction(parse_single_line(text), "\\"))
+        for text in texts
+    )
     assert packed != unpacked
 
 

@@ -9,14 +9,19 @@ import pytest
 from common.errors import Invalid, ShoalError, Unavailable
 from common.model.container import HostConfig
 from worker.background_tasks import BackgroundTasks
-from worker.builder.image_state import scratch
-from worker.builder.run_instruction import container, execute, full_command, script_of
-from worker.builder.run_secrets import Secrets
-from worker.dockerfile.instructions import Run, parse
-from worker.dockerfile.parser import read_one
-from worker.engine.model.container import InMemoryFile
+from worker.builder.image_state import scratch_image
+from worker.builder.run_instruction import (
+    full_command,
+    heredoc_script,
+    run_container,
+    temporary_container,
+)
+from worker.builder.run_secrets import RunSecrets
+from worker.dockerfile.instructions import Run, parse_instruction
+from worker.dockerfile.parser import parse_single_line
+from worker.engine.model.container import TmpfsFile
 from worker.images.store.build_cache import BuildCache
-from worker.images.store.manifest import platform
+from worker.images.store.manifest import parse_platform
 
 SCRIPT = "#!/usr/bin/env python3\nprint(1)\n"
 
@@ -38,10 +43,10 @@ SCRIPT = "#!/usr/bin/env python3\nprint(1)\n"
 def test_only_a_here_document_is_executed_as_a_script(
     text: str, command: list[str], script: str
 ) -> None:
-    run = parse(read_one(text), "\\")
+    run = parse_instruction(parse_single_line(text), "\\")
     assert isinstance(run, Run)
     line = full_command(run, {})
-    assert (line, script_of(run, line)) == (command, script)
+    assert (line, heredoc_script(run, line)) == (command, script)
 
 
 async def test_the_error_of_a_command_that_cannot_start_names_the_command() -> None:
@@ -63,7 +68,7 @@ async def test_the_error_of_a_command_that_cannot_start_names_the_command() -> N
     )
     wanted = "^The command '/bin/sh -c id' cannot run: unable to find user nosuch$"
     with pytest.raises(Invalid, match=wanted):
-        await execute(engine, "c", cast(Any, None))
+        await run_container(engine, "c", cast(Any, None))
 
 
 async def test_a_container_whose_secrets_cannot_be_written_is_removed(tmp_path: Path) -> None:
@@ -79,11 +84,13 @@ async def test_a_container_whose_secrets_cannot_be_written_is_removed(tmp_path: 
     async def remove(ref: str, **_: object) -> None:
         containers.remove(ref)
 
-    engine = cast(Any, SimpleNamespace(create=create, fill=fill, remove=remove))
+    engine = cast(Any, SimpleNamespace(create=create, write_tmpfs_files=fill, remove=remove))
     images = cast(Any, SimpleNamespace(build_cache=BuildCache(tmp_path, lambda: None)))
-    secrets = Secrets((InMemoryFile("/run/secrets/a", 0, 0, 0o400),), (b"1",))
-    state, background = scratch(platform()), BackgroundTasks()
-    making = container(engine, images, background, state, ["a"], {}, HostConfig(), secrets)
+    secrets = RunSecrets((TmpfsFile("/run/secrets/a", 0, 0, 0o400),), (b"1",))
+    state, background = scratch_image(parse_platform()), BackgroundTasks()
+    making = temporary_container(
+        engine, images, background, state, ["a"], {}, HostConfig(), secrets
+    )
     with pytest.raises(Unavailable, match="no memory"):
         async with making:
             pass

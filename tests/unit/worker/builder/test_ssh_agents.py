@@ -9,20 +9,20 @@ import pytest
 
 from common.errors import Invalid
 from common.model.container import HostConfig
-from worker.builder.request import ClientWithLogins
-from worker.builder.ssh_agents import SshAgents
-from worker.dockerfile.run_mount import read_mount
+from worker.builder.build_request import StaticAuthSession
+from worker.builder.ssh_agents import SshAgentSockets
+from worker.dockerfile.run_mount import parse_mount
 
 pytestmark = pytest.mark.real_time
 
 
-class Client(ClientWithLogins):
+class Client(StaticAuthSession):
     """A client with one SSH agent, which returns its input in capitals."""
 
-    async def has_agent(self, id: str) -> bool:
+    async def has_ssh_agent(self, id: str) -> bool:
         return id == "default"
 
-    async def talk_to_agent(
+    async def forward_ssh_agent(
         self, id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         while data := await reader.read(100):
@@ -30,12 +30,12 @@ class Client(ClientWithLogins):
 
 
 async def test_a_command_gets_a_socket_for_each_agent(tmp_path: Path) -> None:
-    agents = SshAgents(Client(), tmp_path)
+    agents = SshAgentSockets(Client(), tmp_path)
     mounts = [
-        read_mount(text) for text in ("type=ssh,id=no", "type=ssh", "type=ssh,mode=666,target=/x")
+        parse_mount(text) for text in ("type=ssh,id=no", "type=ssh", "type=ssh,mode=666,target=/x")
     ]
     async with contextlib.AsyncExitStack() as stack:
-        host = await agents.with_sockets(mounts, HostConfig(), stack)
+        host = await agents.with_socket_mounts(mounts, HostConfig(), stack)
         one, other = host.mounts or ()
         assert (one.target, other.target) == ("/run/buildkit/ssh_agent.1", "/x")
         assert [os.stat(each.source).st_mode & 0o777 for each in (one, other)] == [0o600, 0o666]
@@ -51,6 +51,6 @@ async def test_a_command_gets_a_socket_for_each_agent(tmp_path: Path) -> None:
 async def test_a_build_without_a_required_ssh_agent_is_refused(tmp_path: Path) -> None:
     async with contextlib.AsyncExitStack() as stack:
         with pytest.raises(Invalid, match="build with --ssh no"):
-            await SshAgents(Client(), tmp_path).with_sockets(
-                [read_mount("type=ssh,id=no,required")], HostConfig(), stack
+            await SshAgentSockets(Client(), tmp_path).with_socket_mounts(
+                [parse_mount("type=ssh,id=no,required")], HostConfig(), stack
             )

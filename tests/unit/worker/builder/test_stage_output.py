@@ -14,13 +14,13 @@ async def test_output_of_a_later_stage_waits_until_it_is_its_turn(tmp_path: Path
         lines.append(item["stream"])
 
     first, second = StageOutput(report, tmp_path), StageOutput(report, tmp_path)
-    await second.say("early\n")
+    await second.write_text("early\n")
     await first.start_printing()
-    await first.say("one")
-    await second.say("ä")
+    await first.write_text("one")
+    await second.write_text("ä")
     assert lines == ["one"]
     await second.start_printing()
-    await second.say("late")
+    await second.write_text("late")
     await second.start_printing()
     assert lines == ["one", "early\n", "ä", "late"]
     assert os.listdir(tmp_path) == []  # the waiting data is in files without a name

@@ -3,8 +3,8 @@
 import pytest
 
 from common.errors import Invalid
-from tests.support.dockerfile_plan import carry_out
-from worker.dockerfile.stages import load
+from tests.support.finders.dockerfile_plan import carry_out
+from worker.dockerfile.stages import parse_dockerfile
 
 LONG = "FROM a\nENV A=" + "a" * 8000 + "\n"
 GROWING = {
@@ -31,4 +31,4 @@ def test_large_values_and_all_ports_fit_into_the_budget() -> None:
 @pytest.mark.parametrize("digits", [20, 400, 5000])
 def test_a_huge_interval_is_refused(digits: int) -> None:
     with pytest.raises(Invalid, match="line 2"):
-        load(f"FROM a\nHEALTHCHECK --interval={'9' * digits}s CMD true")
+        parse_dockerfile(f"FROM a\nHEALTHCHECK --interval={'9' * digits}s CMD true")

@@ -3,10 +3,10 @@
 import pytest
 
 from worker.dockerfile import history_text
-from worker.dockerfile.image_config import applied
-from worker.dockerfile.instructions import Copy, parse
-from worker.dockerfile.parser import read_one
-from worker.dockerfile.stages import Step
+from worker.dockerfile.image_config import apply_instruction
+from worker.dockerfile.instructions import Copy, parse_instruction
+from worker.dockerfile.parser import parse_single_line
+from worker.dockerfile.stages import BuildStep
 
 
 @pytest.mark.parametrize(
@@ -24,22 +24,24 @@ from worker.dockerfile.stages import Step
     ],
 )
 def test_history_text_of_instructions_that_change_settings(text: str, shown: str) -> None:
-    line = read_one(text)
-    after, told = applied({}, Step(line, parse(line, "\\")), {}, "\\")
-    assert history_text.of_settings(line.name, told, after) == shown
+    line = parse_single_line(text)
+    after, told = apply_instruction({}, BuildStep(line, parse_instruction(line, "\\")), {}, "\\")
+    assert history_text.format_config_step(line.name, told, after) == shown
 
 
 def test_history_text_of_arg_and_run() -> None:
-    assert history_text.of_arguments(["A", "B"], {"A": "1", "B": None}) == "ARG A=1 B"
-    assert history_text.of_command(["sh", "-c", "x"], {"A": "1"}) == "RUN |1 A=1 sh -c x # buildkit"
-    assert history_text.of_command(["x"], {}) == "RUN x # buildkit"
+    assert history_text.format_arg(["A", "B"], {"A": "1", "B": None}) == "ARG A=1 B"
+    assert history_text.format_run(["sh", "-c", "x"], {"A": "1"}) == "RUN |1 A=1 sh -c x # buildkit"
+    assert history_text.format_run(["x"], {}) == "RUN x # buildkit"
 
 
 def test_history_text_of_copy() -> None:
-    line = read_one("COPY --parents --chmod=644 --chown=a:b --link x y z/")
-    do = parse(line, "\\")
+    line = parse_single_line("COPY --parents --chmod=644 --chown=a:b --link x y z/")
+    do = parse_instruction(line, "\\")
     assert isinstance(do, Copy)
-    assert history_text.of_copy(do) == "COPY --parents --chown=a:b --chmod=644 x y z/ # buildkit"
+    assert (
+        history_text.format_copy(do) == "COPY --parents --chown=a:b --chmod=644 x y z/ # buildkit"
+    )
 
 
 @pytest.mark.parametrize(
@@ -53,4 +55,4 @@ def test_history_text_of_copy() -> None:
     ],
 )
 def test_durations_are_written_as_in_go(nanoseconds: int, text: str) -> None:
-    assert history_text.duration(nanoseconds) == text
+    assert history_text.format_go_duration(nanoseconds) == text

@@ -4,15 +4,17 @@ from typing import Any
 
 import pytest
 
-from worker.dockerfile.image_config import applied
-from worker.dockerfile.instructions import parse
-from worker.dockerfile.parser import read_one
-from worker.dockerfile.stages import Step
+from worker.dockerfile.image_config import apply_instruction
+from worker.dockerfile.instructions import parse_instruction
+from worker.dockerfile.parser import parse_single_line
+from worker.dockerfile.stages import BuildStep
 
 
 def settings_after(text: str, before: dict[str, Any], **variables: str) -> dict[str, Any]:
-    line = read_one(text)
-    return applied(before, Step(line, parse(line, "\\")), variables, "\\")[0]
+    line = parse_single_line(text)
+    return apply_instruction(
+        before, BuildStep(line, parse_instruction(line, "\\")), variables, "\\"
+    )[0]
 
 
 @pytest.mark.parametrize(
@@ -49,9 +51,9 @@ def test_instructions_change_the_image_config(
 
 
 def test_entrypoint_keeps_a_cmd_of_the_same_stage() -> None:
-    line = read_one('ENTRYPOINT ["a"]')
-    step = Step(line, parse(line, "\\"))
-    found, told = applied({"Cmd": ["b"]}, step, {}, "\\", own_command=True)
+    line = parse_single_line('ENTRYPOINT ["a"]')
+    step = BuildStep(line, parse_instruction(line, "\\"))
+    found, told = apply_instruction({"Cmd": ["b"]}, step, {}, "\\", own_command=True)
     assert (found, told) == ({"Cmd": ["b"], "Entrypoint": ["a"]}, 'ENTRYPOINT ["a"]')
 
 

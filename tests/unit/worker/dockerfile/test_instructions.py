@@ -17,14 +17,14 @@ from worker.dockerfile.instructions import (
     Run,
     Start,
     Words,
-    parse,
+    parse_instruction,
 )
-from worker.dockerfile.parser import read_one
-from worker.dockerfile.run_mount import complete
+from worker.dockerfile.parser import parse_single_line
+from worker.dockerfile.run_mount import resolve_mount_options
 
 
 def read(text: str) -> Instruction:
-    return parse(read_one(text), "\\")
+    return parse_instruction(parse_single_line(text), "\\")
 
 
 @pytest.mark.parametrize(
@@ -115,10 +115,10 @@ def test_errors_about_invalid_instructions_name_the_line(text: str, why: str) ->
 def test_relative_mount_targets_start_at_the_working_directory(
     text: str, expect: dict[str, str]
 ) -> None:
-    directory = partial(image_config.directory, {"WorkingDir": "/app"})
+    directory = partial(image_config.absolute_path, {"WorkingDir": "/app"})
     run = read(f"RUN --mount={text} x")
     assert isinstance(run, Run)
-    found = complete(run.mounts[0], lambda value: value.replace("$X", "y"), directory)
+    found = resolve_mount_options(run.mounts[0], lambda value: value.replace("$X", "y"), directory)
     assert {name: found.options[name] for name in expect} == expect
 
 
@@ -129,8 +129,8 @@ def test_unsupported_flags_of_run_are_refused(text: str) -> None:
 
 
 def test_copy_accepts_a_file_with_the_name_of_a_here_document() -> None:
-    line = parser.read('FROM a\nCOPY EOF <<"EOF" /dir/\ntext\nEOF').lines[1]
-    copy = parse(line, "\\")
+    line = parser.split_instructions('FROM a\nCOPY EOF <<"EOF" /dir/\ntext\nEOF').lines[1]
+    copy = parse_instruction(line, "\\")
     assert isinstance(copy, Copy)
     assert copy.sources == ("EOF",)
     assert [heredoc.content for heredoc in copy.inline] == ["text\n"]

@@ -62,11 +62,11 @@ def test_the_value_of_an_unquoted_variable_is_split_into_words() -> None:
 
 
 def test_splitting_into_words_keeps_the_quotes() -> None:
-    assert shell_lexer.split(r'a="b c" d=e\ f  g', "\\") == ['a="b c"', r"d=e\ f", "g"]
+    assert shell_lexer.split_words(r'a="b c" d=e\ f  g', "\\") == ['a="b c"', r"d=e\ f", "g"]
 
 
 def test_here_documents_keep_quotes_and_lose_backslashes_as_in_buildkit() -> None:
     text = 'say "$foo" \\$foo \\n\n'
-    assert shell_lexer.expand_document(text, KNOWN, "\\") == 'say "bar" $foo n\n'
+    assert shell_lexer.expand_heredoc(text, KNOWN, "\\") == 'say "bar" $foo n\n'
     text = r"""say \"hi\" a\b \\ ${no:-"it's"}"""
-    assert shell_lexer.expand_document(text, KNOWN, "\\") == 'say "hi" ab \\ "it\'s"'
+    assert shell_lexer.expand_heredoc(text, KNOWN, "\\") == 'say "hi" ab \\ "it\'s"'

@@ -3,8 +3,13 @@
 import pytest
 
 from common.errors import Invalid
-from worker.dockerfile.build_args import Scope
-from worker.dockerfile.stages import Plan, load, plan, warnings
+from worker.dockerfile.build_args import ArgScope
+from worker.dockerfile.stages import (
+    BuildPlan,
+    duplicate_stage_warnings,
+    parse_dockerfile,
+    plan_build,
+)
 
 SEVERAL = """
 ARG TAG=1
@@ -21,8 +26,8 @@ FROM last
 """
 
 
-def planned(text: str, target: str = "", **given: str | None) -> Plan:
-    return plan(load(text), target, {}, Scope(given=given))
+def planned(text: str, target: str = "", **given: str | None) -> BuildPlan:
+    return plan_build(parse_dockerfile(text), target, {}, ArgScope(given=given))
 
 
 def test_only_stages_that_the_target_needs_are_built() -> None:
@@ -38,7 +43,7 @@ def test_only_stages_that_the_target_needs_are_built() -> None:
 
 
 def test_labels_of_a_build_request_become_the_last_steps() -> None:
-    found = plan(load("FROM a\nCMD x"), "", {"b": "$x", "a": "1"}, Scope())
+    found = plan_build(parse_dockerfile("FROM a\nCMD x"), "", {"b": "$x", "a": "1"}, ArgScope())
     texts = [step.line.text for step in found.stages[0].stage.steps]
     assert texts == ["CMD x", "LABEL a=1", "LABEL b=$x"]
 
@@ -64,43 +69,45 @@ def test_a_repeated_stage_name_refers_to_the_last_such_stage() -> None:
     found = planned(text)
     assert [(p.stage.number, p.parent) for p in found.stages] == [(1, None), (2, 1)]
     assert [p.base for p in planned(text, "x").stages] == ["b"]
-    assert list(warnings(load(text))) == [
+    assert list(duplicate_stage_warnings(parse_dockerfile(text))) == [
         "line 2: stage name 'x' is also used in line 1. Later lines refer to this stage: "
         "give it another name"
     ]
-    assert list(warnings(load(SEVERAL))) == []
+    assert list(duplicate_stage_warnings(parse_dockerfile(SEVERAL))) == []
 
 
 def test_arg_before_from_can_use_the_platform_and_other_arguments() -> None:
     text = "ARG A=1 B=${A}-${TARGETARCH}\nARG C=$B\nFROM x:$C"
-    scope = Scope(given={"A": "2"}, shared={"TARGETARCH": "arm64"})
-    assert plan(load(text), "", {}, scope).stages[0].base == "x:2-arm64"
+    scope = ArgScope(given={"A": "2"}, shared={"TARGETARCH": "arm64"})
+    assert plan_build(parse_dockerfile(text), "", {}, scope).stages[0].base == "x:2-arm64"
 
 
 def test_build_arguments_have_no_value_before_their_arg_instruction() -> None:
-    shared = Scope(given={"A": "given", "B": None}, shared={"G": "global"})
-    assert shared.arguments == {}
-    scope = shared.declaring([("A", "default"), ("B", "default"), ("G", None), ("N", None)])
-    assert scope.arguments == {"A": "given", "B": "default", "G": "global"}
+    shared = ArgScope(given={"A": "given", "B": None}, shared={"G": "global"})
+    assert shared.effective_args == {}
+    scope = shared.with_args([("A", "default"), ("B", "default"), ("G", None), ("N", None)])
+    assert scope.effective_args == {"A": "given", "B": "default", "G": "global"}
 
 
 def test_the_later_of_arg_and_env_sets_a_variable() -> None:
-    scope = Scope().declaring([("A", "arg"), ("N", None)])
+    scope = ArgScope().with_args([("A", "arg"), ("N", None)])
     assert scope.variables(["A=base", "N=base"]) == {"A": "arg", "N": "base"}
-    scope = scope.replacing(["A"])
-    assert (scope.variables(["A=env"]), scope.for_commands()) == ({"A": "env"}, {})
-    scope = scope.declaring([("A", "again")])
-    assert (scope.variables(["A=env"]), scope.for_commands()) == ({"A": "again"}, {"A": "again"})
+    scope = scope.with_env_overrides(["A"])
+    assert (scope.variables(["A=env"]), scope.run_environment()) == ({"A": "env"}, {})
+    scope = scope.with_args([("A", "again")])
+    assert (scope.variables(["A=env"]), scope.run_environment()) == ({"A": "again"}, {"A": "again"})
 
 
 def test_proxy_arguments_need_no_arg_instruction() -> None:
-    scope = Scope(given={"HTTP_PROXY": "p"})
-    assert scope.for_commands() == {"HTTP_PROXY": "p", "http_proxy": "p"}
+    scope = ArgScope(given={"HTTP_PROXY": "p"})
+    assert scope.run_environment() == {"HTTP_PROXY": "p", "http_proxy": "p"}
     assert scope.variables(()) == {"HTTP_PROXY": "p"}
 
 
 def test_an_arg_without_a_value_keeps_the_earlier_value() -> None:
-    scope = Scope().declaring([("A", "1")])
-    assert scope.declaring([("A", None)]).for_commands() == {"A": "1"}
-    assert scope.replacing(["A"]).declaring([("A", None)]).variables(["A=env"]) == {"A": "env"}
+    scope = ArgScope().with_args([("A", "1")])
+    assert scope.with_args([("A", None)]).run_environment() == {"A": "1"}
+    assert scope.with_env_overrides(["A"]).with_args([("A", None)]).variables(["A=env"]) == {
+        "A": "env"
+    }
     assert planned("ARG A=1\nARG A B=$A\nFROM x:$A$B").stages[0].base == "x:11"

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from common.docker.dockerignore import patterns
+from common.docker.dockerignore import parse_patterns
 from common.errors import Invalid, NotSupported
 from worker.dockerfile import shell_lexer
 from worker.dockerfile.instructions import Copy
-from worker.dockerfile.parser import MAX_INSTRUCTIONS, decoded, read
-from worker.dockerfile.stages import load
+from worker.dockerfile.parser import MAX_INSTRUCTIONS, decode_utf8, split_instructions
+from worker.dockerfile.stages import parse_dockerfile
 
 TEXT = """# escape=\\
 FROM box:1 AS one
@@ -35,7 +35,7 @@ Change = Callable[[str], str]
 def parsed(text: str) -> list[tuple[str, str, list[str]]]:
     return [
         (line.name, " ".join(line.rest.split()), [each.content for each in line.heredocs])
-        for line in read(text).lines
+        for line in split_instructions(text).lines
     ]
 
 
@@ -63,14 +63,16 @@ def test_line_ends_letter_case_and_blanks_do_not_change_a_dockerfile(change: Cha
 
 def test_copied_here_documents_keep_the_line_ends_of_windows() -> None:
     """Scripts of RUN lose them, because a shell would take them for a part of its words."""
-    lines = read("FROM a\r\nCOPY <<END /x\r\na\r\nEND\r\nRUN <<END\r\nb\r\nEND\r\n").lines
+    lines = split_instructions(
+        "FROM a\r\nCOPY <<END /x\r\na\r\nEND\r\nRUN <<END\r\nb\r\nEND\r\n"
+    ).lines
     assert [each.content for line in lines for each in line.heredocs] == ["a\r\n", "b\n"]
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
 def test_dockerignore_files_can_have_any_line_ends_and_a_bom(mark: str, end: str) -> None:
-    assert patterns(mark + IGNORED.replace("\n", end)) == ["a b", "!c", "d"]
+    assert parse_patterns(mark + IGNORED.replace("\n", end)) == ["a b", "!c", "d"]
 
 
 @pytest.mark.parametrize(
@@ -82,14 +84,14 @@ def test_dockerignore_files_can_have_any_line_ends_and_a_bom(mark: str, end: str
 )
 def test_dockerfiles_that_are_not_in_utf_8_are_refused(data: bytes, why: str) -> None:
     with pytest.raises(Invalid, match=why):
-        decoded("Dockerfile", data)
+        decode_utf8("Dockerfile", data)
 
 
 def test_the_number_of_instructions_is_limited() -> None:
     most = "FROM a\n" + "USER b\n" * (MAX_INSTRUCTIONS - 1)
-    assert len(load(most).stages[0].steps) == MAX_INSTRUCTIONS - 1
+    assert len(parse_dockerfile(most).stages[0].steps) == MAX_INSTRUCTIONS - 1
     with pytest.raises(Invalid, match=f"line {MAX_INSTRUCTIONS + 1}: a Dockerfile can have"):
-        load(most + "USER b")
+        parse_dockerfile(most + "USER b")
 
 
 class Counting(str):
@@ -108,7 +110,7 @@ def test_the_work_for_long_lines_grows_linearly(part: str) -> None:
     def cost(count: int) -> int:
         Counting.copied = 0
         text = Counting(part * count)
-        list(shell_lexer.words(text, "\\"))
+        list(shell_lexer.iter_words(text, "\\"))
         shell_lexer.expand(text, {}, "\\")
         return Counting.copied
 
@@ -123,7 +125,7 @@ def test_the_depth_of_nested_variables_is_limited() -> None:
 
 
 def test_a_no_break_space_is_a_part_of_a_file_name() -> None:
-    copy = load("FROM a\nCOPY one\xa0name\tb /x/").stages[0].steps[0].do
+    copy = parse_dockerfile("FROM a\nCOPY one\xa0name\tb /x/").stages[0].steps[0].do
     assert isinstance(copy, Copy)
     assert copy.sources == ("one\xa0name", "b")
 
@@ -141,7 +143,7 @@ def test_any_dockerfile_is_parsed_or_refused(text: str) -> None:
     for whole in (text, f"FROM a\n{text}", f"FROM a\nRUN {text}", f"FROM a\nENV a={text}"):
         said = "line 0"
         try:
-            load(whole)
+            parse_dockerfile(whole)
         except (Invalid, NotSupported) as error:
             said = str(error)
         assert any(word in said for word in ("line ", "no instructions", "no FROM"))

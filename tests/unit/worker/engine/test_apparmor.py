@@ -7,7 +7,7 @@ import pytest
 
 from common.errors import Invalid, NotSupported
 from common.model.container import ContainerCreate, HostConfig
-from tests.support.fake_shim import Kept, fake_engine
+from tests.support.fakes.fake_shim import Kept, fake_engine
 from worker.engine.apparmor import AppArmor
 from worker.engine.exec import ExecConfig
 
@@ -36,21 +36,21 @@ def with_profile(name: str) -> HostConfig:
 
 def test_containers_get_the_profile_shoal_default_unless_privileged(kernel: Path) -> None:
     apparmor = AppArmor(kernel, kernel)
-    apparmor.load()
+    apparmor.load_default_profile()
     text = (kernel / "loaded").read_text()
     assert text.startswith("profile shoal-default ")
     assert "deny network alg," in text
-    assert apparmor.profile(HostConfig()) == "shoal-default"
-    assert apparmor.profile(HostConfig(), privileged=True) == "unconfined"
-    assert apparmor.profile(HostConfig(privileged=True)) == "unconfined"
-    assert apparmor.profile(with_profile("mine"), privileged=True) == "mine"
-    assert apparmor.profile(with_profile("unconfined")) == "unconfined"
+    assert apparmor.select_profile(HostConfig()) == "shoal-default"
+    assert apparmor.select_profile(HostConfig(), privileged=True) == "unconfined"
+    assert apparmor.select_profile(HostConfig(privileged=True)) == "unconfined"
+    assert apparmor.select_profile(with_profile("mine"), privileged=True) == "mine"
+    assert apparmor.select_profile(with_profile("unconfined")) == "unconfined"
 
 
 def test_the_profile_names_its_abi_if_the_machine_has_it(kernel: Path) -> None:
     (kernel / "abi").mkdir()
     (kernel / "abi/3.0").touch()
-    AppArmor(kernel, kernel).load()
+    AppArmor(kernel, kernel).load_default_profile()
     assert (kernel / "loaded").read_text().startswith("abi <abi/3.0>,\nprofile shoal-default ")
 
 
@@ -59,8 +59,8 @@ def test_containers_are_unconfined_if_apparmor_parser_fails(
 ) -> None:
     (kernel / "bin/apparmor_parser").write_text("#!/bin/sh\necho no room >&2; exit 1\n")
     apparmor = AppArmor(kernel)
-    apparmor.load()
-    assert apparmor.profile(HostConfig()) == "unconfined"
+    apparmor.load_default_profile()
+    assert apparmor.select_profile(HostConfig()) == "unconfined"
     assert "no room" in caplog.text
 
 
@@ -71,33 +71,33 @@ def test_the_profile_of_an_earlier_daemon_is_used_if_loading_times_out(
     (kernel / "kernel/security/apparmor/profiles").write_text("shoal-default (enforce)\n")
     monkeypatch.setattr("worker.engine.apparmor._LOAD_S", 0.01)
     apparmor = AppArmor(kernel)
-    apparmor.load()
-    assert apparmor.profile(HostConfig()) == "shoal-default"
+    apparmor.load_default_profile()
+    assert apparmor.select_profile(HostConfig()) == "shoal-default"
     assert "timed out" in caplog.text
 
 
 def test_an_apparmor_profile_that_is_not_loaded_is_refused(kernel: Path) -> None:
     apparmor = AppArmor(kernel)
     for name in ("mine", "unconfined", "shoal-default", "/usr/sbin/mysqld"):
-        apparmor.check(with_profile(name))
+        apparmor.check_profile(with_profile(name))
     with pytest.raises(Invalid, match="apparmor=other: no such profile is loaded"):
-        apparmor.check(with_profile("other"))
+        apparmor.check_profile(with_profile("other"))
 
 
 def test_a_kernel_without_apparmor_accepts_only_unconfined(tmp_path: Path) -> None:
     apparmor = AppArmor(tmp_path)
-    apparmor.load()
-    assert apparmor.profile(HostConfig()) == ""
-    apparmor.check(with_profile("unconfined"))
+    apparmor.load_default_profile()
+    assert apparmor.select_profile(HostConfig()) == ""
+    apparmor.check_profile(with_profile("unconfined"))
     with pytest.raises(NotSupported, match="apparmor=mine: this machine's kernel has no AppArmor"):
-        apparmor.check(with_profile("mine"))
+        apparmor.check_profile(with_profile("mine"))
 
 
 def test_a_parser_that_is_killed_has_loaded_no_profile(kernel: Path) -> None:
     (kernel / "bin/apparmor_parser").write_text("#!/bin/sh\nkill -9 $$\n")
     apparmor = AppArmor(kernel)
-    apparmor.load()
-    assert apparmor.profile(HostConfig()) == "unconfined"
+    apparmor.load_default_profile()
+    assert apparmor.select_profile(HostConfig()) == "unconfined"
 
 
 @pytest.mark.real_time
@@ -105,7 +105,7 @@ def test_a_parser_that_is_killed_has_loaded_no_profile(kernel: Path) -> None:
 async def test_a_start_and_an_exec_load_the_profile_again_if_it_is_lost(
     kernel: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool
 ) -> None:
-    monkeypatch.setattr("worker.engine.bundle.AppArmor", lambda: AppArmor(kernel))
+    monkeypatch.setattr("worker.engine.oci_bundle.AppArmor", lambda: AppArmor(kernel))
     listed = "" if is_lost else "shoal-default (enforce)\n"
     (kernel / "kernel/security/apparmor/profiles").write_text(listed)
     engine, loaded = fake_engine(kernel, Kept(), monkeypatch), kernel / "loaded"

@@ -12,20 +12,20 @@ from common.clock import SystemClock
 from common.errors import Conflict, Invalid
 from common.model.container import RestartPolicy
 from common.model.task import SECOND, HealthConfig
-from tests.support.memory_proposer import LoopClock
+from tests.support.fakes.memory_proposer import LoopClock
 from worker.engine import restart_policy
-from worker.engine.container_table import Names
-from worker.engine.events import EventBus, passes
-from worker.engine.health import Verdict, command, rules
-from worker.engine.inspect import duration
-from worker.engine.logs.logs import Lines
+from worker.engine.container_table import NameRegistry
+from worker.engine.events import EventBus, matches_filters
+from worker.engine.health import HealthTracker, health_check_command, health_settings
+from worker.engine.inspect import format_duration
+from worker.engine.logs.container_logs import LineAssembler
 from worker.runtime import logfile
 
 
 def restart_delay(name: str, **changes: object) -> float | None:
     facts = {"exit_code": 1, "manually_stopped": False, "restarts": 0, "ran_s": 1.0, "last_s": 0.0}
     rule = RestartPolicy(name=name, maximum_retry_count=3)
-    return restart_policy.delay(rule, **{**facts, **changes})  # type: ignore[arg-type]
+    return restart_policy.restart_delay_s(rule, **{**facts, **changes})  # type: ignore[arg-type]
 
 
 def test_restart_policies_decide_whether_and_when_to_restart() -> None:
@@ -44,7 +44,7 @@ def test_restart_policies_decide_whether_and_when_to_restart() -> None:
 def test_restart_policies_apply_when_the_daemon_starts() -> None:
     def at_boot(name: str, code: int, stopped: bool = False, restarts: int = 0) -> bool:
         rule = RestartPolicy(name=name, maximum_retry_count=3 if name == "on-failure" else 0)
-        return restart_policy.at_boot(
+        return restart_policy.should_start_at_boot(
             rule, exit_code=code, manually_stopped=stopped, restarts=restarts
         )
 
@@ -60,46 +60,52 @@ def test_restart_policies_apply_when_the_daemon_starts() -> None:
 
 def test_early_health_checks_do_not_make_a_container_unhealthy_sooner() -> None:
     """Frequent first checks must not make a slow service unhealthy sooner than in Docker."""
-    verdict = Verdict(rules(HealthConfig(test=("CMD",), interval=30 * SECOND)))
+    verdict = HealthTracker(health_settings(HealthConfig(test=("CMD",), interval=30 * SECOND)))
     at = 0.0
     while verdict.status == "starting":
-        verdict.observe(at, False)
+        verdict.record_result(at, False)
         if verdict.status == "starting":
-            assert verdict.wait(at) <= 1.0
-            at += verdict.wait(at)
+            assert verdict.next_check_delay_s(at) <= 1.0
+            at += verdict.next_check_delay_s(at)
     assert 89 < at < 93
-    verdict.observe(at, True)
-    assert (verdict.status, verdict.streak, verdict.wait(at)) == ("healthy", 0, 30.0)
+    verdict.record_result(at, True)
+    assert (verdict.status, verdict.streak, verdict.next_check_delay_s(at)) == ("healthy", 0, 30.0)
 
 
 def test_failed_health_checks_in_the_start_period_do_not_count() -> None:
     config = HealthConfig(test=("CMD",), interval=SECOND, start_period=20 * SECOND, retries=1)
-    verdict = Verdict(rules(config))
+    verdict = HealthTracker(health_settings(config))
     for at in range(20):
-        verdict.observe(float(at), False)
+        verdict.record_result(float(at), False)
     assert (verdict.status, verdict.streak) == ("starting", 0)
-    verdict.observe(20.5, False)
+    verdict.record_result(20.5, False)
     assert verdict.status == "unhealthy"
 
 
 def test_a_healthy_container_is_unhealthy_after_the_set_retries() -> None:
-    verdict = Verdict(rules(HealthConfig(test=("CMD",), interval=SECOND, retries=2)))
-    verdict.observe(0.1, True)
-    verdict.observe(1.1, False)
+    verdict = HealthTracker(
+        health_settings(HealthConfig(test=("CMD",), interval=SECOND, retries=2))
+    )
+    verdict.record_result(0.1, True)
+    verdict.record_result(1.1, False)
     assert verdict.status == "healthy"
-    verdict.observe(2.1, False)
+    verdict.record_result(2.1, False)
     assert verdict.status == "unhealthy"
 
 
 def test_cmd_shell_health_checks_run_in_a_shell() -> None:
-    assert command(HealthConfig(test=("CMD", "a", "b")), None) == ("a", "b")
-    shell = command(HealthConfig(test=("CMD-SHELL", "a b")), None)
+    assert health_check_command(HealthConfig(test=("CMD", "a", "b")), None) == ("a", "b")
+    shell = health_check_command(HealthConfig(test=("CMD-SHELL", "a b")), None)
     assert shell == ("/bin/sh", "-c", "a b")
-    assert command(HealthConfig(test=("CMD-SHELL", "a")), ("ash", "-c")) == ("ash", "-c", "a")
+    assert health_check_command(HealthConfig(test=("CMD-SHELL", "a")), ("ash", "-c")) == (
+        "ash",
+        "-c",
+        "a",
+    )
 
 
 def test_log_frames_are_joined_to_lines_for_each_stream() -> None:
-    lines = Lines()
+    lines = LineAssembler()
     found = []
     for time, stream, data in ((1, 1, b"a"), (2, 2, b"x\ny"), (3, 1, b"b\nc\n"), (4, 2, b"")):
         found += list(lines.feed(logfile.Frame(time, stream, data, 0)))
@@ -132,11 +138,11 @@ async def test_events_are_filtered_and_replayed() -> None:
 def test_event_filters_match_the_action_and_the_object() -> None:
     event = {"Type": "container", "Action": "exec_start: ls -l", "scope": "local",
              "Actor": {"ID": "abc", "Attributes": {"name": "web"}}}  # fmt: skip
-    assert passes(event, {"event": ["exec_start"]})
-    assert not passes(event, {"event": ["exec_die"]})
-    assert passes(event, {"container": ["ab"]})
-    assert not passes(event, {"volume": ["abc"]})
-    assert not passes(event, {"odd": ["x"]})
+    assert matches_filters(event, {"event": ["exec_start"]})
+    assert not matches_filters(event, {"event": ["exec_die"]})
+    assert matches_filters(event, {"container": ["ab"]})
+    assert not matches_filters(event, {"volume": ["abc"]})
+    assert not matches_filters(event, {"odd": ["x"]})
 
 
 async def test_a_slow_event_subscriber_is_disconnected() -> None:
@@ -153,21 +159,21 @@ async def test_a_slow_event_subscriber_is_disconnected() -> None:
 
 
 def test_container_names_are_checked_and_unique() -> None:
-    taken = Names(random.Random(1))
-    assert taken.take("/web", "id1") == "web"
-    assert taken.take("web", "id1") == "web"
+    taken = NameRegistry(random.Random(1))
+    assert taken.reserve("/web", "id1") == "web"
+    assert taken.reserve("web", "id1") == "web"
     with pytest.raises(Conflict, match="already in use"):
-        taken.take("web", "id2")
+        taken.reserve("web", "id2")
     for wrong in ("-web", "a b", "/", "a/b"):
         with pytest.raises(Invalid, match="Invalid container name"):
-            taken.take(wrong, "id3")
-    taken.free("web", "id2")
+            taken.reserve(wrong, "id3")
+    taken.release("web", "id2")
     assert taken.find("web") == "id1"
-    taken.free("web", "id1")
+    taken.release("web", "id1")
     assert taken.find("web") == ""
     known: dict[str, str] = {}
     for number in range(4000):
-        known[random_names.new(random.Random(number), known)] = ""
+        known[random_names.generate(random.Random(number), known)] = ""
     assert len(known) == 4000
 
 
@@ -178,7 +184,7 @@ def test_container_names_are_checked_and_unique() -> None:
      (86400 * 20, "2 weeks")],
 )  # fmt: skip
 def test_durations_are_written_like_in_docker(seconds: int, text: str) -> None:
-    assert duration(dt.timedelta(seconds=seconds)) == text
+    assert format_duration(dt.timedelta(seconds=seconds)) == text
 
 
 async def test_a_slow_subscriber_gets_the_events_up_to_its_end_time() -> None:

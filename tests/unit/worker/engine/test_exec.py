@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from common.model.container import ContainerCreate
-from tests.support.fake_shim import Kept, fake_engine
+from tests.support.fakes.fake_shim import Kept, fake_engine
 from worker.engine.exec import ExecConfig
 from worker.runtime.seccomp.default import FilterCache
 
@@ -46,8 +46,8 @@ async def test_the_exit_code_of_a_long_exec_outlasts_those_of_many_short_ones(
     execs, config = engine.execs, ExecConfig(cmd=("true",))
     dump = execs.create(container, config)
     for _ in range(300):
-        execs.on_end(execs.create(container, config), 0)
-    execs.on_end(dump, 3)
+        execs.on_exit(execs.create(container, config), 0)
+    execs.on_exit(dump, 3)
     execs.create(container, config, visible=False)
     await engine.close()
     assert execs.inspect(dump)["ExitCode"] == 3

@@ -38,8 +38,8 @@ async def test_a_pause_by_a_user_outlasts_a_commit(by_user: bool, afterwards: st
         _freezing={},
         freezer=FakeFreezer(by_user),
         _containers={"c": container},
-        _background=SimpleNamespace(finish=finish),
+        _background=SimpleNamespace(run_shielded=finish),
     )
-    async with Engine.frozen(engine, "c"):
+    async with Engine.keep_paused(engine, "c"):
         assert container.state == "paused"
     assert container.state == afterwards

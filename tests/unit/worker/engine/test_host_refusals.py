@@ -6,9 +6,9 @@ import pytest
 
 from common.errors import Invalid
 from common.host import architecture
-from worker.engine.create import _check_source
+from worker.engine.container_create import _check_source
 from worker.engine.model.container import MountPoint
-from worker.engine.userns_probe import reason
+from worker.engine.userns_probe import explain_failure
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from worker.engine.userns_probe import reason
     ],
 )
 def test_32_bit_systems_are_refused_with_the_reason(machine: str, bits: int, message: str) -> None:
-    problem = architecture.problem(machine, bits)
+    problem = architecture.unsupported_reason(machine, bits)
     assert message in problem
     assert bool(problem) is bool(message)
 
@@ -35,7 +35,7 @@ def test_32_bit_systems_are_refused_with_the_reason(machine: str, bits: int, mes
     ],
 )
 def test_the_error_says_why_user_ids_cannot_be_mapped(release: str, message: str) -> None:
-    assert message in reason(release, "/srv", "Invalid argument")
+    assert message in explain_failure(release, "/srv", "Invalid argument")
 
 
 @pytest.mark.parametrize(

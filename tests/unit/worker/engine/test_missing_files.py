@@ -7,8 +7,8 @@ import pytest
 
 from common.errors import NotFound
 from common.model.container import ContainerCreate
-from tests.support.fake_shim import Kept, fake_engine
-from worker.engine.model import docker_layout
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from worker.engine.model import overlay2_compat
 
 
 @pytest.mark.real_time
@@ -43,5 +43,5 @@ def test_a_damaged_file_for_monitoring_programs_is_written_again(tmp_path: Path)
     """An error would keep the daemon from starting."""
     file = tmp_path / "mount-id"
     file.write_bytes(b"\xff\xfe")
-    docker_layout.add(tmp_path)
+    overlay2_compat.add_overlay2_files(tmp_path)
     assert file.read_text() == tmp_path.name

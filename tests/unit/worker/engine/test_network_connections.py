@@ -18,11 +18,11 @@ from common.model.container import (
     HostConfig,
     NetworkingConfig,
 )
-from tests.support.fake_shim import Kept, fake_engine
-from worker.engine.model.container import Container, ContainerRecord, State
-from worker.engine.model.container_store import Disk
-from worker.engine.network_connections import Connections, note_networks
-from worker.network.model import Attachment, Interface, Place, Sandbox
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from worker.engine.model.container import Container, ContainerRecord, ContainerState
+from worker.engine.model.container_store import ContainerStore
+from worker.engine.network_connections import NetworkConnections, sync_recorded_networks
+from worker.network.model import AssignedAddresses, Attachment, Interface, Sandbox
 
 ONE = Attachment(network_id="1" * 64, network_name="one")
 TWO = Attachment(network_id="2" * 64, network_name="two")
@@ -52,22 +52,24 @@ def container(name: str = "box", **more: Any) -> Container:
         id=name * 4, name=name, created_at=ZERO_TIME, image_id="",
         path="x", args=(), **fields,
     )  # fmt: skip
-    return Container(record, State())
+    return Container(record, ContainerState())
 
 
-def connections(tmp_path: Path, *known: Container, in_cluster: bool = False) -> Connections:
+def connections(tmp_path: Path, *known: Container, in_cluster: bool = False) -> NetworkConnections:
     def find(ref: str) -> Container:
         for one in known:
             if ref in (one.name, one.id):
                 return one
         raise NotFound(f"No such container: {ref}")
 
-    disk = Disk(tmp_path / "containers")
+    disk = ContainerStore(tmp_path / "containers")
     for one in known:
         disk.create(one.record)
     networks = Networks(in_cluster=in_cluster)
     containers: Any = SimpleNamespace(find=find)
-    return Connections(containers=containers, disk=cast(Any, disk), networks=cast(Any, networks))
+    return NetworkConnections(
+        containers=containers, disk=cast(Any, disk), networks=cast(Any, networks)
+    )
 
 
 def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
@@ -75,16 +77,16 @@ def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
         aliases=("a", "b", "a"), links=("db", "db:store"), mac_address="02-00-00-00-00-AA",
         ipam_config=EndpointIPAM(ipv4_address="10.0.0.9"), gw_priority=3,
     )  # fmt: skip
-    found = connections(tmp_path, container("db")).attachment("one", point)
+    found = connections(tmp_path, container("db")).build_attachment("one", point)
     assert found == replace(
         ONE, address="10.0.0.9", mac="02:00:00:00:00:aa", aliases=("a", "b"), priority=3,
         links=("db:db", "db:store"),
     )  # fmt: skip
     shown = EndpointConfig(mac_address="02:42:0A:00:00:02", ip_address="10.0.0.2")
-    assert connections(tmp_path / "3").attachment("one", shown).mac == ""
+    assert connections(tmp_path / "3").build_attachment("one", shown).mac == ""
     db = container("db", config=ContainerConfig(hostname="h"), attachments=())
     on_bridge = connections(tmp_path / "2", db)
-    found = on_bridge.attachment("bridge", EndpointConfig(links=("db:store",)))
+    found = on_bridge.build_attachment("bridge", EndpointConfig(links=("db:store",)))
     assert found.links == ("dbdbdbdb:store", "dbdbdbdb:db", "dbdbdbdb:h")
 
 
@@ -111,7 +113,7 @@ def test_invalid_endpoint_settings_are_refused(
 ) -> None:
     far = container("far", host_config=HostConfig(network_mode="host"))
     with pytest.raises(error, match=message):
-        connections(tmp_path, far, container()).attachment(network, EndpointConfig(**point))
+        connections(tmp_path, far, container()).build_attachment(network, EndpointConfig(**point))
 
 
 async def test_networks_of_a_stopped_container_are_saved_in_its_record(tmp_path: Path) -> None:
@@ -125,7 +127,7 @@ async def test_networks_of_a_stopped_container_are_saved_in_its_record(tmp_path:
         await networks.disconnect(box, name)
     with pytest.raises(Forbidden, match="is not connected to network one"):
         await networks.disconnect(box, "one")
-    [(record, _)] = Disk(tmp_path / "containers").load()
+    [(record, _)] = ContainerStore(tmp_path / "containers").load_all()
     assert (record.attachments, record.detached) == ((), True)
 
 
@@ -160,14 +162,14 @@ def test_after_a_crash_the_record_gets_the_networks_of_the_sandbox() -> None:
     box = container()
     shown = Interface(name="eth0", network_id=TWO.network_id, network_name="two", address="x")
     box.sandbox = Sandbox(id="x", netns="/x", interfaces=(shown,), attachments=(TWO,))
-    note_networks(box)
+    sync_recorded_networks(box)
     assert (box.record.attachments, box.record.detached) == ((TWO,), False)
     box.sandbox = Sandbox(id="x", netns="/x")
-    note_networks(box)
+    sync_recorded_networks(box)
     assert (box.record.attachments, box.record.detached) == ((), True)
     task = container(owner="task")
     task.sandbox = box.sandbox
-    note_networks(task)
+    sync_recorded_networks(task)
     assert task.record.attachments == (ONE,)
 
 
@@ -179,11 +181,13 @@ async def test_a_network_unknown_to_the_node_is_treated_as_a_cluster_network(
     networks = connections(tmp_path, box, in_cluster=True)
     shared = Attachment(network_id="", network_name="net", shared=True)
     fixed = EndpointConfig(aliases=("a",), ipam_config=EndpointIPAM(ipv4_address="10.0.0.9"))
-    assert networks.attachment("net", fixed) == replace(shared, aliases=("a",), address="10.0.0.9")
-    assert networks.attachment("one", EndpointConfig()) == ONE
+    assert networks.build_attachment("net", fixed) == replace(
+        shared, aliases=("a",), address="10.0.0.9"
+    )
+    assert networks.build_attachment("one", EndpointConfig()) == ONE
     for wrong in ({"mac_address": "02:00:00:00:00:aa"}, {"links": ("db",)}):
         with pytest.raises(NotSupported, match="not for networks of the cluster"):
-            networks.attachment("net", EndpointConfig(**wrong))
+            networks.build_attachment("net", EndpointConfig(**wrong))
     await networks.connect(box, "net", EndpointConfig())
     assert box.record.attachments == (ONE, shared)
     await networks.connect(box, "net", EndpointConfig())
@@ -196,11 +200,13 @@ async def test_a_network_unknown_to_the_node_is_treated_as_a_cluster_network(
 
 def test_after_a_crash_the_record_keeps_only_the_requested_address() -> None:
     requested = Attachment(network_id="", network_name="net", address="10.0.0.9", shared=True)
-    place = Place(id="p", network_id="n1", address="10.0.0.9/24", mac="02:42:0a:00:00:09")
+    place = AssignedAddresses(
+        id="p", network_id="n1", address="10.0.0.9/24", mac="02:42:0a:00:00:09"
+    )
     found = replace(requested, network_id="n1", place=place)
     box = container(attachments=(requested,))
     box.sandbox = Sandbox(id=box.id, netns="/x", attachments=(found,))
-    note_networks(box)
+    sync_recorded_networks(box)
     assert box.record.attachments == (replace(requested, network_id="n1"),)
 
 
@@ -233,7 +239,7 @@ async def test_a_network_with_its_id_as_mode_and_its_name_as_endpoint_is_attache
 
 def test_an_endpoint_on_a_cluster_network_can_be_copied_from_inspect(tmp_path: Path) -> None:
     shown = EndpointConfig(mac_address="02:42:0a:00:00:09", ip_address="10.0.0.9")
-    found = connections(tmp_path, in_cluster=True).attachment("net", shown)
+    found = connections(tmp_path, in_cluster=True).build_attachment("net", shown)
     assert found == Attachment(network_id="", network_name="net", shared=True)
 
 

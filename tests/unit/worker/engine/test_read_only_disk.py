@@ -10,8 +10,8 @@ import pytest
 
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
-from tests.support.fake_shim import Kept, fake_engine
-from worker.engine.config.update import ContainerUpdate
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.engine import Engine
 from worker.engine.model.container import Container
 
@@ -104,7 +104,7 @@ async def test_a_restarting_container_that_cannot_be_removed_is_stopped(
     shim.lifetime = (0.0, 1)
     container = await create(engine, "web", restart_policy=RestartPolicy(name="always"))
     await engine.start("web")
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.state == "restarting")
     disk.is_read_only = True
     await refused(engine.remove("web", force=True))
     assert container.state == "exited"
@@ -131,7 +131,7 @@ async def test_a_failed_removal_does_not_mark_the_volumes_for_deletion(
     await create(engine, "web")
     with monkeypatch.context() as patch:
         full = OSError(errno.EIO, "Input/output error")
-        patch.setattr("worker.engine.model.container_store.Disk.remove", _raising(full))
+        patch.setattr("worker.engine.model.container_store.ContainerStore.remove", _raising(full))
         assert "Input/output error" in await refused(engine.remove("web", volumes=True))
     await engine.remove("web")
     await engine.close()
@@ -151,8 +151,8 @@ async def test_a_change_that_cannot_be_saved_is_refused_and_not_applied(
 
     async def renamed(_: object) -> None: ...
 
-    monkeypatch.setattr(engine.limits, "limit", limit)
-    monkeypatch.setattr(engine._connections, "renamed", renamed)
+    monkeypatch.setattr(engine.limits, "apply", limit)
+    monkeypatch.setattr(engine._connections, "on_rename", renamed)
     container = await create(engine, "web")
     await engine.start("web")
     await engine.volumes.create("data")
@@ -181,7 +181,7 @@ async def test_an_update_that_the_kernel_refuses_is_not_saved(
 ) -> None:
     await create(engine, "web")
     await engine.start("web")
-    monkeypatch.setattr(engine.limits, "limit", _raising(ShoalError("the kernel refuses")))
+    monkeypatch.setattr(engine.limits, "apply", _raising(ShoalError("the kernel refuses")))
     await refused(engine.update("web", ALWAYS))
     following = fake_engine(tmp_path, Kept(), monkeypatch)
     await following.open()
@@ -216,7 +216,7 @@ async def test_a_volume_keeps_its_name_if_its_record_cannot_be_written(
     (engine.volumes.path("data") / "file").touch()
     with monkeypatch.context() as patch:
         patch.setattr(
-            "common.disk.stored.replace", _raising(OSError(errno.ENOSPC, "No space left"))
+            "common.disk.state_files.replace", _raising(OSError(errno.ENOSPC, "No space left"))
         )
         with pytest.raises(OSError, match="No space left"):
             await engine.volumes.rename("data", "other")

@@ -12,11 +12,11 @@ import pytest
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import SECOND, HealthConfig
-from tests.support.fake_shim import Kept, NoNetworks, fake_engine
+from tests.support.fakes.fake_shim import Kept, NoNetworks, fake_engine
+from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.engine import Engine
-from worker.engine.logs.logs import LogQuery
+from worker.engine.logs.container_logs import LogQuery
 from worker.engine.model.container import Container
-from worker.engine.slots import Slots
 from worker.runtime.shim_client import ShimError
 
 
@@ -66,7 +66,7 @@ def pauses(shim: Kept, ran_s: float) -> list[float]:
 async def test_the_restart_delay_doubles_up_to_a_minute(engine: Engine, shim: Kept) -> None:
     shim.lifetime = (1.0, 1)
     container = await run_container(engine, "always")
-    await container.until(lambda c: c.current.restart_count >= 12)
+    await container.wait_until(lambda c: c.current.restart_count >= 12)
     assert pauses(shim, 1.0) == [
         0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 60.0, 60.0,
     ]  # fmt: skip
@@ -77,11 +77,11 @@ async def test_the_restart_delay_is_reset_after_ten_seconds_of_running(
 ) -> None:
     shim.lifetime = (1.0, 0)
     container = await run_container(engine, "unless-stopped")
-    await container.until(lambda c: c.current.restart_count >= 4)
+    await container.wait_until(lambda c: c.current.restart_count >= 4)
     shim.lifetime = (9.9, 0)  # this applies from the next start
-    await container.until(lambda c: c.current.restart_count >= 5)
+    await container.wait_until(lambda c: c.current.restart_count >= 5)
     shim.lifetime = (10.0, 0)
-    await container.until(lambda c: c.current.restart_count >= 7)
+    await container.wait_until(lambda c: c.current.restart_count >= 7)
     times = [at for at, _ in shim.starts]
     assert round(times[6] - times[5] - 9.9, 3) == 3.2
     assert round(times[7] - times[6] - 10.0, 3) == 0.1
@@ -92,12 +92,12 @@ async def test_on_failure_stops_after_the_set_retries_and_after_a_success(
 ) -> None:
     shim.lifetime = (1.0, 3)
     failing = await run_container(engine, "on-failure", 3)
-    await failing.until(lambda c: c.state == "exited")
+    await failing.wait_until(lambda c: c.state == "exited")
     assert (failing.current.restart_count, failing.exit_code) == (3, 3)
     assert pauses(shim, 1.0) == [0.1, 0.2, 0.4]
     shim.lifetime = (1.0, 0)
     succeeding = await run_container(engine, "on-failure")
-    await succeeding.until(lambda c: c.state == "exited")
+    await succeeding.wait_until(lambda c: c.state == "exited")
     assert succeeding.current.restart_count == 0
 
 
@@ -106,8 +106,8 @@ async def test_a_container_that_the_user_stopped_does_not_restart(
 ) -> None:
     shim.lifetime = (1.0, 1)
     container = await run_container(engine, "always")
-    await container.until(lambda c: c.current.restart_count >= 8)
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.current.restart_count >= 8)
+    await container.wait_until(lambda c: c.state == "restarting")
     await engine.stop(container.id)
     assert container.state == "exited"
     count = len(shim.starts)
@@ -123,9 +123,9 @@ async def test_a_container_that_the_user_stopped_does_not_restart(
 async def test_a_start_by_the_user_allows_all_retries_again(engine: Engine, shim: Kept) -> None:
     shim.lifetime = (1.0, 3)
     container = await run_container(engine, "on-failure", 2)
-    await container.until(lambda c: c.state == "exited")
+    await container.wait_until(lambda c: c.state == "exited")
     await engine.start(container.id)
-    await container.until(lambda c: c.state == "exited")
+    await container.wait_until(lambda c: c.state == "exited")
     assert (container.current.restart_count, len(shim.starts)) == (2, 6)
 
 
@@ -172,8 +172,8 @@ async def test_a_new_daemon_starts_a_container_that_waited_for_its_restart(
     before = fake_engine(tmp_path, shim, monkeypatch)
     await before.open()
     container = await run_container(before, "always")
-    await container.until(lambda c: c.current.restart_count >= 9)
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.current.restart_count >= 9)
+    await container.wait_until(lambda c: c.state == "restarting")
     await before.close()
     count = len(shim.starts)
     after = fake_engine(tmp_path, shim, monkeypatch)
@@ -199,7 +199,7 @@ async def test_a_restart_waits_until_the_managers_can_be_reached(
 
     monkeypatch.setattr(NoNetworks, "open_sandbox", refused)
     shim.end(container.id, 1)
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.state == "restarting")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(30):
             await engine.wait(container.id)
@@ -253,7 +253,7 @@ async def test_a_container_restarts_when_the_disk_is_not_full_any_more(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as full:
-        full.setattr(engine._bundles, "write_files", refuse)
+        full.setattr(engine._bundles, "write_bundle", refuse)
         shim.end(container.id, 1)
         await asyncio.sleep(30)
         assert (container.state, container.error[-23:]) == ("restarting", "No space left on device")
@@ -281,7 +281,7 @@ async def test_waiting_for_a_container_ends_if_its_restart_is_cancelled(
 ) -> None:
     shim.lifetime = (0.0, 3)
     container = await run_container(engine, "always")
-    await container.until(lambda c: c.state == "restarting" and c.current.restart_count > 4)
+    await container.wait_until(lambda c: c.state == "restarting" and c.current.restart_count > 4)
     async with asyncio.timeout(1), asyncio.TaskGroup() as group:
         waiting = group.create_task(engine.wait(container.id))
         await asyncio.sleep(0)
@@ -295,7 +295,7 @@ async def test_following_the_log_ends_if_a_container_does_not_restart(
 ) -> None:
     container = await run_container(engine, "always")
     shim.end(container.id, 1)
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.state == "restarting")
     if fails:
         monkeypatch.setattr(shim, "start", failing_start)
     async with asyncio.timeout(5), asyncio.TaskGroup() as group:
@@ -320,7 +320,7 @@ class Probes:
 
     def __init__(self, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
         self.good, self.took_s, self.at = True, 0.0, list[float]()
-        monkeypatch.setattr(engine.execs, "run", self._run)
+        monkeypatch.setattr(engine.execs, "run_and_capture", self._run)
 
     async def _run(
         self, container: Container, command: tuple[str, ...], timeout_s: float, limit: int
@@ -350,16 +350,16 @@ async def test_health_follows_the_results_of_the_checks(
     assert container.health == "starting"
     await asyncio.sleep(4.5)
     probes.good = True
-    await container.until(lambda c: c.health == "healthy")
+    await container.wait_until(lambda c: c.health == "healthy")
     assert loop.time() - begun <= 5.5
     probes.good = False
     healthy = loop.time()
-    await container.until(lambda c: c.health == "unhealthy")
+    await container.wait_until(lambda c: c.health == "unhealthy")
     assert loop.time() - healthy == pytest.approx(20.0, abs=0.1)
     assert container.failing_streak == 2
     assert container.probes[-1].exit_code == 1
     probes.good = True
-    await container.until(lambda c: c.health == "healthy")
+    await container.wait_until(lambda c: c.health == "healthy")
     assert container.failing_streak == 0
     await asyncio.sleep(1000)
     assert len(container.probes) == 5
@@ -399,7 +399,7 @@ async def test_slow_health_checks_fail_but_count_only_after_the_start_period(
     )  # fmt: skip
     container = await run_container(engine, healthcheck=slow)
     begun = loop.time()
-    await container.until(lambda c: c.health == "unhealthy")
+    await container.wait_until(lambda c: c.health == "unhealthy")
     assert 70 <= loop.time() - begun <= 90
     gaps = [round(b - a - 3.0, 3) for a, b in itertools.pairwise(probes.at)]
     assert gaps == [7.0] * 6 + [10.0]  # a whole interval follows a failure that counts
@@ -414,12 +414,12 @@ async def test_the_number_of_simultaneous_health_checks_is_limited(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     probes = Probes(engine, monkeypatch)
-    monkeypatch.setattr(engine._monitors, "_slots", Slots(1, 3))
+    monkeypatch.setattr(engine._monitors, "_slots", ConcurrencyLimit(1, 3))
     probes.took_s = 0.5
     begun = asyncio.get_running_loop().time()
     containers = [await run_container(engine, healthcheck=CHECK) for _ in range(9)]
     for container in containers:
-        await container.until(lambda c: c.health == "healthy")
+        await container.wait_until(lambda c: c.health == "healthy")
     assert [at - begun for at in probes.at] == [0, 0, 0, 0.5, 0.5, 0.5, 1, 1, 1]
 
 
@@ -442,7 +442,7 @@ async def test_after_a_power_cut_containers_start_a_few_at_a_time(
 
     monkeypatch.setattr(NoNetworks, "open_sandbox", slow)
     after = fake_engine(tmp_path, shim, monkeypatch)
-    monkeypatch.setattr(after._recovery, "_starts", Slots(5, 3))
+    monkeypatch.setattr(after._recovery, "_starts", ConcurrencyLimit(5, 3))
     begun = asyncio.get_running_loop().time()
     await after.open()
     await asyncio.sleep(60)
@@ -458,11 +458,11 @@ async def test_health_checks_have_more_time_on_an_overloaded_node(
     probes = Probes(engine, monkeypatch)
     probes.took_s = 5.0
     container = await run_container(engine, healthcheck=CHECK)
-    await container.until(lambda c: c.health == "unhealthy")
+    await container.wait_until(lambda c: c.health == "unhealthy")
     load[0] = 4.0  # two processes for each CPU
-    await container.until(lambda c: c.health == "healthy")
+    await container.wait_until(lambda c: c.health == "healthy")
     probes.took_s = 7.0
-    await container.until(lambda c: c.health == "unhealthy")
+    await container.wait_until(lambda c: c.health == "unhealthy")
     assert container.probes[-1].output == "Health check exceeded timeout (6s): slow"
 
 
@@ -477,7 +477,7 @@ async def test_inspect_waits_until_a_restarted_container_runs_again(
     container = engine.find(ref)
     async with asyncio.TaskGroup() as group:
         restart = group.create_task(engine.restart(ref))
-        await container.until(lambda one: not one.live)
+        await container.wait_until(lambda one: not one.has_process)
         restart.cancel()  # as if the client had disconnected
     assert (await engine.wait_until_restarted(ref)).state == "running"
     assert len(shim.starts) == 2
@@ -529,7 +529,7 @@ async def test_a_paused_container_may_end_before_it_is_thawed(
 async def test_kill_ends_a_restart_loop(engine: Engine, shim: Kept, signal: str) -> None:
     container = await run_container(engine, "always")
     shim.end(container.id, 1)
-    await container.until(lambda c: c.state == "restarting")
+    await container.wait_until(lambda c: c.state == "restarting")
     await engine.kill(container.id, signal)
     await asyncio.sleep(3600)
     assert (container.state, len(shim.starts)) == ("exited", 1)
@@ -538,7 +538,7 @@ async def test_kill_ends_a_restart_loop(engine: Engine, shim: Kept, signal: str)
 async def test_a_start_by_the_user_resets_the_restart_delay(engine: Engine, shim: Kept) -> None:
     shim.lifetime = (1.0, 1)
     container = await run_container(engine, "always")
-    await container.until(lambda c: c.current.restart_count >= 12 and c.state == "restarting")
+    await container.wait_until(lambda c: c.current.restart_count >= 12 and c.state == "restarting")
     await engine.restart(container.id)
-    await container.until(lambda c: c.current.restart_count == 1)
+    await container.wait_until(lambda c: c.current.restart_count == 1)
     assert pauses(shim, 1.0)[-1] == 0.1

@@ -10,10 +10,10 @@ import pytest
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.task import HealthConfig
-from tests.support.fake_shim import Kept, fake_engine
-from worker.engine.logs import forwarding
-from worker.engine.logs.reader import Reader
-from worker.logdrivers.connection import Connection
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from worker.engine.logs import forwarder_manager
+from worker.engine.logs.file_reader import LogReader
+from worker.logdrivers.connection import LogServerConnection
 from worker.runtime import logfile
 
 pytestmark = pytest.mark.real_time
@@ -49,9 +49,9 @@ async def test_a_check_that_the_node_cannot_run_does_not_count(
         return 0, b""
 
     short = Shortage(run, error)
-    monkeypatch.setattr(engine.execs, "run", short)
+    monkeypatch.setattr(engine.execs, "run_and_capture", short)
     await engine.start("web")
-    await container.until(lambda c: c.health == "healthy")
+    await container.wait_until(lambda c: c.health == "healthy")
     assert short.calls > 1
     assert [probe.exit_code for probe in container.probes] == [0]
     await engine.close()
@@ -60,18 +60,18 @@ async def test_a_check_that_the_node_cannot_run_does_not_count(
 async def test_a_log_is_sent_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[bytes] = []
 
-    async def deliver(_: Connection, packets: list[bytes]) -> None:
+    async def deliver(_: LogServerConnection, packets: list[bytes]) -> None:
         sent.extend(packets)
 
-    short = Shortage(Reader.batch)
-    monkeypatch.setattr(Reader, "batch", lambda reader: short(reader))
-    monkeypatch.setattr(Connection, "deliver", deliver)
-    monkeypatch.setattr(forwarding, "_AGAIN_S", 0.0)
+    short = Shortage(LogReader.read_batch)
+    monkeypatch.setattr(LogReader, "read_batch", lambda reader: short(reader))
+    monkeypatch.setattr(LogServerConnection, "deliver", deliver)
+    monkeypatch.setattr(forwarder_manager, "_AGAIN_S", 0.0)
     engine = fake_engine(tmp_path, Kept(), monkeypatch)
     await engine.open()
     host = HostConfig(log_config=LogConfig(type="syslog"), security_opt=("seccomp=unconfined",))
     ref = await engine.create(ContainerCreate(image="img", host_config=host), "web")
-    writer = logfile.Writer(str(tmp_path / "state/containers" / ref / logfile.NAME), 100, 4)
+    writer = logfile.LogWriter(str(tmp_path / "state/containers" / ref / logfile.NAME), 100, 4)
     writer.write(1, b"hello\n", 1)
     writer.close()
     await engine.start("web")

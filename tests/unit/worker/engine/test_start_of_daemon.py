@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
-from tests.support.fake_shim import Kept, NoNetworks, fake_engine
+from tests.support.fakes.fake_shim import Kept, NoNetworks, fake_engine
 from worker.network.model import SandboxSpec
 
 pytestmark = pytest.mark.real_time
@@ -24,7 +24,7 @@ async def test_the_daemon_starts_although_a_container_cannot_be_resumed(
     container = engine.find(await engine.create(ContainerCreate(image="img"), "web"))
     await engine.start("web")
     container.current.status, container.current.frozen_for_commit = "paused", True
-    await engine._lifecycle.save(container)
+    await engine._lifecycle.save_state(container)
     await engine.close()
 
     def gone(*_: Any) -> None:
@@ -53,14 +53,14 @@ async def test_containers_that_share_namespaces_start_together_with_the_daemon(
         )
         last = await engine.create(ContainerCreate(image="img", host_config=host), name)
         await engine.start(name)
-        await engine._lifecycle.save(engine.find(name))
+        await engine._lifecycle.save_state(engine.find(name))
     await engine.close()
     kept.running.clear()  # the machine was off
     kept.answer_s = 0.01
     following = fake_engine(tmp_path, kept, monkeypatch)
     await following.open()
     async with asyncio.timeout(5):
-        await following.wait_for("d", lambda container: container.live)
+        await following.wait_for("d", lambda container: container.has_process)
     assert [container.name for container in following.list()] == ["a", "b", "c", "d"]
     await following.close()
 

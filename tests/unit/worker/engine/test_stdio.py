@@ -14,7 +14,7 @@ import pytest
 
 from lab.api import wait_until
 from worker.engine import stdio
-from worker.engine.stdio import Attachment, Pipes
+from worker.engine.stdio import AttachedStdio, ExecStdio
 
 # Ends with code 7 after more output than a pipe can hold, if somebody reads it.
 LONG_JOB = "set -e; echo begun; sleep 0.2; head -c 300000 /dev/zero; exit 7"
@@ -27,7 +27,7 @@ async def test_clients_get_the_last_output_of_a_process_with_unread_input() -> N
     async def ended() -> None:
         return None
 
-    attachment = Attachment(ours, (), ended)
+    attachment = AttachedStdio(ours, (), ended)
     await attachment.write(b"input")
     shim.send(b"\x01seen\n")
     shim.send(b"\x02error\n")
@@ -59,11 +59,11 @@ async def test_a_process_continues_after_its_client_has_disconnected(
 ) -> None:
     monkeypatch.setattr(stdio, "_LAST_S", 0.05)
     process, output = job
-    pipes = Pipes({output: 1}, -1)
+    pipes = ExecStdio({output: 1}, -1)
     assert (await pipes.read() or (0, b""))[1].strip() == b"begun"
     await pipes.close()
     assert await asyncio.to_thread(process.wait) == 7  # noqa: TID251
-    pipes.ended()
+    pipes.on_exit()
     await asyncio.sleep(0.1)
     assert not is_open(output)
 
@@ -74,10 +74,10 @@ async def test_the_output_of_a_process_that_still_runs_can_be_closed(
     job: tuple[subprocess.Popen[bytes], int],
 ) -> None:
     """Otherwise, the background process of a killed health check could keep the pipe open."""
-    pipes = Pipes({job[1]: 1}, -1)
+    pipes = ExecStdio({job[1]: 1}, -1)
     await pipes.close()
     assert is_open(job[1])
-    pipes.close_now()
+    pipes.force_close()
     assert not is_open(job[1])
 
 
@@ -93,7 +93,7 @@ async def test_a_program_ends_when_its_terminal_is_closed(
     await asyncio.to_thread(  # noqa: TID251
         wait_until, lambda: name.read_text() == "sleep\n", "the program has started", 10
     )
-    await Pipes({terminal: 1}, terminal).hang_up()
+    await ExecStdio({terminal: 1}, terminal).hang_up()
     assert await asyncio.to_thread(process.wait) == -signal.SIGHUP  # noqa: TID251
 
 
@@ -103,8 +103,8 @@ async def test_a_slow_reader_gets_all_output_of_a_terminal(monkeypatch: pytest.M
     os.set_blocking(slave, False)
     missing = os.write(slave, b"x" * 10_000)
     os.close(slave)
-    pipes = Pipes({master: 1}, master)
-    pipes.ended()
+    pipes = ExecStdio({master: 1}, master)
+    pipes.on_exit()
     while output := await pipes.read():
         missing -= len(output[1])
     assert missing == 0
@@ -114,11 +114,11 @@ async def test_a_process_that_closes_its_stdio_gets_no_hangup() -> None:
     master, slave = pty.openpty()
     terminal = os.open(os.ttyname(slave), os.O_PATH)  # a hangup removes this file
     os.close(slave)
-    pipes = Pipes({master: 1}, master)
+    pipes = ExecStdio({master: 1}, master)
     assert await pipes.read() is None
     await pipes.close()
     assert os.fstat(terminal).st_nlink
-    pipes.ended()
+    pipes.on_exit()
     assert not os.fstat(terminal).st_nlink
     os.close(terminal)
 
@@ -133,10 +133,10 @@ async def test_no_descriptor_is_closed_while_the_loop_watches_it(has_terminal: b
         stdin, theirs = output, [slave]
     else:
         output, *theirs, stdin = *os.pipe(), *os.pipe()
-    pipes, loop = Pipes({output: 1}, stdin), asyncio.get_running_loop()
+    pipes, loop = ExecStdio({output: 1}, stdin), asyncio.get_running_loop()
     waiting = asyncio.gather(pipes.read(), pipes.write(bytes(1 << 20)))
     await asyncio.sleep(0)
-    pipes.close_now()
+    pipes.force_close()
     assert (loop.remove_reader(output), loop.remove_writer(stdin)) == (False, False)
     assert await waiting == [None, None]
     for fd in theirs:
@@ -146,7 +146,7 @@ async def test_no_descriptor_is_closed_while_the_loop_watches_it(has_terminal: b
 @pytest.mark.real_time(loop=asyncio.new_event_loop)  # uvloop does not tell what it watches
 async def test_closing_an_attachment_ends_its_read() -> None:
     ours, shim = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    fd, attachment = ours.fileno(), Attachment(ours, (), lambda: asyncio.sleep(0))
+    fd, attachment = ours.fileno(), AttachedStdio(ours, (), lambda: asyncio.sleep(0))
     with shim:
         reading = asyncio.gather(attachment.read())
         await asyncio.sleep(0)

@@ -11,8 +11,8 @@ import pytest
 
 from common.errors import Conflict
 from common.model.container import ContainerCreate
-from tests.support.fake_shim import Kept, fake_engine
-from worker.engine import stats
+from tests.support.fakes.fake_shim import Kept, fake_engine
+from worker.engine import stats_and_top
 
 NOW = dt.datetime(2026, 12, 24, 16, 30, tzinfo=dt.UTC)
 
@@ -26,12 +26,12 @@ NOW = dt.datetime(2026, 12, 24, 16, 30, tzinfo=dt.UTC)
     ],
 )
 def test_an_old_process_shows_the_day_or_year_of_its_start(ago: dt.timedelta, text: str) -> None:
-    assert stats.start_text(NOW - ago, NOW) == text
+    assert stats_and_top.format_start_time(NOW - ago, NOW) == text
 
 
 def test_a_cpu_time_above_a_day_begins_with_the_days() -> None:
-    assert stats.cpu_time_text(86399) == "23:59:59"
-    assert stats.cpu_time_text(4 * 86400 + 61) == "4-00:01:01"
+    assert stats_and_top.format_cpu_time(86399) == "23:59:59"
+    assert stats_and_top.format_cpu_time(4 * 86400 + 61) == "4-00:01:01"
 
 
 def test_the_name_of_a_process_can_have_any_bytes() -> None:
@@ -40,7 +40,7 @@ def test_the_name_of_a_process_can_have_any_bytes() -> None:
     before = own.read_bytes()
     own.write_bytes("обработчик".encode())
     try:
-        process = stats._process(os.getpid(), NOW)
+        process = stats_and_top._process(os.getpid(), NOW)
     finally:
         own.write_bytes(before)
     assert process is not None
@@ -67,4 +67,4 @@ def test_options_of_ps_need_not_select_the_containers_processes(arguments: str) 
     """By itself, ps shows only processes with the user and the terminal of its caller."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         hierarchy: Any = SimpleNamespace(pids=lambda _: [process.pid])
-        assert len(stats.ps(hierarchy, "", arguments)["Processes"]) == 1
+        assert len(stats_and_top.run_ps(hierarchy, "", arguments)["Processes"]) == 1

@@ -11,7 +11,7 @@ from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound
 from tests.support.registry import TestImage, layer
 from tests.unit.worker.images.sample_images import OWN, imported, serve
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 from worker.images.store.manifest import OCI_INDEX, OCI_MANIFEST
 
 pytestmark = pytest.mark.real_time
@@ -23,7 +23,7 @@ class Repository:
     def __init__(self, document: bytes, claimed: str = "") -> None:
         self._document, self._claimed = document, claimed
 
-    async def digest(self, target: str) -> str:
+    async def resolve_digest(self, target: str) -> str:
         return self._claimed
 
     async def manifest(self, target: str) -> tuple[str, bytes]:
@@ -31,19 +31,19 @@ class Repository:
             raise NotFound("the registry lacks it")
         return f"sha256:{hashlib.sha256(self._document).hexdigest()}", self._document
 
-    async def small_blob(self, descriptor: object) -> bytes:
+    async def read_blob(self, descriptor: object) -> bytes:
         raise NotFound("the registry lacks it")
 
 
 async def test_stored_documents_stand_in_only_for_their_own_repository(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    images = Images(DaemonConfig(state_dir=tmp_path))
+    images = ImageService(DaemonConfig(state_dir=tmp_path))
     await images.open()
     private, other = [await imported(images, f"linux/{one}") for one in ("amd64", "arm64")]
-    name = await images.name_shared([private], parse("good.test/private"))
-    await images.name_shared([other], parse("other.test/app"))
-    manifest = images.shared.local(name.digest).read_bytes()
+    name = await images.write_shared_manifest([private], parse("good.test/private"))
+    await images.write_shared_manifest([other], parse("other.test/app"))
+    manifest = images.shared.find_local_blob(name.digest).read_bytes()
     member = {"mediaType": OCI_MANIFEST, "digest": name.digest, "size": len(manifest)}
     member["platform"] = {"os": "linux", "architecture": "amd64"}
     index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [member]})
@@ -65,7 +65,7 @@ async def test_stored_documents_stand_in_only_for_their_own_repository(
 async def test_a_blob_must_contain_its_layer_even_if_the_node_has_that_layer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    images = Images(DaemonConfig(state_dir=tmp_path))
+    images = ImageService(DaemonConfig(state_dir=tmp_path))
     await images.open()
     good, wrong = (TestImage(layer({"f": data}), architecture=OWN) for data in (b"1", b"2"))
     serve(images, monkeypatch, (good, OWN))
@@ -73,9 +73,9 @@ async def test_a_blob_must_contain_its_layer_even_if_the_node_has_that_layer(
     wrong.manifest = wrong.manifest.replace(wrong.id.encode(), good.id.encode())
     wrong.blobs[good.id] = good.config
     serve(images, monkeypatch, (wrong, OWN))
-    async with images.incoming.keeping_files():  # the second pull finds the blob in the store
+    async with images.incoming.pause_gc():  # the second pull finds the blob in the store
         for _ in range(2):
             with pytest.raises(Invalid, match="damaged or forged"):
                 await images.pull("other.test/app:1")
-    assert [one.blob for one in images.record(good.id).layers] == good.layers
+    assert [one.blob for one in images.get_record(good.id).layers] == good.layers
     await images.close()

@@ -10,15 +10,15 @@ from common.config import DaemonConfig
 from common.errors import Unavailable
 from tests.support.registry import TestImage, layer
 from tests.unit.worker.images.sample_images import OWN, serve
-from worker.images.image_service import Images
+from worker.images.image_service import ImageService
 
 pytestmark = pytest.mark.real_time
 IMAGE = TestImage(layer({"f": b"1"}), architecture=OWN)
 
 
 @pytest.fixture
-async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path))
+async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ImageService]:
+    made = ImageService(DaemonConfig(state_dir=tmp_path))
     await made.open()
     serve(made, monkeypatch, (IMAGE, OWN))
     yield made
@@ -26,7 +26,7 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 async def test_a_pull_does_not_fail_with_the_registry_of_another_pull(
-    images: Images, monkeypatch: pytest.MonkeyPatch
+    images: ImageService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, joined = asyncio.Event(), asyncio.Event()
 
@@ -39,7 +39,7 @@ async def test_a_pull_does_not_fail_with_the_registry_of_another_pull(
         if item["status"] == "Pulling fs layer":
             joined.set()
 
-    download = images._source.return_value.download
+    download = images._source.return_value.download_blob
     download.side_effect = fail
 
     async def good() -> object:
@@ -52,7 +52,7 @@ async def test_a_pull_does_not_fail_with_the_registry_of_another_pull(
     assert (type(failure), download.call_count, pulled.id) == (Unavailable, 1, IMAGE.id)
 
 
-async def test_a_container_counts_as_a_use_of_its_image(images: Images) -> None:
+async def test_a_container_counts_as_a_use_of_its_image(images: ImageService) -> None:
     await images.pull("good.test/app:1")
     used: list[str] = []
     images.on_use = used.append
@@ -60,17 +60,19 @@ async def test_a_container_counts_as_a_use_of_its_image(images: Images) -> None:
     assert used == [IMAGE.id]
 
 
-async def test_a_push_does_not_choose_the_lost_blob_of_another_image(images: Images) -> None:
+async def test_a_push_does_not_choose_the_lost_blob_of_another_image(images: ImageService) -> None:
     async def chunks() -> AsyncIterator[bytes]:
         yield layer({"f": b"1"})
 
     await images.pull("good.test/app:1")
-    images._store.blob(IMAGE.layers[0]).unlink()
-    record = images.record(await images.archives.import_image(chunks(), ""))
-    assert images._store.whole(await images._pusher.packed(record, lambda _: None))
+    images._store.blob_path(IMAGE.layers[0]).unlink()
+    record = images.get_record(await images.archives.import_image(chunks(), ""))
+    assert images._store.has_all_layers(
+        await images._pusher.compress_layers(record, lambda _: None)
+    )
 
 
-async def test_an_abandoned_download_does_not_hide_a_layer_from_nodes(images: Images) -> None:
+async def test_an_abandoned_download_does_not_hide_a_layer_from_nodes(images: ImageService) -> None:
     digest = images._store.put_blob(b"whole")
-    images._store.partial(digest).write_bytes(b"wh")
-    assert [chunk async for chunk in images.offer(digest, 0, whole=True)] == [b"whole"]
+    images._store.partial_blob_path(digest).write_bytes(b"wh")
+    assert [chunk async for chunk in images.serve_layer(digest, 0, whole=True)] == [b"whole"]

@@ -10,16 +10,16 @@ from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound
 from common.model.image import RegistryAuth
 from tests.unit.worker.images.sample_images import imported
-from worker.images.image_service import Images
-from worker.images.shared_store import KEPT_S
+from worker.images.image_service import ImageService
+from worker.images.shared_image_store import KEPT_S
 
 pytestmark = pytest.mark.real_time
 NAME = parse("shoal.invalid/web")
 
 
 @pytest.fixture
-async def images(tmp_path: Path) -> AsyncIterator[Images]:
-    made = Images(DaemonConfig(state_dir=tmp_path))
+async def images(tmp_path: Path) -> AsyncIterator[ImageService]:
+    made = ImageService(DaemonConfig(state_dir=tmp_path))
     await made.open()
     made.managers = list, no_node
     yield made
@@ -30,31 +30,31 @@ def no_node(*_: object):
     raise AssertionError("there is no other node")
 
 
-async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Images) -> None:
+async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: ImageService) -> None:
     ids = [await imported(images, f"linux/{name}") for name in ("amd64", "arm64")]
-    name = await images.name_shared(ids, NAME)
-    await images.shared.hold(name, images.shared_source(name, [], no_node), 0.0)
-    await images.forget_shared([name.digest], lambda _: ())
+    name = await images.write_shared_manifest(ids, NAME)
+    await images.shared.fetch_image(name, images.shared_source(name, [], no_node), 0.0)
+    await images.remove_shared([name.digest], lambda _: ())
     assert images.list() == []
-    blobs = images.shared.blob(name.digest).parent.iterdir()
-    assert images.shared.sizes() == {name.digest: sum(path.stat().st_size for path in blobs)}
-    assert await images.shared.expire([name.digest], 2 * KEPT_S) == []
-    assert await images.shared.expire([], 60.0) == []
-    assert (await images.pull(name.key, platform="linux/arm64")).id == ids[1]
-    platforms = (await images.resolve(name.key)).platforms
+    blobs = images.shared.blob_path(name.digest).parent.iterdir()
+    assert images.shared.image_sizes() == {name.digest: sum(path.stat().st_size for path in blobs)}
+    assert await images.shared.remove_expired([name.digest], 2 * KEPT_S) == []
+    assert await images.shared.remove_expired([], 60.0) == []
+    assert (await images.pull(name.full_name, platform="linux/arm64")).id == ids[1]
+    platforms = (await images.resolve(name.full_name)).platforms
     assert [each["architecture"] for each in platforms] == ["amd64", "arm64"]
 
-    assert await images.shared.expire([], 2 * KEPT_S) == [name.digest]
-    assert not [*images.shared.blob(name.digest).parent.iterdir()]
+    assert await images.shared.remove_expired([], 2 * KEPT_S) == [name.digest]
+    assert not [*images.shared.blob_path(name.digest).parent.iterdir()]
     with pytest.raises(NotFound, match="deploy its stack again"):
-        await images.pull(name.key, platform="linux/amd64")
+        await images.pull(name.full_name, platform="linux/amd64")
 
 
-async def test_no_registry_is_asked_for_a_shared_name(images: Images) -> None:
+async def test_no_registry_is_asked_for_a_shared_name(images: ImageService) -> None:
     await images.tag(await imported(images, "linux/amd64"), "shoal.invalid/web", "1")
     for attempt in (
         lambda: images.pull("shoal.invalid/web:1"),
-        lambda: images.pull_all("shoal.invalid/web"),
+        lambda: images.pull_all_tags("shoal.invalid/web"),
         lambda: images.resolve("shoal.invalid/web:1"),
         lambda: images.push("shoal.invalid/web:1"),
         lambda: images.login(RegistryAuth(serveraddress="shoal.invalid")),

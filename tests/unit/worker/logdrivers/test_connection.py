@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Authority
-from worker.logdrivers.connection import Connection
+from worker.logdrivers.connection import LogServerConnection
 from worker.logdrivers.driver import TLS, Endpoint
 
 pytestmark = pytest.mark.real_time
@@ -19,7 +19,9 @@ Clients = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
 @contextlib.asynccontextmanager
-async def log_server(directory: Path, tls: bool) -> AsyncIterator[tuple[Connection, Clients]]:
+async def log_server(
+    directory: Path, tls: bool
+) -> AsyncIterator[tuple[LogServerConnection, Clients]]:
     files = Authority().issue(directory / "server", "x")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files / "cert.pem", files / "key.pem")
@@ -29,7 +31,7 @@ async def log_server(directory: Path, tls: bool) -> AsyncIterator[tuple[Connecti
     )
     trust = TLS(str(files / "ca.pem")) if tls else None
     endpoint = Endpoint("tcp", *server.sockets[0].getsockname(), tls=trust)
-    connection = Connection(endpoint, None, "web")
+    connection = LogServerConnection(endpoint, None, "web")
     try:
         async with asyncio.timeout(20):
             yield connection, clients
@@ -87,7 +89,7 @@ async def test_an_idle_connection_is_probed(tmp_path: Path, tls: bool) -> None:
 async def outcomes(endpoint: Endpoint, count: int) -> list[bool]:
     """Send lines, and return whether each of the first attempts is reported as a success."""
     reports = asyncio.Queue[OSError | None]()
-    connection = Connection(endpoint, None, "web", reports.put_nowait)
+    connection = LogServerConnection(endpoint, None, "web", reports.put_nowait)
 
     async def send() -> None:
         while True:

@@ -21,11 +21,11 @@ from common.asyncio_tasks import cancel_and_wait
 from common.clock import SystemClock
 from common.model.container import REMOTE_LOG_DRIVERS
 from tests.support.seeds import for_seeds
-from tests.support.virtual_time import VirtualTimeLoop
+from tests.support.simulation.virtual_time import VirtualTimeLoop
 from tests.unit.worker.logdrivers.sample_container import RECORD
 from worker.engine.logs import forwarder
-from worker.engine.logs.logs import Logs
-from worker.engine.model.container import Container, State
+from worker.engine.logs.container_logs import ContainerLogs
+from worker.engine.model.container import Container, ContainerState
 from worker.logdrivers.driver import Endpoint, load
 from worker.runtime import logfile
 
@@ -73,10 +73,10 @@ class Server:
         self.sockets: dict[socket.socket, bytes] = {}  # with the beginning of a message
 
     def start(self) -> None:
-        kind = socket.SOCK_DGRAM if self.endpoint.datagrams else socket.SOCK_STREAM
+        kind = socket.SOCK_DGRAM if self.endpoint.is_datagram else socket.SOCK_STREAM
         listener = socket.socket(socket.AF_UNIX, kind)
         listener.bind(self.endpoint.path)
-        if not self.endpoint.datagrams:
+        if not self.endpoint.is_datagram:
             listener.listen()
         self._watch(listener)
 
@@ -124,18 +124,23 @@ async def play(seed: int, directory: Path, name: str) -> None:
     rng, (options, decode) = random.Random(seed), DRIVERS[name]
     troubles = rng.sample(("restart", "crash", "server"), rng.randint(1, 3))
     driver = load(name.split()[0], options)
-    endpoint = Endpoint("unixgram" if driver.endpoint.datagrams else "unix", path=f"{directory}/s")
+    endpoint = Endpoint(
+        "unixgram" if driver.endpoint.is_datagram else "unix", path=f"{directory}/s"
+    )
     driver, server = msgspec.structs.replace(driver, endpoint=endpoint), Server(endpoint, decode)
-    container, saved = Container(RECORD, State(status="running")), directory / forwarder.NAME
-    logs = Logs(
+    container, saved = (
+        Container(RECORD, ContainerState(status="running")),
+        directory / forwarder.NAME,
+    )
+    logs = ContainerLogs(
         directory=lambda _: directory, clock=SystemClock(), follow=lambda *_: asyncio.sleep(0)
     )
-    writer = logfile.Writer(str(directory / logfile.NAME), rng.choice((0, 300)), 1000)
+    writer = logfile.LogWriter(str(directory / logfile.NAME), rng.choice((0, 300)), 1000)
     loop, count, unwritten = asyncio.get_running_loop(), 0, b""
 
     def daemon() -> asyncio.Task[None]:
         return loop.create_task(
-            forwarder.Forwarder(
+            forwarder.LogForwarder(
                 container=container, directory=directory, logs=logs, driver=driver
             ).run()
         )
@@ -150,7 +155,7 @@ async def play(seed: int, directory: Path, name: str) -> None:
             count, cut = count + more, len(data) - rng.choice((0, 0, 1))
             writer.write(1, data[:cut], step)
             unwritten = data[cut:]
-            logs.grown(container.id)
+            logs.on_new_output(container.id)
         elif act == "server":
             server.stop(orderly=not driver.answer) if server.sockets else server.start()
         else:
@@ -164,7 +169,7 @@ async def play(seed: int, directory: Path, name: str) -> None:
             await asyncio.sleep(0)
     writer.close()
     container.current.status = "exited"
-    logs.grown(container.id)
+    logs.on_new_output(container.id)
     if not server.sockets:
         server.start()
     await running

@@ -16,11 +16,17 @@ import pytest
 from common.errors import Invalid, ShoalError
 from worker.logdrivers import gelf
 from worker.logdrivers.driver import Driver, load
-from worker.logdrivers.message import LONGEST, Cutter, Message, Part, Source
+from worker.logdrivers.message import (
+    LONGEST,
+    ContainerInfo,
+    LineSplitter,
+    Message,
+    PartialLineMetadata,
+)
 from worker.runtime.logfile import STDERR, STDOUT, Frame
 
 NOW = 1_790_000_000_123_456_789  # 21 September 2026, 14:13:20 UTC
-SOURCE = Source(
+SOURCE = ContainerInfo(
     id="0123456789abcdef",
     name="web",
     image="img:1",
@@ -29,7 +35,7 @@ SOURCE = Source(
     hostname="node1",
 )
 OUT = Message(STDOUT, NOW, b"hello")
-ERR = Message(STDERR, NOW, b"bad \xff", Part("x1", 2, last=False))
+ERR = Message(STDERR, NOW, b"bad \xff", PartialLineMetadata("x1", 2, last=False))
 
 
 def encode_one(driver: Driver, message: Message = OUT) -> bytes:
@@ -211,9 +217,9 @@ def test_long_lines_are_split_in_the_same_way_after_a_restart() -> None:
     text = b"a\nb" + b"x" * LONGEST + b"y\n\nend"
     cuts = [0, 1, 2, 3, 700, LONGEST, LONGEST + 3, LONGEST + 4, len(text)]
     frames = [Frame(n, STDOUT, text[a:b], 0) for n, (a, b) in enumerate(itertools.pairwise(cuts))]
-    cutter, found, begun = Cutter(), [], []
+    cutter, found, begun = LineSplitter(), [], []
     for frame in frames:
-        begun.append((len(found), cutter.begun))
+        begun.append((len(found), cutter.partial_lines))
         found += cutter.feed(frame)
     found += cutter.flush()
     assert [message.text for message in found] == [
@@ -222,7 +228,7 @@ def test_long_lines_are_split_in_the_same_way_after_a_restart() -> None:
     parts = [(m.part.ordinal, m.part.last) if m.part else None for m in found]
     assert parts == [None, (1, False), (2, True), None, None]
     for number, (before, lines) in enumerate(begun):
-        again = Cutter(lines)
+        again = LineSplitter(lines)
         rest = [message for frame in frames[number:] for message in again.feed(frame)]
         assert rest + again.flush() == found[before:]
 
@@ -236,7 +242,7 @@ def test_an_unknown_log_driver_option_is_an_invalid_request() -> None:
 def test_a_long_line_is_split_between_characters(before: int) -> None:
     start, end = b"a" * (LONGEST - before), "\N{FISH}".encode()
     frame = Frame(stream=STDOUT, time_ns=NOW, data=start + end + b"\n", end=0)
-    assert [message.text for message in Cutter().feed(frame)] == [start, end]
+    assert [message.text for message in LineSplitter().feed(frame)] == [start, end]
 
 
 @pytest.mark.parametrize("address", [":24225", "tcp://:24225"])

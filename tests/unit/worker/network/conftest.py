@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.fake_kernel import FakeKernel
+from tests.support.fakes.fake_kernel import FakeKernel
 from worker.network import netns
 
 
@@ -22,13 +22,13 @@ def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeKernel]:
 def sockets(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Close the DNS sockets of all simulated daemons after the test."""
     made: list[socket.socket] = []
-    make = netns.udp_and_tcp
+    make = netns.open_dns_sockets
 
     def noted(address: str) -> tuple[socket.socket, socket.socket]:
         made.extend(make(address))
         return made[-2], made[-1]
 
-    monkeypatch.setattr(netns, "udp_and_tcp", noted)
+    monkeypatch.setattr(netns, "open_dns_sockets", noted)
     yield
     for sock in made:
         sock.close()

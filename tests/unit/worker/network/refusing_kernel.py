@@ -14,11 +14,11 @@ from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.errors import Unavailable
 from common.protocol.endpoint_table import NetworkChange, Peer, PublishedPort, ServiceEntry
-from tests.support.fake_kernel import FakeKernel
+from tests.support.fakes.fake_kernel import FakeKernel
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment
 from worker.network.netlink.connection import NetlinkError
-from worker.network.state_files import Journal
+from worker.network.state_files import RecordStore
 
 POOL, ADDRESS = "10.192.0.0/10", "192.0.2.1"
 PORT = PublishedPort(protocol="tcp", published=80, target=80)
@@ -98,6 +98,6 @@ def full_disk() -> Iterator[None]:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Journal, "put", refuse)
-        patch.setattr(Journal, "remove", refuse)
+        patch.setattr(RecordStore, "put", refuse)
+        patch.setattr(RecordStore, "remove", refuse)
         yield

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, PortTaken, Unavailable
 from tests.support.ports import free_port
-from worker.network.endpoint_table import Remote
+from worker.network.endpoint_table import RemoteEndpoint
 from worker.network.ingress import nat_table, port_allocator
-from worker.network.ingress.port_allocator import Ports
+from worker.network.ingress.port_allocator import PortAllocator
 from worker.network.ipam import Ipam, node_subnet
 from worker.network.model import HostPort
 from worker.network.overlay import overlay
-from worker.network.overlay.overlay import Forwarding, OverlayRecord
-from worker.network.sandbox.sandbox import hosts, network_sysctls
-from worker.network.state_files import Journal
+from worker.network.overlay.overlay import ForwardingTable, OverlayRecord
+from worker.network.sandbox.sandbox import network_sysctls, render_hosts
+from worker.network.state_files import RecordStore
 
 
 def test_the_index_of_a_node_gives_its_subnet_in_the_node_pool() -> None:
@@ -33,22 +33,22 @@ def test_the_index_of_a_node_gives_its_subnet_in_the_node_pool() -> None:
 
 def test_a_released_address_is_reused_only_after_all_others() -> None:
     ipam = Ipam(IPv4Network("192.0.2.0/29"))
-    first = ipam.take()
+    first = ipam.allocate()
     assert str(first) == "192.0.2.2"
-    ipam.give_back(first)
-    assert [str(ipam.take()) for _ in range(5)] == [f"192.0.2.{i}" for i in (3, 4, 5, 6, 2)]
+    ipam.release(first)
+    assert [str(ipam.allocate()) for _ in range(5)] == [f"192.0.2.{i}" for i in (3, 4, 5, 6, 2)]
     with pytest.raises(Unavailable, match="all 5 addresses"):
-        ipam.take()
+        ipam.allocate()
 
 
 def test_addresses_of_existing_sandboxes_are_not_given_out_again() -> None:
     taken = [IPv4Address("192.0.2.2"), IPv4Address("198.51.100.9")]
     ipam = Ipam(IPv4Network("192.0.2.0/29"), taken)
-    assert str(ipam.take()) == "192.0.2.3"
+    assert str(ipam.allocate()) == "192.0.2.3"
 
 
 def test_containers_can_publish_the_same_port_on_different_addresses() -> None:
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = PortAllocator(random.Random(1)), free_port()
     one = HostPort(protocol="tcp", published=number, target=80, host_ip="127.0.0.1")
     ports.claim("a", one)
     ports.claim("b", HostPort(protocol="tcp", published=number, target=80, host_ip="127.0.0.2"))
@@ -62,26 +62,26 @@ def test_containers_can_publish_the_same_port_on_different_addresses() -> None:
 
 
 def test_a_port_is_in_use_by_a_listener_but_not_by_closed_connections() -> None:
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = PortAllocator(random.Random(1)), free_port()
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
         listener.bind(("127.0.0.1", number))
         listener.listen()
         # name of this process: python or pytest
         program = Path("/proc/self/comm").read_text().strip()
-        assert f"address already in use by {program}" in ports.publish("tcp", number)
+        assert f"address already in use by {program}" in ports.claim_service_port("tcp", number)
         with socket.create_connection(("127.0.0.1", number)), listener.accept()[0] as near:
             near.close()  # the side that closes first keeps the port for a while
-    assert ports.publish("tcp", number) == ""
+    assert ports.claim_service_port("tcp", number) == ""
     with socket.socket() as server:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
         with pytest.raises(OSError, match="in use"):
             server.bind(("127.0.0.1", number))
     with pytest.raises(PortTaken, match="allocated to a published service"):
         ports.claim("a", HostPort(protocol="tcp", published=number, target=80))
-    ports.unpublish("tcp", number)
+    ports.release_service_port("tcp", number)
     ports.claim("a", HostPort(protocol="tcp", published=number, target=80))
-    assert "allocated to container a" in ports.publish("tcp", number)
+    assert "allocated to container a" in ports.claim_service_port("tcp", number)
     ports.close()
 
 
@@ -91,15 +91,18 @@ def test_a_port_is_not_reported_as_taken_if_the_daemon_has_no_descriptor_left(
     def full(*_: object) -> socket.socket:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    ports, wanted = Ports(random.Random(1)), HostPort(protocol="tcp", published=80, target=80)
+    ports, wanted = (
+        PortAllocator(random.Random(1)),
+        HostPort(protocol="tcp", published=80, target=80),
+    )
     monkeypatch.setattr(socket, "socket", full)
     with pytest.raises(Unavailable, match=r"0:80/tcp: too many open files$"):
         ports.claim("a", wanted)
-    assert "too many open files" in ports.publish("tcp", 80)
+    assert "too many open files" in ports.claim_service_port("tcp", 80)
 
 
 def test_a_process_cannot_bind_a_port_that_a_container_publishes() -> None:
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = PortAllocator(random.Random(1)), free_port()
     ports.claim("a", HostPort(protocol="tcp", published=number, target=80))
     with socket.socket() as sock, pytest.raises(OSError, match="in use"):
         sock.bind(("127.0.0.1", number))
@@ -111,7 +114,7 @@ def test_a_process_cannot_bind_a_port_that_a_container_publishes() -> None:
 
 
 def test_a_container_gets_a_free_port_of_the_requested_range() -> None:
-    ports, number = Ports(random.Random(1)), free_port(10)
+    ports, number = PortAllocator(random.Random(1)), free_port(10)
     ports.claim("a", HostPort(protocol="tcp", published=number, target=80))
     wanted = HostPort(protocol="tcp", published=number, last=number + 9, target=80)
     chosen = ports.claim("b", wanted)
@@ -123,7 +126,7 @@ def test_a_container_gets_a_free_port_of_the_requested_range() -> None:
 
 
 def test_a_published_port_can_be_reserved_for_ipv4_and_ipv6_together() -> None:
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = PortAllocator(random.Random(1)), free_port()
     wanted = HostPort(protocol="tcp", published=number, target=80)
     ports.claim("a", replace(wanted, host_ip="::1"))
     with pytest.raises(PortTaken, match=r"Bind for \[::\]:\d+/tcp failed"):
@@ -141,14 +144,14 @@ def test_a_published_port_is_not_compared_with_other_port_numbers(
 ) -> None:
     """Otherwise, a node with 4000 published ports would need 12 seconds to start."""
     monkeypatch.setattr(port_allocator, "_hold", lambda claim, force: None)
-    monkeypatch.delattr(port_allocator.Claim, "clashes")
-    ports = Ports(random.Random(1))
-    assert [ports.publish("tcp", number) for number in (80, 81, 82)] == ["", "", ""]
+    monkeypatch.delattr(port_allocator.PortClaim, "conflicts_with")
+    ports = PortAllocator(random.Random(1))
+    assert [ports.claim_service_port("tcp", number) for number in (80, 81, 82)] == ["", "", ""]
 
 
 def test_a_port_at_all_ipv6_addresses_may_have_any_form_of_this_address() -> None:
     """Otherwise, it would be published only for packets that are really sent to ::."""
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = PortAllocator(random.Random(1)), free_port()
     wanted = HostPort(protocol="tcp", published=number, target=80, host_ip="0:0::0")
     assert ports.claim("a", wanted).host_ip == "::"
     ports.close()
@@ -165,40 +168,44 @@ def test_a_port_at_all_ipv6_addresses_may_have_any_form_of_this_address() -> Non
 )
 def test_invalid_published_ports_are_refused(port: HostPort, words: str) -> None:
     with pytest.raises(Invalid, match=words):
-        Ports(random.Random(1)).claim("a", port)
+        PortAllocator(random.Random(1)).claim("a", port)
 
 
 def test_a_moved_endpoint_changes_only_its_own_forwarding_entries() -> None:
-    old = overlay.forwarding({"10.0.1.5": Remote("02:00:00:00:00:05", "192.0.2.2")})
-    same = overlay.plan(old, old)
+    old = overlay.build_forwarding_table(
+        {"10.0.1.5": RemoteEndpoint("02:00:00:00:00:05", "192.0.2.2")}
+    )
+    same = overlay.plan_fdb_changes(old, old)
     assert same == ([], [])
-    moved = overlay.forwarding({"10.0.1.5": Remote("02:00:00:00:00:05", "192.0.2.3")})
-    remove, add = overlay.plan(old, moved)
+    moved = overlay.build_forwarding_table(
+        {"10.0.1.5": RemoteEndpoint("02:00:00:00:00:05", "192.0.2.3")}
+    )
+    remove, add = overlay.plan_fdb_changes(old, moved)
     assert (len(remove), len(add)) == (2, 1)  # the entries of the VXLAN device and of the bridge
-    remove, add = overlay.plan(old, Forwarding({}, {}))
+    remove, add = overlay.plan_fdb_changes(old, ForwardingTable({}, {}))
     assert (len(remove), len(add)) == (3, 0)
 
 
 def test_the_ingress_mac_address_of_a_node_contains_its_index() -> None:
     for index in (0, 1, 255, 256, 4095):
-        assert nat_table.mesh_index(nat_table.mesh_mac(index)) == index
+        assert nat_table.node_index_from_mac(nat_table.mesh_mac(index)) == index
     assert nat_table.mesh_mac(1) == "02:ee:00:00:00:01"
 
 
 def test_a_stored_record_can_be_loaded_until_it_is_removed(tmp_path: Path) -> None:
-    journal = Journal(tmp_path)
+    journal = RecordStore(tmp_path)
     record = OverlayRecord(
         network_id="a", vni=1, local="192.0.2.1", port=4789, mtu=1450, netns="/x"
     )
     journal.put("overlays", "a", record)
-    assert journal.load("overlays", OverlayRecord) == {"a": record}
+    assert journal.load_all("overlays", OverlayRecord) == {"a": record}
     journal.remove("overlays", "a")
     journal.remove("overlays", "a")
     assert journal.get("overlays", "a", OverlayRecord) is None
 
 
 def test_a_sandbox_gets_hosts_and_sysctls_of_its_spec() -> None:
-    assert "10.0.1.5\thost.example host\n" in hosts("host.example", ["10.0.1.5"])
+    assert "10.0.1.5\thost.example host\n" in render_hosts("host.example", ["10.0.1.5"])
     assert network_sysctls({"net.core.somaxconn": "9", "kernel.shmmax": "1"}) == {
         "net.core.somaxconn": "9"
     }

@@ -17,10 +17,10 @@ from common.protocol.endpoint_table import (
     Peer,
     PublishedPort,
     ServiceEntry,
-    digest,
-    key,
+    entry_key,
+    table_digest,
 )
-from worker.network.endpoint_table import EVERYWHERE, Remote, Table, TableChanges
+from worker.network.endpoint_table import EVERYWHERE, EndpointTable, RemoteEndpoint, TableChanges
 from worker.network.overlay import encryption
 
 
@@ -57,17 +57,19 @@ def backend(number: int, active: bool = True) -> IngressBackend:
 
 
 def test_remote_endpoints_include_inactive_tasks_of_other_nodes() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(*PEERS, endpoint(5), endpoint(6, "n2", active=False))))
-    assert table.remotes("net", "n1") == {"10.0.1.6": Remote("02:42:0a:00:01:06", "192.0.2.2")}
-    assert table.active("net", "svc") == ["10.0.1.5"]
+    assert table.remote_endpoints("net", "n1") == {
+        "10.0.1.6": RemoteEndpoint("02:42:0a:00:01:06", "192.0.2.2")
+    }
+    assert table.active_addresses("net", "svc") == ["10.0.1.5"]
 
 
 def test_endpoints_on_encrypted_networks_are_reached_through_tunnels() -> None:
-    table = Table()
+    table = EndpointTable()
     secret = OverlayNetwork(id="net", name="n", vni=4097, subnets=(), encrypted=True)
     table.apply(NetworkChange(puts=(*PEERS, secret, endpoint(6, "n2"))))
-    assert table.remotes("net", "n1")["10.0.1.6"].vtep == "100.64.0.2"
+    assert table.remote_endpoints("net", "n1")["10.0.1.6"].vtep == "100.64.0.2"
 
 
 def test_nodes_with_an_invalid_tunnel_key_get_no_tunnel() -> None:
@@ -79,19 +81,21 @@ def test_nodes_with_an_invalid_tunnel_key_get_no_tunnel() -> None:
         for i, text in enumerate(tunnel_keys)
     ]
     reached = {peer.index: peer.address for peer in peers}
-    assert encryption.ends(peers, reached) == {4: encryption.End(bytes(32), "192.0.2.4")}
+    assert encryption.tunnel_peers(peers, reached) == {
+        4: encryption.TunnelPeer(bytes(32), "192.0.2.4")
+    }
 
 
 def test_an_endpoint_is_reachable_once_the_address_of_its_node_is_known() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(endpoint(5, "n3"),)))
-    assert table.remotes("net", "n1") == {}
+    assert table.remote_endpoints("net", "n1") == {}
     assert table.apply(NetworkChange(puts=PEERS)).peers
-    assert "10.0.1.5" in table.remotes("net", "n1")
+    assert "10.0.1.5" in table.remote_endpoints("net", "n1")
 
 
 def test_deactivating_a_task_changes_load_balancing_but_not_forwarding() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(*PEERS, WEB, endpoint(5))))
     touched = table.apply(NetworkChange(puts=(endpoint(5, active=False),)))
     assert touched.groups == {("net", "svc")}
@@ -104,30 +108,30 @@ def test_deactivating_a_task_changes_load_balancing_but_not_forwarding() -> None
 
 
 def test_receiving_the_same_table_again_changes_nothing() -> None:
-    table = Table()
+    table = EndpointTable()
     items = (*PEERS, WEB, endpoint(5), backend(5))
     table.apply(NetworkChange(puts=items))
     assert table.apply(NetworkChange(complete=True, puts=items)) == TableChanges()
 
 
 def test_published_ports_lead_to_active_tasks_until_the_service_ends() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(WEB, backend(5), backend(6, active=False))))
-    assert table.published("svc") == {("tcp", 80): {("10.192.4.5", 8000)}}
+    assert table.published_ports("svc") == {("tcp", 80): {("10.192.4.5", 8000)}}
     touched = table.apply(NetworkChange(removes=(("service", "svc"),)))
     assert touched.ports_gone == {("tcp", 80)}
     assert touched.vips_gone == {("net", "10.0.1.2")}
-    assert table.published("svc") == {}
+    assert table.published_ports("svc") == {}
 
 
 def test_a_published_port_can_move_to_another_service_in_one_change() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(WEB, backend(5))))
     heir = msgspec.structs.replace(WEB, service_id="heir", vips={})
     change = NetworkChange(puts=(heir,), removes=(("service", "svc"),))
     touched = table.apply(change)
     assert "heir" in touched.published
-    assert table.published("heir") == {("tcp", 80): set()}
+    assert table.published_ports("heir") == {("tcp", 80): set()}
 
 
 def dual(number: int, node: str = "n1", active: bool = True) -> OverlayEndpoint:
@@ -138,17 +142,17 @@ DUAL = msgspec.structs.replace(WEB, vips6={"net": "fd00::2"})
 
 
 def test_both_addresses_of_a_dual_stack_endpoint_are_found_and_removed() -> None:
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(*PEERS, DUAL, dual(5), dual(6, "n2"))))
     assert table.vips("net") == {"10.0.1.2": "svc", "fd00::2": "svc"}
-    assert table.active("net", "svc") == ["10.0.1.5", "10.0.1.6", "fd00::5", "fd00::6"]
-    assert table.remotes("net", "n1").keys() == {"10.0.1.6", "fd00::6"}
-    assert table.mac("net", "fd00::5") == table.mac("net", "10.0.1.5")
+    assert table.active_addresses("net", "svc") == ["10.0.1.5", "10.0.1.6", "fd00::5", "fd00::6"]
+    assert table.remote_endpoints("net", "n1").keys() == {"10.0.1.6", "fd00::6"}
+    assert table.mac_for_ip("net", "fd00::5") == table.mac_for_ip("net", "10.0.1.5")
     assert table.apply(NetworkChange(puts=(dual(5, active=False),))).idle == {
         ("net", "10.0.1.5"),
         ("net", "fd00::5"),
     }
-    touched = table.apply(NetworkChange(puts=(WEB,), removes=(key(dual(6)),)))
+    touched = table.apply(NetworkChange(puts=(WEB,), removes=(entry_key(dual(6)),)))
     assert touched.vips_gone == {("net", "fd00::2")}
     assert touched.gone == {("net", "10.0.1.6"), ("net", "fd00::6")}
 
@@ -174,23 +178,23 @@ items = st.one_of(
 def test_small_changes_give_the_same_table_as_one_complete_change(
     steps: list[tuple[bool, NetworkItem]],
 ) -> None:
-    table, expected = Table(), dict[tuple[str, ...], NetworkItem]()
+    table, expected = EndpointTable(), dict[tuple[str, ...], NetworkItem]()
     for put, item in steps:
         if put:
-            expected[key(item)] = item
+            expected[entry_key(item)] = item
             table.apply(NetworkChange(puts=(item,)))
         else:
-            expected.pop(key(item), None)
-            table.apply(NetworkChange(removes=(key(item),)))
-    fresh = Table()
+            expected.pop(entry_key(item), None)
+            table.apply(NetworkChange(removes=(entry_key(item),)))
+    fresh = EndpointTable()
     fresh.apply(NetworkChange(complete=True, puts=tuple(expected.values())))
-    assert table.digest() == fresh.digest() == digest(expected.values())
+    assert table.digest() == fresh.digest() == table_digest(expected.values())
     for name in ("web", "web.5", "web.9"):
-        assert table.named("net", name) == fresh.named("net", name)
-    assert table.remotes("net", "n1") == fresh.remotes("net", "n1")
-    assert table.active("net", "svc") == fresh.active("net", "svc")
+        assert table.find_by_name("net", name) == fresh.find_by_name("net", name)
+    assert table.remote_endpoints("net", "n1") == fresh.remote_endpoints("net", "n1")
+    assert table.active_addresses("net", "svc") == fresh.active_addresses("net", "svc")
     assert table.vips("net") == fresh.vips("net")
-    assert table.published("svc") == fresh.published("svc")
+    assert table.published_ports("svc") == fresh.published_ports("svc")
     assert {*table._names} == {*fresh._names}
     assert {*table._endpoints} == {*fresh._endpoints}
 
@@ -212,14 +216,14 @@ def test_small_changes_give_the_same_table_as_one_complete_change(
     ],
 )
 def test_a_damaged_index_of_the_endpoint_table_is_found_and_rebuilt(
-    spoil: Callable[[Table], object],
+    spoil: Callable[[EndpointTable], object],
 ) -> None:
     port = PublishedPort(protocol="tcp", published=81, target=81, at=("192.0.2.0/24",))
     narrow = ServiceEntry(service_id="narrow", name="narrow", ports=(port,))
-    table = Table()
+    table = EndpointTable()
     table.apply(NetworkChange(puts=(*PEERS, WEB, narrow, endpoint(5), endpoint(6), backend(5))))
-    assert table.differences() == []
+    assert table.find_index_drift() == []
     spoil(table)
-    assert table.differences()
-    table.index()
-    assert table.differences() == []
+    assert table.find_index_drift()
+    table.rebuild_indexes()
+    assert table.find_index_drift() == []

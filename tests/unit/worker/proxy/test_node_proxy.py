@@ -10,14 +10,14 @@ from unittest.mock import AsyncMock
 import pytest
 
 from common.errors import Unavailable
-from common.protocol.routes import RouteChange
-from worker.lasting_failures import LASTING_S
-from worker.proxy import container, haproxy_config
-from worker.proxy.control import Control, NotRunning
+from common.protocol.route_table import RouteChange
+from worker.failure_warnings import WARN_AFTER_S
+from worker.proxy import haproxy_config, haproxy_container
+from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
 from worker.proxy.node_proxy import CHECK_S, NodeProxy
 
 
-@pytest.mark.parametrize("end", [None, NotRunning("HAProxy does not run")])
+@pytest.mark.parametrize("end", [None, HAProxyNotRunning("HAProxy does not run")])
 async def test_a_node_warns_while_its_proxy_lacks_the_routes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: Exception | None
 ) -> None:
@@ -26,7 +26,7 @@ async def test_a_node_warns_while_its_proxy_lacks_the_routes(
 
     async def warnings_after(error: Exception | None) -> tuple[str, ...]:
         update.side_effect = error
-        await proxy.take(RouteChange(complete=True))
+        await proxy.apply_change(RouteChange(complete=True))
         return proxy.warnings
 
     async with asyncio.TaskGroup() as group:
@@ -34,7 +34,7 @@ async def test_a_node_warns_while_its_proxy_lacks_the_routes(
         assert await warnings_after(None) == ()
         full = OSError(errno.ENOSPC, "No space left on device")
         assert await warnings_after(full) == ()
-        await asyncio.sleep(LASTING_S + 1)  # in virtual time
+        await asyncio.sleep(WARN_AFTER_S + 1)  # in virtual time
         (warning,) = await warnings_after(full)
         assert "No space left on device" in warning
         assert await warnings_after(Unavailable("HAProxy does not reload")) == (warning,)
@@ -42,12 +42,12 @@ async def test_a_node_warns_while_its_proxy_lacks_the_routes(
         running.cancel()
 
 
-class FakeHaproxy(Control):
+class FakeHaproxy(HAProxyControl):
     """Reads its description at each reload, and counts these."""
 
     reloads, description = 0, ""
 
-    async def ask(self, text: str, socket: str = "admin") -> str:
+    async def request(self, text: str, socket: str = "admin") -> str:
         if text == "reload":
             self.reloads += 1
             self.description = (self.directory / "files/haproxy.cfg").read_text().split()[2]
@@ -63,14 +63,14 @@ class FakeHaproxy(Control):
         proxy.control = self
         async with asyncio.TaskGroup() as group:
             running = group.create_task(proxy.run())
-            await proxy.take(RouteChange(complete=True))
+            await proxy.apply_change(RouteChange(complete=True))
             yield proxy
             running.cancel()
 
 
 @pytest.fixture
 def haproxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHaproxy:
-    monkeypatch.setattr(container, "installed", lambda: (1,))
+    monkeypatch.setattr(haproxy_container, "haproxy_fingerprint", lambda: (1,))
     at_once = AsyncMock(side_effect=lambda function, *args: function(*args))
     for name in ("read_in_thread", "run_in_thread_shielded"):
         monkeypatch.setattr(f"worker.proxy.node_proxy.{name}", at_once)
@@ -92,10 +92,10 @@ async def test_an_updated_package_is_loaded_although_routes_keep_changing(
     haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with haproxy.daemon() as proxy:
-        monkeypatch.setattr(container, "installed", lambda: (2,))
+        monkeypatch.setattr(haproxy_container, "haproxy_fingerprint", lambda: (2,))
         for _ in range(12):
             await asyncio.sleep(CHECK_S / 3)  # in virtual time
-            await proxy.take(RouteChange())
+            await proxy.apply_change(RouteChange())
     assert haproxy.reloads == 2
 
 
@@ -104,7 +104,9 @@ async def test_a_worker_that_is_newer_than_the_last_check_is_kept(
 ) -> None:
     async with haproxy.daemon() as proxy:
         await asyncio.sleep(2.5 * CHECK_S)  # in virtual time
-        monkeypatch.setattr(container, "installed", lambda: (2,))
+        monkeypatch.setattr(haproxy_container, "haproxy_fingerprint", lambda: (2,))
         for _ in range(3):
-            await proxy.take(RouteChange(trusted=("10.0.0.0/24",)))  # the first needs a reload
+            await proxy.apply_change(
+                RouteChange(trusted=("10.0.0.0/24",))
+            )  # the first needs a reload
     assert haproxy.reloads == 2

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from worker.runtime.cgroups import V2
+from worker.runtime.cgroups import CgroupV2
 from worker.runtime.reactor import Reactor
 from worker.runtime.shim import stdio as relay
 from worker.runtime.shim.container import Container, Process
@@ -15,7 +15,7 @@ from worker.runtime.shim.oom_events import OomLog
 from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.supervisor import Supervisor
 from worker.runtime.shim.unwritten_output import UnwrittenOutput
-from worker.runtime.state_file import Record
+from worker.runtime.state_file import ProcessRecord
 
 OOM_LINE = (
     "6,812,23595392,-;oom-kill:constraint=CONSTRAINT_MEMCG,nodemask=(null),cpuset=/,"
@@ -33,7 +33,7 @@ class Timers(Reactor):
     def watch(self, fd: int, events: int, handler: Callable[[int], None]) -> None:
         return None
 
-    def later(self, seconds: float, action: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         self.due.append(action)
 
     def pass_time(self) -> None:
@@ -53,14 +53,16 @@ class FakeMachine:
         self._server = socket.socket()
         link = DaemonConnection(self.timers, self._server, lambda *_: None, lambda: None)
         link.send = self.sent.append  # type: ignore[assignment, method-assign]
-        self.shim = Supervisor(self.timers, V2(str(directory)), link)
+        self.shim = Supervisor(self.timers, CgroupV2(str(directory)), link)
         self.shim._oom_log.close()
         self.shim._oom_log = OomLog(str(self.kmsg))
-        stdio = relay.Relay("c1", self.timers, UnwrittenOutput(f"{directory}/output"), lambda: None)
+        stdio = relay.StdioRelay(
+            "c1", self.timers, UnwrittenOutput(f"{directory}/output"), lambda: None
+        )
         self.container = Container("c1", str(directory), stdio)
         self.container.cgroup = "shoal/c1"
         self.container.process = Process(os.getpid(), os.pidfd_open(os.getpid()))
-        self.container.record = Record(os.getpid(), 0, "", 1)
+        self.container.record = ProcessRecord(os.getpid(), 0, "", 1)
         self.container.oom = (os.open(self.group / "memory.events", os.O_RDONLY),)
 
     def events(self, limit: int, kills: int) -> None:

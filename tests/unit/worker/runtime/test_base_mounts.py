@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from worker.runtime.oci_plan import plan
-from worker.runtime.plan import Plan, base_of
+from worker.runtime.oci_plan import plan_container
+from worker.runtime.plan import ContainerPlan, base_mounts
 
 PROC = {"destination": "/proc", "type": "proc"}
 DEV = {"destination": "/dev", "type": "tmpfs"}
@@ -16,8 +16,8 @@ MINE = {"destination": "/dev/shm", "type": "bind", "source": "/s", "options": ["
 PTS = {"destination": "/dev/pts", "type": "devpts"}
 
 
-def make_plan(*mounts: dict[str, Any]) -> Plan:
-    return plan(
+def make_plan(*mounts: dict[str, Any]) -> ContainerPlan:
+    return plan_container(
         {
             "root": {"path": "/r"},
             "process": {"args": ["a"]},
@@ -47,7 +47,7 @@ def test_leading_proc_and_dev_mounts_can_be_prepared_early(
     mounts: tuple[dict[str, Any], ...], count: int
 ) -> None:
     steps = make_plan(*mounts)
-    assert base_of(steps).mounts == steps.mounts[:count]
+    assert base_mounts(steps).mounts == steps.mounts[:count]
 
 
 @pytest.mark.parametrize(
@@ -57,6 +57,6 @@ def test_leading_proc_and_dev_mounts_can_be_prepared_early(
 def test_proc_paths_are_masked_early_only_after_all_mounts_below_proc(
     mounts: tuple[dict[str, Any], ...], early: bool
 ) -> None:
-    found = base_of(make_plan(*mounts))
+    found = base_mounts(make_plan(*mounts))
     assert found.masked == (("/proc/keys",) if early else ())
     assert found.read_only == (("/proc/sys",) if early else ())

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from worker.runtime import first_process, state_file
-from worker.runtime.cgroups.base import paths
+from worker.runtime.cgroups.base import paths_by_name
 from worker.runtime.first_process import Process
 from worker.runtime.oci import bundle
 from worker.runtime.shim import restore
@@ -17,11 +17,11 @@ from worker.runtime.shim import restore
 INIT = Process(1200, 1, 5000, "sh")
 CHILD = Process(1201, 1200, 5000, "sleep")
 EXEC = Process(1300, 1, 5900, "sh")
-RECORD = state_file.Record(1200, 5000, "boot", 7)
+RECORD = state_file.ProcessRecord(1200, 5000, "boot", 7)
 
 
 def first(processes, kept, *, missing=False):
-    return first_process.first(processes, kept, missing=missing)
+    return first_process.find_first_process(processes, kept, missing=missing)
 
 
 def test_without_a_record_the_oldest_process_is_the_first():
@@ -46,13 +46,13 @@ def test_a_start_interrupted_by_the_shims_death_does_not_count():
 
 
 def test_running_processes_are_read_from_proc():
-    [own] = first_process.running([os.getpid(), 1 << 30])
-    assert own[:3] == (os.getpid(), os.getppid(), state_file.start_time(os.getpid()))
+    [own] = first_process.running_processes([os.getpid(), 1 << 30])
+    assert own[:3] == (os.getpid(), os.getppid(), state_file.process_start_ticks(os.getpid()))
 
 
 def test_cgroups_are_found_by_their_names(tmp_path):
     (tmp_path / "own/parent/abc").mkdir(parents=True)
-    assert paths(str(tmp_path)) == {
+    assert paths_by_name(str(tmp_path)) == {
         "own": "own", "parent": "own/parent", "abc": "own/parent/abc"
     }  # fmt: skip
 
@@ -80,7 +80,7 @@ def test_an_empty_record_is_ignored(tmp_path):
 @given(st.data(), st.integers(1, 255))
 def test_a_damaged_byte_in_a_containers_files_does_not_stop_the_shim(tmp_path_factory, data, bits):
     directory = tmp_path_factory.mktemp("container")
-    config = bundle.template() | {"annotations": {"org.shoal.log.max-size": "10"}}
+    config = bundle.example_config() | {"annotations": {"org.shoal.log.max-size": "10"}}
     config["linux"] |= {"cgroupsPath": "shoal/abc", "devices": [{"path": "/dev/x", "major": 1}]}
     for name, value in (("config.json", config), (state_file.NAME, RECORD._asdict())):
         text = bytearray(json.dumps(value).encode())
@@ -89,4 +89,4 @@ def test_a_damaged_byte_in_a_containers_files_does_not_stop_the_shim(tmp_path_fa
     with contextlib.suppress(ValueError):  # the file may not be valid JSON
         restore.read_plan(str(directory))
     kept = state_file.load(str(directory))
-    assert kept is None or not state_file.lives(kept)
+    assert kept is None or not state_file.is_alive(kept)

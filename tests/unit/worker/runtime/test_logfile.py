@@ -15,18 +15,18 @@ from worker.runtime import logfile, state_file
 def read(path: Path) -> list[tuple[int, int, bytes]]:
     fd = os.open(path, os.O_RDONLY)
     try:
-        return [(frame.time_ns, frame.stream, frame.data) for frame in logfile.frames(fd)]
+        return [(frame.time_ns, frame.stream, frame.data) for frame in logfile.iter_frames(fd)]
     finally:
         os.close(fd)
 
 
 def test_log_records_are_read_back_in_order(tmp_path: Path) -> None:
     path = tmp_path / "log"
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     writer.write(1, b"out", 10)
     writer.write(2, b"", 11)
     writer.close()
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     writer.write(2, b"err\n", 12)
     writer.close()
     assert read(path) == [(10, 1, b"out"), (11, 2, b""), (12, 2, b"err\n")]
@@ -35,7 +35,7 @@ def test_log_records_are_read_back_in_order(tmp_path: Path) -> None:
 @pytest.mark.parametrize("files", [1, 3])
 def test_rotation_keeps_the_newest_log_records(tmp_path: Path, files: int) -> None:
     path = tmp_path / "log"
-    writer = logfile.Writer(str(path), 100, files)
+    writer = logfile.LogWriter(str(path), 100, files)
     for number in range(20):
         writer.write(1, b"%03d" % number * 10, number)
     writer.close()
@@ -49,7 +49,7 @@ def test_rotation_keeps_the_newest_log_records(tmp_path: Path, files: int) -> No
 def test_output_larger_than_a_log_file_is_split_at_line_ends(tmp_path: Path) -> None:
     """Files keep their maximum size, and lines are split only if necessary."""
     path, most = tmp_path / "log", 10_000
-    writer = logfile.Writer(str(path), most, 9)
+    writer = logfile.LogWriter(str(path), most, 9)
     lines = b"".join(b"line %d\n" % number for number in range(3000))
     writer.write(1, lines, 100)
     writer.write(2, b"x" * 2 * most, 200)
@@ -68,7 +68,7 @@ def test_output_larger_than_a_log_file_is_split_at_line_ends(tmp_path: Path) -> 
 def test_logging_continues_after_the_disk_was_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer = logfile.Writer(str(tmp_path / "log"), 10, 3)
+    writer = logfile.LogWriter(str(tmp_path / "log"), 10, 3)
     writer.write(1, b"before", 1)
 
     def full(*_: object) -> int:
@@ -93,20 +93,20 @@ def test_a_truncated_log_file_keeps_its_output_after_repair(
     tmp_path_factory: pytest.TempPathFactory, chunks: list[bytes], keep: int
 ) -> None:
     path = tmp_path_factory.mktemp("log") / "log"
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     ends = [0]
     for number, chunk in enumerate(chunks):
         writer.write(1, chunk, number)
         ends.append(path.stat().st_size)
     writer.close()
     os.truncate(path, min(keep, ends[-1]))
-    logfile.repair(str(path))
+    logfile.repair_last_frame(str(path))
     whole = max(index for index, end in enumerate(ends) if end <= keep)
     torn = chunks[whole][: keep - ends[whole] - logfile.HEADER_SIZE] if whole < len(chunks) else b""
     torn = torn.rstrip(b"\0") if keep - ends[whole] > logfile.HEADER_SIZE else b""
     wanted = [*chunks[:whole], *([torn] if torn else [])]
     assert [data for _, _, data in read(path)] == wanted
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     writer.write(1, b"more", 9)
     writer.close()
     assert [data for _, _, data in read(path)] == [*wanted, b"more"]
@@ -114,12 +114,12 @@ def test_a_truncated_log_file_keeps_its_output_after_repair(
 
 def test_repair_removes_a_truncated_record_that_is_written_again(tmp_path: Path) -> None:
     path = tmp_path / "log"
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     for time_ns in (5, 6):
         writer.write(1, b"a line\n", time_ns)
     writer.close()
     os.truncate(path, path.stat().st_size - 1)
-    assert logfile.repair(str(path), [6]) == 5
+    assert logfile.repair_last_frame(str(path), [6]) == 5
     assert read(path) == [(5, 1, b"a line\n")]
 
 
@@ -140,7 +140,7 @@ def test_repair_reads_only_the_end_of_a_large_log(
 ) -> None:
     """It reads more only if the end is damaged. The result is the same as after reading all."""
     small, whole, begins = tmp_path / "small", tmp_path / "whole", list[int]()
-    writer = logfile.Writer(str(small), 0, 1)
+    writer = logfile.LogWriter(str(small), 0, 1)
     for number in range(1000):
         writer.write(1, b"line %08d\n" % number, number + 1)
     writer.close()
@@ -148,13 +148,13 @@ def test_repair_reads_only_the_end_of_a_large_log(
     data[slice(*damaged)] = bytes(damaged[1] - damaged[0])
     small.write_bytes(data)
     whole.write_bytes(data)
-    last = logfile.repair(str(whole))
+    last = logfile.repair_last_frame(str(whole))
     monkeypatch.setattr(logfile, "_TAIL", 1000)
-    search = logfile.frame_start
+    search = logfile.find_frame_boundary
     monkeypatch.setattr(
-        logfile, "frame_start", lambda read, at: begins.append(at) or search(read, at)
+        logfile, "find_frame_boundary", lambda read, at: begins.append(at) or search(read, at)
     )
-    assert logfile.repair(str(small)) == last
+    assert logfile.repair_last_frame(str(small)) == last
     assert small.read_bytes() == whole.read_bytes()
     assert begins == searches
 
@@ -167,14 +167,14 @@ def test_a_damaged_byte_hides_at_most_two_log_records(
     header from the end of the file.
     """
     path = tmp_path_factory.mktemp("log") / "log"
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     for number in range(15):
         writer.write(1, b"line %02d" % number, 100 + number)
     writer.close()
     data = bytearray(path.read_bytes())
     data[place] ^= bits
     path.write_bytes(data)
-    logfile.repair(str(path))
+    logfile.repair_last_frame(str(path))
     text = b"".join(data for _, _, data in read(path))
     assert sum(b"line %02d" % number not in text for number in range(15)) <= 2
     assert path.stat().st_size > len(data) - logfile.HEADER_SIZE
@@ -185,7 +185,7 @@ def test_a_bad_disk_block_hides_only_its_own_log_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bad: int
 ) -> None:
     path, pread = tmp_path / "log", os.pread
-    writer = logfile.Writer(str(path), 0, 1)
+    writer = logfile.LogWriter(str(path), 0, 1)
     for number in range(400):
         writer.write(1, b"%040d" % number, number + 1)
     writer.close()
@@ -197,7 +197,7 @@ def test_a_bad_disk_block_hides_only_its_own_log_records(
         return pread(fd, min(count, bad - offset) if offset < bad else count, offset)
 
     monkeypatch.setattr(os, "pread", fail)
-    logfile.repair(str(path))
+    logfile.repair_last_frame(str(path))
     whole = [data for _, _, data in read(path) if b"\0" not in data]
     assert len(whole) >= 400 - 4096 // 56 - 2
     assert path.stat().st_size == size
@@ -220,31 +220,31 @@ def test_reading_ends_if_the_whole_disk_fails(
 @pytest.mark.parametrize("piece", [1000, 4093, 65_536])
 def test_output_that_is_a_copy_of_a_log_is_not_taken_for_frames(tmp_path: Path, piece: int) -> None:
     inner, path = tmp_path / "inner", tmp_path / "log"
-    with contextlib.closing(logfile.Writer(str(inner), 0, 1)) as writer:
+    with contextlib.closing(logfile.LogWriter(str(inner), 0, 1)) as writer:
         for number in range(300):
             writer.write(1, b"%01500d\n" % number, number + 1)
     copy = inner.read_bytes()[:-100]
-    with contextlib.closing(logfile.Writer(str(path), 0, 1)) as writer:
+    with contextlib.closing(logfile.LogWriter(str(path), 0, 1)) as writer:
         for begin in range(0, len(copy), piece):
             writer.write(1, copy[begin : begin + piece], 1000 + begin)
     whole, frames = path.read_bytes(), read(path)
-    assert logfile.repair(str(path)) == frames[-1][0]
+    assert logfile.repair_last_frame(str(path)) == frames[-1][0]
     assert path.read_bytes() == whole
     os.truncate(path, len(whole) - 1)  # as a reader sees it while the last frame is written
     assert read(path) == frames[:-1]
 
 
 def test_a_saved_process_record_says_whether_the_process_lives(tmp_path: Path) -> None:
-    own = state_file.Record(
-        os.getpid(), state_file.start_time(os.getpid()), state_file.boot_id(), 5
+    own = state_file.ProcessRecord(
+        os.getpid(), state_file.process_start_ticks(os.getpid()), state_file.boot_id(), 5
     )
     state_file.save(str(tmp_path), own)
     assert state_file.load(str(tmp_path)) == own
-    assert state_file.lives(own)
-    assert not state_file.lives(own._replace(start_time=own.start_time + 1))
-    assert not state_file.lives(own._replace(boot_id="another"))
-    assert not state_file.lives(own._replace(finished_ns=1))
+    assert state_file.is_alive(own)
+    assert not state_file.is_alive(own._replace(start_time=own.start_time + 1))
+    assert not state_file.is_alive(own._replace(boot_id="another"))
+    assert not state_file.is_alive(own._replace(finished_ns=1))
     (tmp_path / state_file.NAME).write_text("{")
     assert state_file.load(str(tmp_path)) is None
-    state_file.forget(str(tmp_path))
-    state_file.forget(str(tmp_path))
+    state_file.delete(str(tmp_path))
+    state_file.delete(str(tmp_path))

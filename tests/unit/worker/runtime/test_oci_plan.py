@@ -6,7 +6,7 @@ import pytest
 
 from worker.runtime import capabilities, user_lookup
 from worker.runtime import syscalls as sc
-from worker.runtime.oci_plan import PlanError, environment, mount, plan
+from worker.runtime.oci_plan import PlanError, parse_environment, plan_container, plan_mount
 
 BASE: dict[str, Any] = {
     "root": {"path": "/r"},
@@ -16,7 +16,7 @@ BASE: dict[str, Any] = {
 
 
 def test_a_minimal_oci_configuration_gets_defaults() -> None:
-    steps = plan(BASE)
+    steps = plan_container(BASE)
     assert (steps.cgroup, steps.root, steps.process.cwd) == ("shoal/c1", "/r", "/")
     assert steps.namespaces == sc.CLONE_NEWNS
     assert steps.process.capabilities == (0, 0, 0, 0, 0)
@@ -47,20 +47,20 @@ def test_a_minimal_oci_configuration_gets_defaults() -> None:
 )
 def test_the_error_names_the_wrong_oci_field(change: dict[str, Any], field: str) -> None:
     with pytest.raises(PlanError, match=field):
-        plan({**BASE, **change})
+        plan_container({**BASE, **change})
 
 
 def test_oci_mount_options_become_attributes_and_data() -> None:
     entry = {"destination": "/d", "type": "tmpfs", "options": ["ro", "nosuid", "size=1k", "rw"]}
-    found = mount(entry)
+    found = plan_mount(entry)
     assert found.attributes == sc.MOUNT_ATTR_RDONLY | sc.MOUNT_ATTR_NOSUID
     assert found.data == (("size", "1k"),)
-    bind = mount({"destination": "/d", "source": "/s", "options": ["rbind", "rslave", "ro"]})
+    bind = plan_mount({"destination": "/d", "source": "/s", "options": ["rbind", "rslave", "ro"]})
     assert (bind.kind, bind.recursive, bind.propagation) == ("bind", True, (sc.MS_SLAVE, True))
 
 
 def test_the_last_value_of_an_environment_variable_is_used() -> None:
-    assert environment(["A=1", "B", "A=2=3", "=x"]) == {"A": "2=3"}
+    assert parse_environment(["A=1", "B", "A=2=3", "=x"]) == {"A": "2=3"}
 
 
 PASSWD = "root:x:0:0::/root:/bin/sh\napp:x:10:20::/srv:/bin/sh\nbroken\nx:y:z:1:::\n"
@@ -118,17 +118,17 @@ def test_unknown_users_and_groups_are_refused(user: str, extra: tuple[str, ...])
 
 
 def test_capabilities_are_added_and_dropped() -> None:
-    assert capabilities.mask(capabilities.DEFAULT) == 0xA80425FB
-    assert capabilities.for_container(("ALL",), ("chown",)) == list(capabilities.NAMES[1:])
-    assert capabilities.for_container(("net_admin",), ("ALL",)) == ["CAP_NET_ADMIN"]
-    assert "CAP_NET_RAW" not in capabilities.for_container((), ("CAP_NET_RAW",))
-    assert "CAP_SYS_TIME" in capabilities.for_container(("sys_time",), ("CAP_SYS_TIME",))
-    assert "CAP_CHOWN" not in capabilities.for_container(("ALL", "chown"), ("chown",))
+    assert capabilities.to_bitmask(capabilities.DEFAULT) == 0xA80425FB
+    assert capabilities.container_capabilities(("ALL",), ("chown",)) == list(capabilities.NAMES[1:])
+    assert capabilities.container_capabilities(("net_admin",), ("ALL",)) == ["CAP_NET_ADMIN"]
+    assert "CAP_NET_RAW" not in capabilities.container_capabilities((), ("CAP_NET_RAW",))
+    assert "CAP_SYS_TIME" in capabilities.container_capabilities(("sys_time",), ("CAP_SYS_TIME",))
+    assert "CAP_CHOWN" not in capabilities.container_capabilities(("ALL", "chown"), ("chown",))
     with pytest.raises(ValueError, match="unknown capability 'fly'"):
-        capabilities.for_container(("fly",), ())
+        capabilities.container_capabilities(("fly",), ())
 
 
 @pytest.mark.parametrize("name", ["net.ipv4.conf.eth0/5.tag", "net/ipv4/conf/eth0.5/tag"])
 def test_a_sysctl_can_name_an_interface_with_a_dot(name: str) -> None:
     config = BASE | {"linux": {**BASE["linux"], "sysctl": {name: "1"}}}
-    assert plan(config).sysctls == (("net/ipv4/conf/eth0.5/tag", "1"),)
+    assert plan_container(config).sysctls == (("net/ipv4/conf/eth0.5/tag", "1"),)

@@ -10,7 +10,7 @@ def test_a_new_descriptor_gets_no_event_of_a_closed_one_with_its_number() -> Non
     first, second, silent = os.eventfd(1), os.eventfd(1), os.eventfd(0)
 
     def reuse(fd: int) -> None:
-        reactor.forget(fd)
+        reactor.unwatch(fd)
         os.dup2(silent, fd)
         reactor.watch(fd, READ, events.append)
         reactor.running = False

@@ -15,7 +15,7 @@ import pytest
 
 from common.errors import Unavailable
 from tests.support.seeds import for_seeds
-from tests.support.virtual_time import VirtualTimeLoop
+from tests.support.simulation.virtual_time import VirtualTimeLoop
 from worker.runtime import ipc, shim_client, shim_states
 from worker.runtime.shim_client import ShimClient
 
@@ -145,15 +145,15 @@ def test_requests_are_answered_and_old_shims_are_replaced(
 ) -> None:
     taken = set()
 
-    def step(*args: Any) -> shim_states.Step:
+    def step(*args: Any) -> shim_states.Transition:
         taken.add(args)
-        return shim_states.step(*args)
+        return shim_states.next_transition(*args)
 
     def check(seed: int) -> None:
         with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
             runner.run(play(seed))
 
-    monkeypatch.setattr(shim_client, "step", step)
+    monkeypatch.setattr(shim_client, "next_transition", step)
     monkeypatch.setattr(shim_client, "_interpreter", lambda: os.open(os.devnull, os.O_RDONLY))
     for_seeds(check, 400)
     every = {(state, event) for state, steps in shim_states.STEPS.items() for event in steps}

@@ -30,13 +30,13 @@ def test_a_process_can_have_a_name_that_is_cut_within_a_letter(tmp_path: Path) -
     program.symlink_to(str(shutil.which("sleep")))
     with subprocess.Popen([program, "60"], stdin=subprocess.DEVNULL) as process:
         try:
-            started = state_file.start_time(process.pid)
-            record = state_file.Record(process.pid, started, state_file.boot_id(), 1)
-            assert state_file.lives(record)
+            started = state_file.process_start_ticks(process.pid)
+            record = state_file.ProcessRecord(process.pid, started, state_file.boot_id(), 1)
+            assert state_file.is_alive(record)
             assert state_file.zombie_status(record) is None
             process.kill()
             os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-            assert not state_file.lives(record)
+            assert not state_file.is_alive(record)
             assert state_file.zombie_status(record) == 9
         finally:
             process.kill()

@@ -14,12 +14,12 @@ from common.csi.client import CALL_S, PluginFailed
 from common.errors import Conflict
 from common.model.node import NodeCSIInfo, Topology
 from common.model.task import Task, VolumeAttachment
-from common.model.volume import AccessMode, BlockVolume, MountVolume, Sharing
-from common.protocol.volumes import NodeVolume, NodeVolumes, VolumesUnmounted
+from common.model.volume import AccessMode, BlockVolume, MountVolume, SharingMode
+from common.protocol.cluster_volumes import NodeVolume, NodeVolumes, VolumesUnmounted
 from tests.support import build
-from tests.support.fake_storage import FakeStorage
+from tests.support.fakes.fake_storage import FakeStorage
 from worker.volumes import mount
-from worker.volumes.cluster_volumes import WAIT_S, ClusterVolumes, Mounted, forget
+from worker.volumes.cluster_volumes import WAIT_S, ClusterVolumes, MountedVolume, unmount_all
 from worker.volumes.csi_node import CHECK_S
 
 MOUNTED = ["NodeStageVolume", "NodePublishVolume"]
@@ -52,7 +52,7 @@ class Node:
     async def running(self) -> AsyncIterator[ClusterVolumes]:
         found = ClusterVolumes(self.directory, self.storage, self.used.__contains__)  # type: ignore[arg-type]
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(found.run()), loop.create_task(found.report(self._tell))]
+        tasks = [loop.create_task(found.run()), loop.create_task(found.report_unmounts(self._tell))]
         await asyncio.sleep(0.01)
         try:
             yield found
@@ -74,16 +74,16 @@ async def test_an_agent_can_wait_for_its_plugins_before_its_first_session(tmp_pa
     """Managers think that a plugin is gone if a node does not report it."""
     volumes = ClusterVolumes(tmp_path, FakeStorage())  # type: ignore[arg-type]
     running = asyncio.get_running_loop().create_task(volumes.run())
-    assert not volumes.info
+    assert not volumes.csi_node_info
     await volumes.wait_for_plugins()
-    assert [info.plugin_name for info in volumes.info] == ["fake"]
+    assert [info.plugin_name for info in volumes.csi_node_info] == ["fake"]
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
 
 async def test_a_cluster_volume_is_mounted_and_unmounted_by_its_plugin(node: Node) -> None:
     async with node.running() as volumes:
-        assert volumes.info == (
+        assert volumes.csi_node_info == (
             NodeCSIInfo(
                 plugin_name="fake",
                 node_id="fake-1",
@@ -91,46 +91,46 @@ async def test_a_cluster_volume_is_mounted_and_unmounted_by_its_plugin(node: Nod
                 accessible_topology=Topology(segments={"zone": "a"}),
             ),
         )
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
         path = str(node.directory / "v1" / "published")
-        assert volumes.places(task("v1")) == {"/v1": Mounted(path, is_block=False)}
+        assert volumes.mounts_for_task(task("v1")) == {"/v1": MountedVolume(path, is_block=False)}
         request = node.storage.requests["NodePublishVolume"]
         assert request["target_path"] == path
         assert request["secrets"] == {"password": "x"}
         assert not any(b"password" in f.read_bytes() for f in node.directory.rglob("*.json"))
-        volumes.take(NodeVolumes(leaving=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(1)
         assert node.storage.calls == MOUNTED + UNMOUNTED
         assert node.unmounted == ["v1"]
         assert list(node.directory.iterdir()) == []
         with pytest.raises(Conflict, match="name-v1 is not mounted"):
-            volumes.places(task("v1"))
+            volumes.mounts_for_task(task("v1"))
 
 
 async def test_a_task_waits_for_all_its_volumes_and_no_others(node: Node) -> None:
     """A task gets only the volumes assigned to it, and waits for them for at most five minutes."""
     node.storage.broken.add("NodeStageVolume")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume("v1"), volume("v2"))))
-        assert volumes.places(task()) == {}
+        volumes.apply_assignments(NodeVolumes(mounted=(volume("v1"), volume("v2"))))
+        assert volumes.mounts_for_task(task()) == {}
         began = asyncio.get_running_loop().time()
         with pytest.raises(Conflict, match="volume name-v1 was not mounted in time: NodeStage"):
-            await volumes.ready(task("v1", "v2"), WAIT_S)
+            await volumes.wait_until_mounted(task("v1", "v2"), WAIT_S)
         assert asyncio.get_running_loop().time() - began == 300
         node.storage.broken.clear()
-        await volumes.ready(task("v1", "v2"), 2 * WAIT_S)
-        assert list(volumes.places(task("v2"))) == ["/v2"]
+        await volumes.wait_until_mounted(task("v1", "v2"), 2 * WAIT_S)
+        assert list(volumes.mounts_for_task(task("v2"))) == ["/v2"]
         with pytest.raises(Conflict, match="no manager has given it"):
-            await volumes.ready(task("v3"), 1)
+            await volumes.wait_until_mounted(task("v3"), 1)
 
 
 async def test_the_mount_timeout_error_names_the_plugin_that_is_busy(node: Node) -> None:
     node.storage.silent.add("NodeStageVolume")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
         with pytest.raises(Conflict, match="in time: plugin fake is still mounting it"):
-            await volumes.ready(task("v1"), WAIT_S)
+            await volumes.wait_until_mounted(task("v1"), WAIT_S)
 
 
 async def test_a_new_daemon_unmounts_volumes_that_are_no_longer_wanted(node: Node) -> None:
@@ -139,18 +139,18 @@ async def test_a_new_daemon_unmounts_volumes_that_are_no_longer_wanted(node: Nod
     It also asks the plugin to mount these volumes again, which changes nothing.
     """
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume("v1"), volume("v2"))))
-        await volumes.ready(task("v1", "v2"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume("v1"), volume("v2"))))
+        await volumes.wait_until_mounted(task("v1", "v2"))
     node.storage.calls.clear()
     async with node.running() as volumes:
         await asyncio.sleep(3600)
         assert node.storage.calls == []
-        volumes.take(NodeVolumes(mounted=(volume("v1"),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume("v1"),)))
+        await volumes.wait_until_mounted(task("v1"))
         await asyncio.sleep(1)
         assert sorted(node.storage.calls) == sorted(MOUNTED + UNMOUNTED)
         assert [each.name for each in node.directory.iterdir()] == ["v1"]
-    await forget(node.directory, node.storage)  # type: ignore[arg-type]
+    await unmount_all(node.directory, node.storage)  # type: ignore[arg-type]
     assert list(node.directory.iterdir()) == []
 
 
@@ -160,14 +160,14 @@ async def test_a_cluster_volume_with_a_damaged_record_is_unmounted(
 ) -> None:
     """If the record's copy is also damaged, only a manager knows which volume it is."""
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
     node.storage.calls.clear()
     (node.directory / "v1/volume.json").write_bytes(b"{")
     if not has_copy:
         (node.directory / "v1/volume.json.copy").write_bytes(b"{")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(leaving=() if has_copy else (volume(),)))
+        volumes.apply_assignments(NodeVolumes(leaving=() if has_copy else (volume(),)))
         await asyncio.sleep(1)
         assert node.storage.calls == UNMOUNTED
         assert node.unmounted == ["v1"]
@@ -178,11 +178,11 @@ async def test_a_cluster_volume_is_mounted_soon_after_its_plugin_has_started(nod
     """After a reboot, the plugin's container starts at the same time as the tasks."""
     node.storage.is_there = False
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
         await asyncio.sleep(1000)
         node.storage.is_there = True
         began = asyncio.get_running_loop().time()
-        await volumes.ready(task("v1"))
+        await volumes.wait_until_mounted(task("v1"))
         assert asyncio.get_running_loop().time() - began <= CHECK_S
 
 
@@ -193,7 +193,7 @@ class StorageWithDeadPlugin(FakeStorage):
         return ["dead", "fake"]
 
     @contextlib.asynccontextmanager
-    async def connected(self, name: str) -> AsyncIterator[FakeStorage]:
+    async def connect(self, name: str) -> AsyncIterator[FakeStorage]:
         if name == "dead":
             await asyncio.sleep(CALL_S)
             raise PluginFailed("it took too long")
@@ -203,12 +203,12 @@ class StorageWithDeadPlugin(FakeStorage):
 async def test_a_hanging_plugin_does_not_delay_other_plugins(node: Node) -> None:
     node.storage = StorageWithDeadPlugin()
     async with node.running() as volumes:
-        assert [info.plugin_name for info in volumes.info] == ["fake"]
+        assert [info.plugin_name for info in volumes.csi_node_info] == ["fake"]
         dead = [replace(volume(f"v{number}"), driver="dead") for number in range(9)]
-        volumes.take(NodeVolumes(mounted=tuple(dead)))
+        volumes.apply_assignments(NodeVolumes(mounted=tuple(dead)))
         await asyncio.sleep(1)
     began = asyncio.get_running_loop().time()
-    await forget(node.directory, node.storage)  # type: ignore[arg-type]
+    await unmount_all(node.directory, node.storage)  # type: ignore[arg-type]
     assert asyncio.get_running_loop().time() < began + CALL_S + 1
 
 
@@ -217,8 +217,8 @@ async def test_the_daemon_does_not_access_the_files_of_mounted_volumes(
 ) -> None:
     """If the server of a file system is gone, each access would block a thread of the daemon."""
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
     places = {os.fsencode(node.directory / "v1" / name) for name in ("staged", "published")}
     looked_at = []
 
@@ -236,7 +236,7 @@ async def test_the_daemon_does_not_access_the_files_of_mounted_volumes(
     # in this call, the fake plugin would look at the directory itself
     node.storage.broken.add("NodePublishVolume")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
         await asyncio.sleep(1)
     assert node.storage.calls[-2:] == MOUNTED
     assert looked_at == []
@@ -252,22 +252,22 @@ async def test_a_lost_mount_is_restored_for_the_next_task(
     table = {os.fsencode(node.directory / "v1" / "published"): "ext4"}
     async with node.running() as volumes:
         monkeypatch.setattr(mount, "mount_types", lambda: table)
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
+        await volumes.wait_until_mounted(task("v1"))
         assert node.storage.calls == MOUNTED
         table.clear()
-        await volumes.ready(task("v1"))
+        await volumes.wait_until_mounted(task("v1"))
         assert node.storage.calls == MOUNTED * 2
-        assert list(volumes.places(task("v1"))) == ["/v1"]
+        assert list(volumes.mounts_for_task(task("v1"))) == ["/v1"]
 
 
 async def test_a_cluster_volume_in_use_is_not_unmounted(node: Node) -> None:
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
         node.used.add(str(node.directory / "v1" / "published"))
-        volumes.take(NodeVolumes(leaving=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(60)
         assert node.storage.calls == MOUNTED
         node.used.clear()
@@ -277,10 +277,10 @@ async def test_a_cluster_volume_in_use_is_not_unmounted(node: Node) -> None:
 
 async def test_a_plugin_gets_the_access_mode_of_a_block_volume(node: Node) -> None:
     async with node.running() as volumes:
-        block = volume(block_volume=BlockVolume(), sharing=Sharing.READONLY)
-        volumes.take(NodeVolumes(mounted=(block,)))
-        await volumes.ready(task("v1"))
-        assert volumes.places(task("v1"))["/v1"].is_block
+        block = volume(block_volume=BlockVolume(), sharing=SharingMode.READONLY)
+        volumes.apply_assignments(NodeVolumes(mounted=(block,)))
+        await volumes.wait_until_mounted(task("v1"))
+        assert volumes.mounts_for_task(task("v1"))["/v1"].is_block
         request = node.storage.requests["NodePublishVolume"]
         assert request["readonly"]
         assert request["volume_capability"] == {"block": {}, "access_mode": {"mode": 2}}
@@ -292,31 +292,31 @@ async def test_a_volume_that_is_mounted_at_the_last_moment_can_be_used(
     async with node.running() as volumes:
         answers = iter([[("name-v1", "its plugin is busy")], []])
         monkeypatch.setattr(volumes, "_missing", lambda _: next(answers))
-        await volumes.ready(task("v1"), 1)
+        await volumes.wait_until_mounted(task("v1"), 1)
 
 
 async def test_a_half_unmounted_volume_is_mounted_again_for_the_next_task(node: Node) -> None:
     node.storage.broken.add("NodeUnstageVolume")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
-        volumes.take(NodeVolumes(leaving=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
+        volumes.apply_assignments(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(1)
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
         assert node.storage.calls[-2:] == MOUNTED
 
 
 async def test_no_task_gets_a_volume_that_its_plugin_is_unmounting(node: Node) -> None:
     node.storage.silent.add("NodeUnpublishVolume")
     async with node.running() as volumes:
-        volumes.take(NodeVolumes(mounted=(volume(),)))
-        await volumes.ready(task("v1"))
-        volumes.take(NodeVolumes(leaving=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
+        await volumes.wait_until_mounted(task("v1"))
+        volumes.apply_assignments(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(1)
-        volumes.take(NodeVolumes(mounted=(volume(),)))
+        volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
         with pytest.raises(Conflict, match="not mounted in time"):
-            await volumes.ready(task("v1"), 1)
+            await volumes.wait_until_mounted(task("v1"), 1)
 
 
 async def test_no_task_gets_a_directory_whose_mount_only_the_plugin_sees(
@@ -326,7 +326,7 @@ async def test_no_task_gets_a_directory_whose_mount_only_the_plugin_sees(
     async with node.running() as volumes:
         with monkeypatch.context() as patch:
             patch.setattr(node.storage, "publish", Path.mkdir)
-            volumes.take(NodeVolumes(mounted=(volume(),)))
+            volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
             with pytest.raises(Conflict, match=r"nothing is mounted at .*rshared"):
-                await volumes.ready(task("v1"), 1)
-        await volumes.ready(task("v1"))
+                await volumes.wait_until_mounted(task("v1"), 1)
+        await volumes.wait_until_mounted(task("v1"))

@@ -12,10 +12,10 @@ import pytest
 
 from common.clock import SystemClock
 from common.errors import Conflict
-from common.ids import Ids
-from worker.volumes.damaged_record import Lost, Traces, judge
-from worker.volumes.plugin_driver import mounted_as
-from worker.volumes.volume_service import Volumes
+from common.ids import IdGenerator
+from worker.volumes.corrupt_metadata import LostMetadata, VolumeRemnants, assess_damage
+from worker.volumes.plugin_driver import read_mount_id
+from worker.volumes.volume_service import VolumeService
 
 pytestmark = pytest.mark.real_time
 BIND = {"type": "none", "o": "bind", "device": "/srv/data"}
@@ -30,10 +30,12 @@ class Node:
         self.directory = directory / "volumes"
         self.users: list[str] = []
 
-    async def start(self) -> Volumes:
+    async def start(self) -> VolumeService:
         """Start the daemon, and return the volumes that it finds."""
-        ids = Ids(random.Random(1))
-        found = Volumes(self.directory, SystemClock(), ids, lambda *_: None, lambda _: self.users)
+        ids = IdGenerator(random.Random(1))
+        found = VolumeService(
+            self.directory, SystemClock(), ids, lambda *_: None, lambda _: self.users
+        )
         await found.open()
         return found
 
@@ -78,12 +80,12 @@ async def test_a_volume_with_a_lost_record_keeps_its_data_but_not_its_labels(nod
         volumes = await node.start()
         assert (volumes.path("data") / "table").read_text() == "rows"
         assert "its labels are lost" in warning(volumes, "data")
-        async with volumes.held(("data",), "c1"):
+        async with volumes.keep_mounted(("data",), "c1"):
             assert (await volumes.create("data"))["Labels"] is None
     assert "volume.json.damaged" in node.files("data")
     assert str(node.directory / "data/volume.json") in caplog.text
     assert "shoal volume create --label" in caplog.text
-    _, warnings = await volumes.list_all({})
+    _, warnings = await volumes.list_with_drivers({})
     assert "volume data was damaged" in warnings[0]
     with pytest.raises(Conflict, match="data of its own"):
         await volumes.create("data", opts=BIND, renew=True)
@@ -99,7 +101,7 @@ async def test_a_volume_with_lost_options_is_refused_until_they_are_given(node):
         volumes = await node.start()
         assert "its options and driver are lost" in warning(volumes, "srv")
         with pytest.raises(Conflict, match="shoal volume create"):
-            await volumes.hold(("srv",), "c1")
+            await volumes.acquire(("srv",), "c1")
         with pytest.raises(Conflict, match="shoal volume create"):
             await volumes.create("srv")  # the start of a container calls this, too
     assert (await volumes.create("srv", opts=BIND, renew=True))["Options"] == BIND
@@ -240,22 +242,22 @@ async def test_release_0_1_0_and_this_release_read_each_others_records(node):
 @pytest.mark.parametrize("content", [b"\xff" * 64, b"ab"])
 def test_a_damaged_mount_id_of_a_plugin_is_renamed_and_ignored(tmp_path, content):
     (tmp_path / "mounted").write_bytes(content)
-    assert mounted_as(tmp_path / "_data") == ""
+    assert read_mount_id(tmp_path / "_data") == ""
     assert (tmp_path / "mounted.damaged").read_bytes() == content
 
 
 def all_traces():
-    """Yield `Traces` with each combination of values."""
-    fields = Traces.__struct_fields__
+    """Yield `VolumeRemnants` with each combination of values."""
+    fields = VolumeRemnants.__struct_fields__
     for values in product((False, True), repeat=len(fields)):
-        yield Traces(**dict(zip(fields, values, strict=True)))
+        yield VolumeRemnants(**dict(zip(fields, values, strict=True)))
 
 
 def test_only_a_volume_without_any_trace_may_be_deleted():
     for traces in all_traces():
-        assert (judge(traces) is None) is not any(msgspec.structs.astuple(traces))
+        assert (assess_damage(traces) is None) is not any(msgspec.structs.astuple(traces))
 
 
 def test_the_warning_about_an_unreadable_disk_is_not_stored():
-    """`judge` returns the warning to store. This one must end when the disk works again."""
-    assert Lost.UNREAD not in {judge(traces) for traces in all_traces()}
+    """`assess_damage` returns the warning to store. This one must end when the disk works again."""
+    assert LostMetadata.UNREAD not in {assess_damage(traces) for traces in all_traces()}

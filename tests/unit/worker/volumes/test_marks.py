@@ -17,7 +17,7 @@ from common.clock import SystemClock
 from common.disk import files
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
-from common.protocol import validate
+from common.protocol import validate_reports
 from common.protocol.dispatcher import Hello
 from common.protocol.local_volumes import (
     FETCH,
@@ -28,37 +28,37 @@ from common.protocol.local_volumes import (
     SET_ASIDE,
     SWAP,
     ReportedVolume,
-    VolumeMark,
+    VolumeCopyMetadata,
     VolumeReport,
     VolumesChanged,
 )
-from node.api.server.route import API_VERSION_ASKED
+from node.api.server.route import CLIENT_API_VERSION
 from node.api.system.prune import PruneRoutes
 from tests.unit.worker.volumes.volume_node import Node
 from worker.agent import session
 from worker.engine.events import EventBus
-from worker.task_needs import TaskNeeds
-from worker.volumes import report_feed, volume_requests
-from worker.volumes.directories import Directories
-from worker.volumes.mark_file import KEPT, UNREADABLE
-from worker.volumes.report_feed import REPORT_MAX, ReportFeed
+from worker.prune_protection import ResourcesUsedByTasks
+from worker.volumes import change_reports, leader_requests
+from worker.volumes.change_reports import REPORT_MAX, VolumeReportFeed
+from worker.volumes.copy_metadata_file import KEPT, UNREADABLE
+from worker.volumes.directories import VolumeDirectories
 
 pytestmark = pytest.mark.real_time
 
-OLDER = VolumeMark(volume="data", key="k" * 25, node_id="n" * 25, generation=2, latest=3)
+OLDER = VolumeCopyMetadata(volume="data", key="k" * 25, node_id="n" * 25, generation=2, latest=3)
 NEWER = replace(OLDER, is_kept=True, generation=3)
 
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(volume_requests, "REPORT_PAUSE_S", 0)
+    monkeypatch.setattr(leader_requests, "REPORT_PAUSE_S", 0)
     made = await Node(tmp_path / "old", {}).start()
     await made.volumes.create("data")
     return made
 
 
-def marks(node: Node) -> dict[str, VolumeMark | None]:
-    with node.handler.reporting() as report:
+def marks(node: Node) -> dict[str, VolumeCopyMetadata | None]:
+    with node.handler.report_session() as report:
         return {volume.name: volume.mark for volume in report.volumes}
 
 
@@ -67,11 +67,11 @@ async def connected(
     node: Node, takes_reports: bool = True
 ) -> AsyncIterator[tuple[VolumeReport, asyncio.Queue[VolumesChanged]]]:
     sent = asyncio.Queue[VolumesChanged]()
-    with node.handler.reporting() as hello:
+    with node.handler.report_session() as hello:
         known = node.handler.inventory()
         await node.volumes.create("before-the-welcome")
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            task = group.create_task(node.handler.report(known, sent.put, takes_reports))
+            task = group.create_task(node.handler.report_changes(known, sent.put, takes_reports))
             yield hello, sent
             task.cancel()
 
@@ -105,7 +105,7 @@ async def test_a_task_keeps_plain_volumes_and_leaves_the_rest_of_the_mark(node: 
     by_name = (await node.volumes.create(pending=True))["Name"]
     await node.ask(MARK, marks={"data": OLDER})
     for name in ("data", "new", "memory", by_name):
-        await node.volumes.protect(name)
+        await node.volumes.protect_from_prune(name)
     wanted = {"data": replace(OLDER, is_kept=True), "new": KEPT, "memory": None, by_name: KEPT}
     assert marks(node) == marks(await node.start()) == wanted
 
@@ -115,23 +115,23 @@ async def test_a_cluster_node_keeps_the_volumes_from_before_its_upgrade(
     node: Node, in_cluster: bool, tmp_path: Path
 ) -> None:
     await node.volumes.create()
-    await node.volumes.protect_older(tmp_path / "stamp", in_cluster)
+    await node.volumes.protect_legacy_volumes(tmp_path / "stamp", in_cluster)
     await node.volumes.create("later")
-    await (await node.start()).volumes.protect_older(tmp_path / "stamp", True)
+    await (await node.start()).volumes.protect_legacy_volumes(tmp_path / "stamp", True)
     assert marks(node) == {"data": KEPT if in_cluster else None, "later": None}
 
 
 async def test_no_prune_takes_a_volume_that_is_marked_while_it_runs(node: Node) -> None:
     async def size(name: str) -> int:
-        await node.volumes.protect("data")
+        await node.volumes.protect_from_prune("data")
         return 1
 
     await node.volumes.create("junk")
     node.volumes.size = size
     engine = SimpleNamespace(volumes=node.volumes, events=EventBus(SystemClock()))
     request = make_mocked_request("POST", "/volumes/prune")
-    request[API_VERSION_ASKED] = (1, 41)
-    daemon = SimpleNamespace(engine=engine, task_needs=TaskNeeds)
+    request[CLIENT_API_VERSION] = (1, 41)
+    daemon = SimpleNamespace(engine=engine, task_references=ResourcesUsedByTasks)
     told = json.loads((await PruneRoutes(daemon).volumes(request)).text)
     assert told == {"VolumesDeleted": ["junk"], "SpaceReclaimed": 1, "VolumesKept": ["data"]}
 
@@ -158,13 +158,13 @@ async def test_a_full_disk_neither_stops_a_task_nor_exposes_its_volume(node: Nod
     await node.ask(MARK, marks={"data": OLDER, "done": KEPT})
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(files, "replace", refuse)
-        await node.volumes.protect("new")
-        reply = await node.ask(MARK, marks={"data": NEWER, "done": VolumeMark()})
+        await node.volumes.protect_from_prune("new")
+        reply = await node.ask(MARK, marks={"data": NEWER, "done": VolumeCopyMetadata()})
     assert "volume data: " in reply.error
     assert "No space" in reply.error
     await node.volumes.prune("done")
     assert marks(node) == {"data": replace(OLDER, is_kept=True), "new": KEPT}
-    await node.volumes.protect("data")
+    await node.volumes.protect_from_prune("data")
     assert marks(await node.start()) == {"data": replace(OLDER, is_kept=True), "new": UNREADABLE}
 
 
@@ -172,7 +172,7 @@ async def test_a_full_disk_neither_stops_a_task_nor_exposes_its_volume(node: Nod
 async def test_reports_lead_to_the_state_on_disk_and_never_show_half_a_rename(
     node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(report_feed, "REPORT_MAX", 3)
+    monkeypatch.setattr(change_reports, "REPORT_MAX", 3)
     rng, states = random.Random(seed), []
     async with connected(node) as (hello, sent):
         for step in range(80):
@@ -185,8 +185,8 @@ async def test_reports_lead_to_the_state_on_disk_and_never_show_half_a_rename(
                     (node.volumes.remove, a),
                     (node.volumes.rename, a, b),
                     (node.volumes.swap, a, b, c),
-                    (node.volumes.protect, a),
-                    (node.volumes.set_mark, a, VolumeMark(generation=step)),
+                    (node.volumes.protect_from_prune, a),
+                    (node.volumes.set_copy_metadata, a, VolumeCopyMetadata(generation=step)),
                 ]
             )
             with contextlib.suppress(NotFound, Conflict):
@@ -211,7 +211,7 @@ async def test_reports_lead_to_the_state_on_disk_and_never_show_half_a_rename(
         ("remove", REMOVE, "data", {}, {"other"}),
         ("rename", SET_ASIDE, "data", {"new_name": "old"}, {"old", "other"}),
         ("rename", SWAP, "data", {"new_name": "other", "old_name": "old"}, {"data", "old"}),
-        ("place", PLACE, "moved", {}, {"data", "moved", "other"}),
+        ("commit_incoming", PLACE, "moved", {}, {"data", "moved", "other"}),
     ],
 )
 async def test_a_request_that_is_cancelled_during_its_work_on_disk_can_be_repeated(
@@ -223,7 +223,7 @@ async def test_a_request_that_is_cancelled_during_its_work_on_disk_can_be_repeat
     await node.ask(FETCH, "moved", peer="source")
     await node.volumes.create("other")
     await node.ask(MARK, marks={"data": NEWER})
-    loop, work = asyncio.get_running_loop(), getattr(Directories, step)
+    loop, work = asyncio.get_running_loop(), getattr(VolumeDirectories, step)
 
     async def cancel() -> None:
         asking.cancel()
@@ -234,7 +234,7 @@ async def test_a_request_that_is_cancelled_during_its_work_on_disk_can_be_repeat
         return work(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Directories, step, interrupted)
+        patch.setattr(VolumeDirectories, step, interrupted)
         asking = loop.create_task(node.ask(action, name, **more))
         await asyncio.wait([asking])
     assert asking.cancelled()
@@ -246,14 +246,14 @@ async def test_a_request_that_is_cancelled_during_its_work_on_disk_can_be_repeat
 async def test_a_copy_that_gets_its_name_back_keeps_its_labels_and_is_kept(node: Node) -> None:
     await node.volumes.create("rows.moved-to-m2", labels={"team": "shop"})
     await node.ask(SWAP, "rows", new_name="rows.moved-to-m2", old_name="rows.before-undo")
-    assert node.volumes.record("rows").labels == {"team": "shop"}
+    assert node.volumes.get_record("rows").labels == {"team": "shop"}
     assert marks(node)["rows"] == KEPT
 
 
 async def test_an_older_leader_gets_whole_inventories_but_none_for_a_mark(node: Node) -> None:
     async with connected(node, takes_reports=False) as (_, sent):
         assert (await sent.get()).inventory.plain == ("before-the-welcome", "data")
-        await node.volumes.protect("data")
+        await node.volumes.protect_from_prune("data")
         await node.volumes.remove("before-the-welcome")
         message = await sent.get()
         assert (message.inventory.plain, message.report) == (("data",), None)
@@ -262,17 +262,17 @@ async def test_an_older_leader_gets_whole_inventories_but_none_for_a_mark(node: 
 async def test_many_changes_come_in_bounded_reports_or_in_a_new_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(report_feed, "WAITING_MAX", 2 * REPORT_MAX)
-    feed, names = ReportFeed(), [f"v{n}" for n in range(2 * REPORT_MAX)]
-    with feed.session():
+    monkeypatch.setattr(change_reports, "WAITING_MAX", 2 * REPORT_MAX)
+    feed, names = VolumeReportFeed(), [f"v{n}" for n in range(2 * REPORT_MAX)]
+    with feed.subscribe():
         for name in names:
-            feed.put({name: ReportedVolume(name=name)})
-        assert [volume.name for volume in (await feed.next()).volumes] == names[:REPORT_MAX]
+            feed.record_change({name: ReportedVolume(name=name)})
+        assert [volume.name for volume in (await feed.next_report()).volumes] == names[:REPORT_MAX]
         for name in names[1:]:
-            feed.put({name: None})
+            feed.record_change({name: None})
         with pytest.raises(Unavailable):
-            await feed.next()
-    with feed.session() as hello:
+            await feed.next_report()
+    with feed.subscribe() as hello:
         assert hello.volumes == (ReportedVolume(name="v0"),)
 
 
@@ -284,16 +284,18 @@ def test_a_hello_has_room_for_all_volumes_or_the_node_says_why_not() -> None:
         return Hello(description=NodeDescription(), address="192.0.2.1", volume_report=report)
 
     session._check_size(hello(50_000))
-    validate.hello(hello(50_000))
+    validate_reports.check_hello(hello(50_000))
     with pytest.raises(ShoalError, match="200000 named volumes are too many"):
         session._check_size(hello(200_000))
 
 
 async def test_no_prune_takes_a_volume_with_options(node: Node) -> None:
     await node.volumes.create("disk", opts={"type": "none", "o": "bind", "device": "/srv/db"})
-    await node.volumes.protect("disk")
+    await node.volumes.protect_from_prune("disk")
     engine = SimpleNamespace(volumes=node.volumes, events=EventBus(SystemClock()))
     request = make_mocked_request("POST", "/volumes/prune")
-    request[API_VERSION_ASKED] = (1, 41)
-    await PruneRoutes(SimpleNamespace(engine=engine, task_needs=TaskNeeds)).volumes(request)
+    request[CLIENT_API_VERSION] = (1, 41)
+    await PruneRoutes(SimpleNamespace(engine=engine, task_references=ResourcesUsedByTasks)).volumes(
+        request
+    )
     assert [volume.name for volume in node.volumes.records()] == ["disk"]

@@ -11,24 +11,24 @@ import pytest
 
 from common.clock import SystemClock
 from common.docker import docker_plugins
-from common.docker.docker_plugins import DockerPlugins, Place
+from common.docker.docker_plugins import DockerPlugins, PluginAddress
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
-from common.ids import Ids
-from tests.support.fake_plugin import FakePlugin, running
+from common.ids import IdGenerator
+from tests.support.fakes.fake_plugin import FakePlugin, running
 from tests.support.inline import run_inline
 from worker.background_tasks import BackgroundTasks
 from worker.volumes import (
+    copy_metadata,
     driver_registry,
-    marks,
-    mount_refs,
+    mount_refcounts,
     plugin_driver,
     volume_mounts,
     volume_service,
 )
 from worker.volumes import mount as mounting
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.mount import Failure, Source
-from worker.volumes.volume_service import Volumes
+from worker.volumes.mount import MountFailure, MountSpec
+from worker.volumes.volume_service import VolumeService
 
 pytestmark = pytest.mark.real_time
 
@@ -39,21 +39,21 @@ class Kernel:
     def __init__(self) -> None:
         self.mounts: dict[str, str] = {}
 
-    def attach(self, wanted: Source, target: str) -> Failure | None:
+    def mount_volume(self, wanted: MountSpec, target: str) -> MountFailure | None:
         if not Path(wanted.device).is_dir():
-            return Failure(20, "not a directory")
+            return MountFailure(20, "not a directory")
         self.mounts[target] = wanted.device
         return None
 
-    def detach(self, target: Path) -> None:
+    def unmount_volume(self, target: Path) -> None:
         self.mounts.pop(str(target), None)
 
 
 @pytest.fixture
 def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
     kernel = Kernel()
-    monkeypatch.setattr(mounting, "attach", kernel.attach)
-    monkeypatch.setattr(mounting, "detach", kernel.detach)
+    monkeypatch.setattr(mounting, "attach", kernel.mount_volume)
+    monkeypatch.setattr(mounting, "detach", kernel.unmount_volume)
     monkeypatch.setattr(plugin_driver, "run_in_process", run_inline)
     monkeypatch.setattr(mounting, "is_mounted", lambda place: str(place) in kernel.mounts)
     return kernel
@@ -74,13 +74,13 @@ class Node:
 
     async def open(self, running: dict[str, list[str]] | None = None) -> None:
         self.seed += 1
-        ids, state = Ids(random.Random(self.seed)), self.directory / "state"
+        ids, state = IdGenerator(random.Random(self.seed)), self.directory / "state"
         registry = DriverRegistry((self.directory / "run",), ids, (state,), self.background)
-        self.volumes = Volumes(
+        self.volumes = VolumeService(
             state / "volumes", SystemClock(), ids, lambda *_: None, self._in_use, registry
         )
         await self.volumes.open()
-        await self.volumes.adopt(dict(running or {}))
+        await self.volumes.restore_holders(dict(running or {}))
 
     async def restart(self, running: dict[str, list[str]] | None = None) -> None:
         await self.background.close()
@@ -90,7 +90,7 @@ class Node:
 
     async def hold(self, container: str, *names: str) -> None:
         self.containers[container] = list(names)
-        await self.volumes.hold(names, container)
+        await self.volumes.acquire(names, container)
 
     async def settled(self) -> None:
         """Wait until all background work is done."""
@@ -120,7 +120,7 @@ def short_waits(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask_shortly(
         self: DockerPlugins,
         name: str,
-        place: Place,
+        place: PluginAddress,
         method: str,
         data: bytes,
         answer: type[Any],
@@ -133,7 +133,7 @@ def short_waits(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         return await ask(self, name, place, method, data, answer, deadline_s)
 
     monkeypatch.setattr(DockerPlugins, "_ask", ask_shortly)
-    monkeypatch.setattr(driver_registry, "_PATIENCE_S", 0.05)
+    monkeypatch.setattr(driver_registry, "_UNMOUNT_WAIT_S", 0.05)
 
 
 async def test_a_volume_is_mounted_from_its_first_to_its_last_container(node: Node) -> None:
@@ -258,7 +258,14 @@ class DaemonKiller:
 
     def __init__(self, patch: pytest.MonkeyPatch, late: bool) -> None:
         self.left, self.dead, self._late = 1 << 30, False, late
-        modules = (driver_registry, marks, mount_refs, plugin_driver, volume_mounts, volume_service)
+        modules = (
+            driver_registry,
+            copy_metadata,
+            mount_refcounts,
+            plugin_driver,
+            volume_mounts,
+            volume_service,
+        )
         for place, name in (
             (asyncio, "to_thread"),
             *((module, "run_in_thread_shielded") for module in modules),
@@ -365,10 +372,10 @@ async def test_a_volume_known_only_to_its_plugin_can_be_used_and_removed(node: N
     assert (shown["Driver"], shown["Scope"], shown["Status"]) == ("disks", "global", {"mounts": 0})
     assert shown["Mountpoint"] == str(node.plugin.data / "far")
     await node.volumes.create("near")
-    rows, troubles = await node.volumes.list_all({})
+    rows, troubles = await node.volumes.list_with_drivers({})
     assert [(row["Name"], row["Driver"]) for row in rows] == [("far", "disks"), ("near", "local")]
     assert not troubles
-    (row,) = (await node.volumes.list_all({"driver": ["disks"]}))[0]
+    (row,) = (await node.volumes.list_with_drivers({"driver": ["disks"]}))[0]
     assert row["Name"] == "far"
     assert [row["Name"] for row in node.volumes.list()] == ["near"]
     assert (await node.volumes.create("far"))["Driver"] == "disks"
@@ -383,7 +390,7 @@ async def test_a_volume_known_only_to_its_plugin_can_be_used_and_removed(node: N
 async def test_a_silent_plugin_does_not_block_other_volumes(node: Node) -> None:
     await node.volumes.create("db", driver="disks", labels={"a": "b"})
     node.plugin.silent |= {f"VolumeDriver.{name}" for name in ("Get", "List", "Create", "Mount")}
-    rows, troubles = await node.volumes.list_all({"label": ["a=b"]})
+    rows, troubles = await node.volumes.list_with_drivers({"label": ["a=b"]})
     assert [row["Name"] for row in rows] == ["db"]
     assert "list: plugin 'disks' did not answer VolumeDriver.List" in troubles[0]
     for wrong in (node.volumes.inspect("db"), node.volumes.create("x", driver="disks")):
@@ -446,7 +453,7 @@ async def test_an_anonymous_plugin_volume_is_removed_with_its_container(node: No
     node.plugin.silent.add("VolumeDriver.Remove")
     await node.volumes.remove(names[0], force=True)  # the container could not be created
     node.containers["one"] = [names[1]]
-    await asyncio.to_thread(node.volumes.keep, names[1])  # noqa: TID251
+    await asyncio.to_thread(node.volumes.unmark_for_removal, names[1])  # noqa: TID251
     await node.restart()
     node.plugin.silent.clear()
     await node.settled()

@@ -4,7 +4,7 @@ import pytest
 
 from common.errors import Invalid, NotSupported
 from worker.runtime import syscalls as sc
-from worker.volumes.options import Source, addressed, source
+from worker.volumes.local_driver_options import MountSpec, parse_mount_spec, with_server_address
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,7 @@ from worker.volumes.options import Source, addressed, source
         ({}, None),
         (
             {"type": "tmpfs", "device": "tmpfs", "o": "size=100m,uid=1000,noexec"},
-            Source(
+            MountSpec(
                 type="tmpfs",
                 device="tmpfs",
                 attributes=sc.MOUNT_ATTR_NOEXEC,
@@ -22,19 +22,19 @@ from worker.volumes.options import Source, addressed, source
         ),
         (
             {"type": "none", "device": "/srv//data/", "o": "bind,ro"},
-            Source(type="bind", device="/srv/data", attributes=sc.MOUNT_ATTR_RDONLY),
+            MountSpec(type="bind", device="/srv/data", attributes=sc.MOUNT_ATTR_RDONLY),
         ),
         (
             {"type": "none", "device": "/srv", "o": "rbind,rw"},
-            Source(type="bind", device="/srv", recursive=True),
+            MountSpec(type="bind", device="/srv", recursive=True),
         ),
         (
             {"type": "none", "device": "/srv", "o": "bind,noatime,async,nofail"},
-            Source(type="bind", device="/srv", attributes=sc.MOUNT_ATTR_NOATIME),
+            MountSpec(type="bind", device="/srv", attributes=sc.MOUNT_ATTR_NOATIME),
         ),
         (
             {"type": "nfs", "device": ":/srv", "o": "addr=nas,ro,soft"},
-            Source(
+            MountSpec(
                 type="nfs",
                 device=":/srv",
                 attributes=sc.MOUNT_ATTR_RDONLY,
@@ -44,9 +44,9 @@ from worker.volumes.options import Source, addressed, source
     ],
 )
 def test_volume_options_select_the_mounted_file_system(
-    options: dict[str, str], expect: Source | None
+    options: dict[str, str], expect: MountSpec | None
 ) -> None:
-    assert source(options) == expect
+    assert parse_mount_spec(options) == expect
 
 
 @pytest.mark.parametrize(
@@ -66,22 +66,22 @@ def test_volume_options_select_the_mounted_file_system(
 )
 def test_invalid_volume_options_are_refused(options: dict[str, str], text: str) -> None:
     with pytest.raises(Invalid, match=text):
-        source(options)
+        parse_mount_spec(options)
 
 
 def test_volume_quotas_are_refused() -> None:
     with pytest.raises(NotSupported, match="size"):
-        source({"size": "10m"})
+        parse_mount_spec({"size": "10m"})
 
 
 def test_only_network_file_systems_have_a_server_address() -> None:
-    nfs = source({"type": "nfs", "device": ":/srv", "o": "nfsvers=4,addr=nas"})
+    nfs = parse_mount_spec({"type": "nfs", "device": ":/srv", "o": "nfsvers=4,addr=nas"})
     assert nfs is not None
-    assert (nfs.address, nfs.remote, nfs.quick) == ("nas", True, False)
-    assert addressed(nfs, "10.0.0.9").data == (("nfsvers", "4"), ("addr", "10.0.0.9"))
-    tmpfs = source({"type": "tmpfs", "device": "tmpfs"})
+    assert (nfs.server_address, nfs.is_remote, nfs.is_quick_to_mount) == ("nas", True, False)
+    assert with_server_address(nfs, "10.0.0.9").data == (("nfsvers", "4"), ("addr", "10.0.0.9"))
+    tmpfs = parse_mount_spec({"type": "tmpfs", "device": "tmpfs"})
     assert tmpfs is not None
-    assert (tmpfs.address, tmpfs.remote, tmpfs.quick) == ("", False, True)
+    assert (tmpfs.server_address, tmpfs.is_remote, tmpfs.is_quick_to_mount) == ("", False, True)
 
 
 @pytest.mark.parametrize(
@@ -97,9 +97,9 @@ def test_only_network_file_systems_have_a_server_address() -> None:
 def test_files_on_a_server_or_in_memory_do_not_stay_on_the_node(
     options: dict[str, str], here: bool
 ) -> None:
-    found = source(options)
+    found = parse_mount_spec(options)
     assert found is not None
-    assert found.kept_here is here
+    assert found.is_stored_locally is here
 
 
 @pytest.mark.parametrize(
@@ -114,8 +114,10 @@ def test_files_on_a_server_or_in_memory_do_not_stay_on_the_node(
 def test_a_share_names_its_server_and_its_password_may_have_commas(
     device: str, more: str, server: str
 ) -> None:
-    share = source({"type": "cifs", "device": device, "o": f"user=u,,password=a,,b,,,vers=3{more}"})
+    share = parse_mount_spec(
+        {"type": "cifs", "device": device, "o": f"user=u,,password=a,,b,,,vers=3{more}"}
+    )
     assert share is not None
-    assert share.address == server
+    assert share.server_address == server
     assert share.data[:3] == (("user", "u"), ("password", "a,b,"), ("vers", "3"))
-    assert addressed(share, "10.0.0.9").data[-1] == ("addr", "10.0.0.9")
+    assert with_server_address(share, "10.0.0.9").data[-1] == ("addr", "10.0.0.9")

@@ -14,17 +14,19 @@ import pytest
 
 from common.clock import SystemClock
 from common.errors import NotFound, Unavailable
-from common.ids import Ids
+from common.ids import IdGenerator
 from tests.support.slow_thread import cancel_during
-from worker.volumes import directories, mount_refs
-from worker.volumes.mount_refs import Mounted
-from worker.volumes.volume_service import Volumes
+from worker.volumes import directories, mount_refcounts
+from worker.volumes.mount_refcounts import LocalMount
+from worker.volumes.volume_service import VolumeService
 
 pytestmark = pytest.mark.real_time
 
 
-def volumes(directory: Path) -> Volumes:
-    return Volumes(directory, SystemClock(), Ids(random.Random(1)), lambda *_: None, lambda _: [])
+def volumes(directory: Path) -> VolumeService:
+    return VolumeService(
+        directory, SystemClock(), IdGenerator(random.Random(1)), lambda *_: None, lambda _: []
+    )
 
 
 async def test_the_record_of_a_new_volume_is_synced_to_the_disk(
@@ -68,7 +70,7 @@ async def test_a_volume_is_emptied_if_copying_the_files_of_an_image_fails(tmp_pa
     await store.create("data")
 
     async def fill() -> None:
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "half").touch()
             raise OSError("the disk is full")
 
@@ -106,7 +108,7 @@ async def test_a_volume_is_emptied_even_if_its_files_are_still_being_copied(
     await store.open()
     await store.create("data")
     with contextlib.suppress(asyncio.CancelledError):
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "half").touch()
             raise asyncio.CancelledError
     assert os.listdir(store.path("data")) == []
@@ -124,7 +126,7 @@ async def test_the_files_of_an_image_stay_even_if_the_caller_is_cancelled_at_the
     await store.create("data")
 
     async def fill() -> None:
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "file").touch()
             loop.run_in_executor(None, free.wait)  # no other thread is free
             ready.set()
@@ -158,7 +160,7 @@ async def test_a_half_filled_volume_on_a_disk_of_its_own_is_emptied(
         store.path("data").symlink_to(tmp_path / "disk")
     monkeypatch.setattr(Path, "rename", fail)
     with contextlib.suppress(asyncio.CancelledError):
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "half").touch()
             raise asyncio.CancelledError
     assert os.listdir(store.path("data")) == []
@@ -179,13 +181,13 @@ async def test_a_failed_clean_up_after_a_copy_is_repeated_before_the_volume_is_u
     await store.open()
     await store.create("data")
     with contextlib.suppress(OSError):
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "copied").touch()
             monkeypatch.setattr(Path, call, refuse)
             if copy_fails:
                 refuse()
     monkeypatch.undo()
-    async with store.held(["data"], "container"):
+    async with store.keep_mounted(["data"], "container"):
         (store.path("data") / "own").touch()
     await volumes(tmp_path).open()
     assert set(os.listdir(store.path("data"))) == ({"own"} if copy_fails else {"copied", "own"})
@@ -209,16 +211,16 @@ async def test_a_new_volume_has_no_users_of_an_earlier_one_with_its_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With `held`, a plugin would not be asked to mount the volume."""
-    monkeypatch.setattr(Mounted, "attach", attach := AsyncMock())
-    monkeypatch.setattr(Mounted, "detach", detach := AsyncMock())
+    monkeypatch.setattr(LocalMount, "mount_volume", attach := AsyncMock())
+    monkeypatch.setattr(LocalMount, "unmount_volume", detach := AsyncMock())
     store = volumes(tmp_path)
     await store.open()
     await store.create("data")
-    await store.adopt({"old": ["data"]})
+    await store.restore_holders({"old": ["data"]})
     await store.release(["data"], "old")
     await store.remove("data")
     await store.create("data", opts={"type": "tmpfs", "device": "tmpfs"})
-    async with store.held(["data"], "new"):
+    async with store.keep_mounted(["data"], "new"):
         attach.assert_awaited_once_with(store.path("data"), held=False)
     detach.assert_awaited_once()
 
@@ -227,20 +229,20 @@ async def test_a_new_volume_has_no_users_of_an_earlier_one_with_its_name(
 async def test_half_a_copy_stays_only_if_another_container_could_write(
     tmp_path: Path, other: str
 ) -> None:
-    ids = Ids(random.Random(1))
-    store = Volumes(tmp_path, SystemClock(), ids, lambda *_: None, lambda _: ["own", "other"])
+    ids = IdGenerator(random.Random(1))
+    store = VolumeService(tmp_path, SystemClock(), ids, lambda *_: None, lambda _: ["own", "other"])
     await store.open()
     await store.create("data")
-    await store.adopt({"other": ["data"]} if other == "is adopted" else {})
+    await store.restore_holders({"other": ["data"]} if other == "is adopted" else {})
     if other in ("runs", "has ended"):
-        await store.hold(["data"], "other")
+        await store.acquire(["data"], "other")
     if other == "has ended":
         await store.release(["data"], "other")
     with contextlib.suppress(OSError):
-        async with store.filling("data"):
+        async with store.populate_guard("data"):
             (store.path("data") / "half").touch()
             if other == "runs meanwhile":
-                await store.hold(["data"], "other")
+                await store.acquire(["data"], "other")
             await store.release(["data"], "other")
             raise OSError("the disk is full")
     assert os.listdir(store.path("data")) == ([] if other in ("waits", "has ended") else ["half"])
@@ -251,18 +253,24 @@ async def test_a_lost_mount_is_made_anew_even_if_the_first_try_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
     """With `held`, the plugin's directory would be used, in which nothing is mounted any more."""
-    monkeypatch.setattr(mount_refs, "remove_lost", AsyncMock(side_effect=[True, False, False]))
-    refs, content = mount_refs.MountRefs(), AsyncMock()
-    content.attach.side_effect = [Unavailable("the plugin is down"), None, None]
-    refs.note("data", "first")
+    monkeypatch.setattr(
+        mount_refcounts, "remove_stale_mounts", AsyncMock(side_effect=[True, False, False])
+    )
+    refs, content = mount_refcounts.MountRefs(), AsyncMock()
+    content.mount_volume.side_effect = [Unavailable("the plugin is down"), None, None]
+    refs.add_holder("data", "first")
     with pytest.raises(Unavailable):
-        await refs.take("data", "second", content, tmp_path / "_data")
+        await refs.acquire("data", "second", content, tmp_path / "_data")
     if restarts:
-        refs = mount_refs.MountRefs()
-        refs.note("data", "first")
-    await refs.take("data", "second", content, tmp_path / "_data")
-    await refs.take("data", "third", content, tmp_path / "_data")
-    assert [call.kwargs["held"] for call in content.attach.await_args_list] == [False, False, True]
+        refs = mount_refcounts.MountRefs()
+        refs.add_holder("data", "first")
+    await refs.acquire("data", "second", content, tmp_path / "_data")
+    await refs.acquire("data", "third", content, tmp_path / "_data")
+    assert [call.kwargs["held"] for call in content.mount_volume.await_args_list] == [
+        False,
+        False,
+        True,
+    ]
 
 
 async def test_the_warning_about_ignored_options_shows_no_password(
@@ -281,7 +289,7 @@ async def test_a_cancelled_creation_leaves_no_unknown_volume(tmp_path: Path) -> 
     """Its directory would be in the way of a move or a restore."""
     store = volumes(tmp_path)
     await store.open()
-    await cancel_during(store.create("data"), store._directories, "make")
+    await cancel_during(store.create("data"), store._directories, "create")
     assert os.listdir(tmp_path) == [volume.name for volume in store.records()]
 
 

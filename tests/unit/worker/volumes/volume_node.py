@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from common.clock import SystemClock
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
-from worker.volumes.offers import VolumeOffers
-from worker.volumes.volume_requests import VolumeRequestHandler
-from worker.volumes.volume_service import Volumes
+from worker.volumes.leader_requests import VolumeRequestHandler
+from worker.volumes.move_sender import VolumeMoveSender
+from worker.volumes.volume_service import VolumeService
 
 
 class Node:
@@ -30,10 +30,12 @@ class Node:
 
     async def start(self) -> "Node":
         """Start the daemon, also after a crash."""
-        ids = Ids(random.Random(1))
-        self.volumes = Volumes(self.directory, SystemClock(), ids, lambda *_: None, lambda _: [])
+        ids = IdGenerator(random.Random(1))
+        self.volumes = VolumeService(
+            self.directory, SystemClock(), ids, lambda *_: None, lambda _: []
+        )
         await self.volumes.open()
-        self.offers = VolumeOffers(self.volumes, lambda _: self.running)
+        self.offers = VolumeMoveSender(self.volumes, lambda _: self.running)
         self.handler = VolumeRequestHandler(
             self.volumes, lambda name: self.containers.get(name, []), self.offers, self._open
         )
@@ -54,7 +56,7 @@ class Node:
 
         async def iter_any() -> AsyncIterator[bytes]:
             left = source.cut_after
-            async with contextlib.aclosing(source.offers.read(move_id, self.id)) as pieces:
+            async with contextlib.aclosing(source.offers.stream_volume(move_id, self.id)) as pieces:
                 async for piece in pieces:
                     yield piece[:left]
                     if left is not None and (left := left - len(piece)) <= 0:

@@ -3,12 +3,12 @@
 import datetime as dt
 import random
 
-from common.ids import Ids
+from common.ids import IdGenerator
 from common.model.service import Service
-from manager.volume_backups.backup_jobs import BackupJobs
+from manager.backups.jobs.backup_jobs import BackupJobs
 
 JOB = "shop_web-backup"
-IDS = Ids(random.Random(1))
+IDS = IdGenerator(random.Random(1))
 
 
 async def back_up_by(api, template):
@@ -16,7 +16,7 @@ async def back_up_by(api, template):
     labels = {"shoal.backup": "0 3 * * *", "shoal.backup.by": template}
     await api.update("admin", "shop_web", lambda spec: spec["Labels"].update(labels))
     loop = BackupJobs(IDS)
-    list(loop.restore(api.store.view()))
+    list(loop.load_state(api.store.view()))
     await api.store.update(lambda tx: loop.reconcile(tx, dt.datetime.now(dt.UTC)))
     [job] = [one for one in api.store.view().find(Service, name=JOB) if not one.pending_delete]
     return job

@@ -13,7 +13,7 @@ from common.errors import Forbidden
 from common.model.extension_labels import STACK
 from common.model.routes import NETWORK_ID
 from manager.access import certificates
-from manager.audit.pages import append_reported
+from manager.audit.storage import append_from_node
 from node.api.app import make_app
 from tests.unit.node.api.access.conftest import PASSWORD, service
 from tests.unit.node.api.access.spec_parts import on, secret
@@ -28,7 +28,7 @@ async def test_a_role_sees_the_records_of_its_stacks_and_learns_nothing_of_other
     assert (await api.call("view", "DELETE", "/services/shop_web"))[0] == 403
     assert (await api.call("deploy", "DELETE", "/services/rival_web"))[0] == 404
     assert (await api.deploy(service(rival["ID"], Mounts=bind)))[0] == 403
-    await api.store.update(lambda tx: append_reported(tx, "n1", sent))
+    await api.store.update(lambda tx: append_from_node(tx, "n1", sent))
 
     refused = await api.admin("GET", "/shoal/audit?refused=true")
     assert [(one["Who"], one["Action"], one["Name"], one["Stack"]) for one in refused] == [
@@ -95,11 +95,11 @@ async def test_the_look_ups_of_commands_are_not_recorded(api, sent):
 
 async def test_a_revoked_certificate_is_recorded_with_its_name(api, sent, tmp_path):
     now = dt.datetime.now(dt.UTC)
-    root, end = certificates.new_root(now), now + dt.timedelta(days=1)
+    root, end = certificates.create_root_ca(now), now + dt.timedelta(days=1)
     signer = root.certificate, root.key
     issued = {
-        ssl.PROTOCOL_TLS_SERVER: certificates.for_server(*signer, ["127.0.0.1"], now, end),
-        ssl.PROTOCOL_TLS_CLIENT: certificates.for_client(*signer, "ann", now, end),
+        ssl.PROTOCOL_TLS_SERVER: certificates.issue_server_cert(*signer, ["127.0.0.1"], now, end),
+        ssl.PROTOCOL_TLS_CLIENT: certificates.issue_client_cert(*signer, "ann", now, end),
     }
     server, client = map(ssl.SSLContext, issued)
     for context, one in zip((server, client), issued.values(), strict=True):
@@ -108,10 +108,10 @@ async def test_a_revoked_certificate_is_recorded_with_its_name(api, sent, tmp_pa
         context.load_verify_locations(cadata=root.certificate.decode())
         context.verify_mode = ssl.CERT_REQUIRED
 
-    def admitted(*_):
+    def authenticate(*_):
         raise Forbidden("this certificate was revoked")
 
-    api.daemon.access = SimpleNamespace(admitted=admitted)
+    api.daemon.access = SimpleNamespace(authenticate=authenticate)
     port = TestServer(make_app(api.daemon))
     await port.start_server(ssl=server)
     async with TestClient(port) as ann, ann.get("/services", ssl=client) as answer:

@@ -3,9 +3,9 @@
 import datetime as dt
 
 from common.model.access import Access, AccessRole
-from manager.alerts.news import Errors
+from manager.alerts.notifications import ErrorTracker
 from manager.diagnosis.checks import run_checks
-from manager.diagnosis.snapshot import ClusterSnapshot
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
 
 async def test_why_and_alerts_warn_two_weeks_ahead_and_heartbeats_go_on(api):
@@ -17,12 +17,12 @@ async def test_why_and_alerts_warn_two_weeks_ahead_and_heartbeats_go_on(api):
 
     assert problems(75) == []
     assert ["expired on" in one.text for one in problems(91)] == [True]
-    errors = Errors(0, ())
+    errors = ErrorTracker(0, ())
     for now in (0, 60):
-        errors.see(problems(77), now)
-    [line] = errors.news(()).lines
+        errors.record_problems(problems(77), now)
+    [line] = errors.build_notification(()).lines
     assert line.startswith("warning ci: the client certificate expires on")
-    assert errors.is_well
+    assert errors.is_healthy
 
 
 async def add(api, **lifetimes):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from cli.output.progress import routes
+from cli.waiting import routes
 from common.model.node import EngineDescription, Node
 from common.model.service import Service
 from node.metrics import collector
@@ -15,7 +15,7 @@ async def test_metrics_need_all_stacks_but_no_admin(api, monkeypatch):
     async def text(self):
         return " ".join(one.spec.name for one in api.store.view().all(Service)).encode()
 
-    monkeypatch.setattr(collector.Collector, "text", text)
+    monkeypatch.setattr(collector.MetricsCollector, "prometheus_text", text)
     status, answer = await api.call("discover", "GET", "/metrics", stacks=("*",))
     assert (status, "rival_web" in answer) == (200, True)
     status, answer = await api.call("deploy", "GET", "/metrics")
@@ -57,5 +57,5 @@ async def test_the_command_checks_the_routes_of_a_stack_without_seeing_the_proxy
         assert status == 200, text
         return json.loads(text)
 
-    found = routes.answers(SimpleNamespace(get=get), "shop")
+    found = routes.fetch_route_statuses(SimpleNamespace(get=get), "shop")
     assert [one["Name"] for one in found] == ["shop.test"]

@@ -10,5 +10,5 @@ async def test_usage_includes_a_node_that_has_no_task_any_more(api, monkeypatch)
         return {node.id: series for node in nodes if node.id == "left"}
 
     await api.store.update(lambda tx: tx.put(build.node("left")))
-    monkeypatch.setattr(api.daemon.manager, "usage_of", usage_of, raising=False)
+    monkeypatch.setattr(api.daemon.manager, "resource_usage", usage_of, raising=False)
     assert (await api.admin("GET", "/shoal/usage-history?service=shop_web"))["CPUs"][0] == 0.5

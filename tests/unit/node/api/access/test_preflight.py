@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from common.compose import project, stack
+from common.compose import project, stack_spec
 from common.model.host_paths import NodePaths
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 
@@ -36,9 +36,11 @@ def request(*services):
     )
     for kind in ("secrets", "configs", "networks", "volumes"):
         text += f"{kind}: {{gone: {{external: true}}}}\n"
-    files = project.Request(Path("/p"), (Path("c.yaml"),))
-    found = project.load(files, {}, lambda path: text.encode() if path.name == "c.yaml" else b"")
-    return {"Stack": stack.stack(found, "app")}
+    files = project.LoadOptions(Path("/p"), (Path("c.yaml"),))
+    found = project.load_project(
+        files, {}, lambda path: text.encode() if path.name == "c.yaml" else b""
+    )
+    return {"Stack": stack_spec.convert_stack(found, "app")}
 
 
 async def check(api, *services):
@@ -50,7 +52,7 @@ def paths_of_nodes(monkeypatch):
     async def ask(_, nodes, paths):
         return [NodePaths(node_id=one.id, hostname="", found={"/srv/a": "file"}) for one in nodes]
 
-    monkeypatch.setattr("node.api.cluster.stack_preflight.ask_nodes", ask)
+    monkeypatch.setattr("node.api.cluster.stack_preflight.query_host_paths", ask)
 
 
 async def test_no_problem_hides_another(api):
@@ -126,7 +128,7 @@ async def test_a_node_of_an_older_release_may_have_the_socket(api, monkeypatch):
     async def ask(_, nodes, paths):
         return [NodePaths(node_id=one.id, hostname="", unknown="old") for one in nodes]
 
-    monkeypatch.setattr("node.api.cluster.stack_preflight.ask_nodes", ask)
+    monkeypatch.setattr("node.api.cluster.stack_preflight.query_host_paths", ask)
     assert not (await check(api, SOCKET))["Problems"]
 
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from common.model.access import AccessRole, Caller
-from common.model.caller import acting_as
+from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
 from common.model.task import LogDriver
-from manager.specs.stacks import KINDS
-from node.api.access.roles import LEAST_ROLES
+from manager.queries.stacks import KINDS
+from node.api.access.required_roles import LEAST_ROLES
 from node.api.app import make_app
 from node.api.cluster import swarm
 from node.api.system import system

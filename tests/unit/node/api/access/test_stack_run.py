@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from common.asyncio_tasks import cancel_and_wait
 from common.model.node import EngineDescription
 from common.model.service import Service
-from common.model.stack_run import is_run
+from common.model.stack_run import is_one_off_run
 from tests.support import build
 from tests.unit.node.api.access.conftest import PASSWORD, service, stack
 
@@ -25,7 +25,7 @@ async def leader(api):
 
     async def place():
         async for event in api.store.events(frozenset({Service})):
-            if event.action == "create" and is_run(event.object):
+            if event.action == "create" and is_one_off_run(event.object):
                 task = build.task(event.object, node="new")
                 await api.store.update(lambda tx, task=task: tx.put(task))
 
@@ -36,7 +36,11 @@ async def leader(api):
 
 
 def runs(api):
-    return [one for one in api.store.view().find(Service) if is_run(one) and not one.pending_delete]
+    return [
+        one
+        for one in api.store.view().find(Service)
+        if is_one_off_run(one) and not one.pending_delete
+    ]
 
 
 @pytest.mark.parametrize(

@@ -12,11 +12,12 @@ from common.model import task_template
 from common.model.mounts import Mount
 from common.model.node import NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
-from tests.support import build, fuzz
+from tests.support import build
+from tests.support.finders import fuzz
 from tests.unit.node.api.access.conftest import encoded, service
 from worker.agent import container_config
-from worker.engine.logs import options
-from worker.task_needs import needs_of
+from worker.engine.logs import driver_options
+from worker.prune_protection import resources_used_by_tasks
 
 MEGA = '{{$a := printf "%999s" ""}}' + "{{$a = print $a $a}}" * 10
 LOOP = '{{range printf "%999s" ""}}{{end}}'
@@ -50,7 +51,7 @@ def test_a_node_stops_heavy_templates_with_little_memory(case):
     tracemalloc.start()
     try:
         with pytest.raises(Invalid, match="more than"):
-            container_config.plan(task, NodeDescription())
+            container_config.container_plan(task, NodeDescription())
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()
@@ -90,14 +91,18 @@ def test_a_source_that_is_heavy_only_on_a_node_stops_nothing_else():
     heavy = task_with(mounts=(Mount(type="volume", source=source, target="/v"),))
     other = task_with(mounts=(Mount(type="volume", source="data", target="/v"),))
     with pytest.raises(Invalid, match="for the source of a mount"):
-        container_config.plan(heavy, NodeDescription())
-    assert needs_of([heavy, other], NodeDescription()).volumes == {"data"}
+        container_config.container_plan(heavy, NodeDescription())
+    assert resources_used_by_tasks([heavy, other], NodeDescription()).volumes == {"data"}
 
 
 def test_a_prune_keeps_the_other_volumes_of_a_task_with_a_heavy_source():
     sources = ("first", LOOP, "plain", "of-{{.Node.Hostname}}")
     task = task_with(mounts=tuple(Mount(type="volume", source=s, target="/v") for s in sources))
-    assert needs_of([task], NodeDescription(hostname="m1")).volumes == {"first", "plain", "of-m1"}
+    assert resources_used_by_tasks([task], NodeDescription(hostname="m1")).volumes == {
+        "first",
+        "plain",
+        "of-m1",
+    }
 
 
 async def test_ordinary_templates_fit(api):
@@ -108,7 +113,9 @@ async def test_ordinary_templates_fit(api):
 def test_the_expression_of_a_log_option_cannot_stop_a_node():
     def chosen(pattern, *env):
         host = Plain(log_config=Plain(config={"env-regex": pattern}))
-        return options.extra(Plain(host_config=host, config=Plain(labels={}, env=env)))
+        return driver_options.label_env_attributes(
+            Plain(host_config=host, config=Plain(labels={}, env=env))
+        )
 
     assert chosen("^(a+)+$", "a" * 60 + "b=1", "aa=2") == {"aa": "2"}
     assert chosen("(a*)*b", *(f"{'a' * 60}{n}b=1" for n in range(5000))) == {}

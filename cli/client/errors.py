@@ -1,0 +1,63 @@
+"""Errors that `shoal` prints before it exits."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from common import legacy_messages, reasons
+from common.reasons import Reason
+from common.verdict import EXIT_CODES, VerdictState
+
+T = TypeVar("T")
+
+
+class CliError(Exception):
+    """An error for the user. Its text says what is wrong, and what to do unless that is obvious."""
+
+    exit_code = 1
+
+
+class NotReady(CliError):
+    """The leader's verdict on a change is not READY."""
+
+    def __init__(self, message: str, state: VerdictState) -> None:
+        super().__init__(f"unverified: {message}" if state is VerdictState.UNVERIFIED else message)
+        self.exit_code = EXIT_CODES[state]
+
+
+class ApiError(CliError):
+    """The daemon refused a request."""
+
+    def __init__(self, status: int, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.status = status
+        self._code = code
+
+    @property
+    def reason(self) -> Reason:
+        return reasons.parse(self._code) or legacy_messages.error_reason(self.status, str(self))
+
+
+class NoResponse(CliError):
+    """A request has got no response."""
+
+
+class HttpError(Exception):
+    """The daemon's response is not complete, or not valid HTTP."""
+
+
+class ConnectionLost(ConnectionAbortedError, HttpError):
+    """The connection has died, so its end does not mean that the daemon has finished."""
+
+
+class ExitCodeUnknown(BrokenPipeError):
+    """The reader of a process's output has gone before the process has ended."""
+
+
+def ignore_not_found(ask: Callable[[], T]) -> T | None:
+    """Return `ask()`, or None if the daemon answers that there is no such object."""
+    try:
+        return ask()
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return None

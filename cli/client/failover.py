@@ -1,0 +1,131 @@
+"""Chooses one of several managers, as in SHOAL_HOST=ssh://m1,ssh://m2,ssh://m3.
+
+The choice is made once, by pings, before the command's first request. So no request is ever sent to
+two managers, and all answers of a command come from one node. Only commands that follow something
+choose again.
+"""
+
+import queue
+import re
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from cli.client.client import TIMEOUT_S, Client
+from cli.client.connection import Connection
+from cli.client.errors import CliError, HttpError
+
+if TYPE_CHECKING:
+    import ssl
+
+HEAD_START_S = 3.0  # then the next manager is asked, too
+LAST_WAIT_S = 15.0  # how long to wait after all were asked
+# Changes at these paths concern the node that gets them, and mean something else on another one.
+# What a build does with images and their caches is not among them: a stack can be built anywhere.
+_OF_ONE_NODE = re.compile(
+    r"/(containers/|commit|volumes/|images/(?!load$|.*/(tag|push)$|shoal-build-cache:)"
+    r"|(build|networks)/prune|networks/.*/(dis)?connect|swarm/(init|join|leave|unlock)"
+    r"|shoal/swarm/(restore|recover))"
+)
+_NO_LEADER = "it has no leader"
+_NO_MANAGER = {
+    "locked": "it is locked; run `shoal swarm unlock` with only this host",
+    "inactive": "it is in no cluster",
+    "active/worker": "it is a worker",
+}
+
+
+class FailoverClient(Client):
+    """Sends all requests to the first of several managers that answers."""
+
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        note: Callable[[str], object],
+        tls: "ssl.SSLContext | None",
+        source: str,
+    ) -> None:
+        super().__init__(hosts[0], note, tls, source)
+        self.hosts = list(dict.fromkeys(hosts))
+        self._clients = [Client(host, tls=tls) for host in self.hosts]
+        self._warn = note
+        self._lock = threading.Lock()
+        self._chosen: Client | None = None
+        self._failure = ""
+
+    def start_ssh_login(self) -> None:
+        self._clients[0].start_ssh_login()
+
+    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
+        return self._choice().connection(timeout_s)
+
+    def fail_over(self) -> None:
+        with self._lock:
+            found, _ = _first(sorted(self._clients, key=lambda one: one is not self._chosen))
+            if found is not None and found is not self._chosen:
+                self._warn(f"Warning: using {found.host} instead of {self.host}")
+                self._chosen, self.host = found, found.host
+
+    def _check_change(self, path: str) -> None:
+        if self._choice().host != self.hosts[0] and _OF_ONE_NODE.match(path):
+            raise CliError(
+                f"this command changes only one node, and {self.hosts[0]} cannot be used; to run "
+                f"it on another node, name only that one: shoal -H {self.host} ..."
+            )
+        super()._check_change(path)
+
+    def _choice(self) -> Client:
+        with self._lock:
+            if self._chosen is None and not self._failure:
+                self._choose()
+        if self._chosen is None:
+            raise CliError(self._failure)
+        return self._chosen
+
+    def _choose(self) -> None:
+        self._chosen, said = _first(self._clients)
+        lines = [f"{host}: {text}" for host, text in said.items()]
+        if self._chosen is None:
+            self._failure = "\n  ".join([f"no manager of {self._source} can be used:", *lines])
+            return
+        self.host = self._chosen.host
+        if skipped := lines[: self.hosts.index(self.host)]:
+            using = f"Warning: using {self.host}, with the containers, images and volumes there"
+            self._warn("\n  ".join([using, *skipped]))
+
+
+def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
+    """Return the first manager that answers, and why each of the hosts that were asked has not.
+
+    One without a leader is the last choice: it still answers reads, and can restart the cluster.
+    """
+    answers: queue.SimpleQueue[tuple[Client, str]] = queue.SimpleQueue()
+    said: dict[str, str] = {}
+    waiting: set[Client] = set()
+    for asked in clients:
+        said[asked.host] = "no answer in time"
+        waiting.add(asked)
+        threading.Thread(target=lambda it=asked: answers.put((it, _ping(it))), daemon=True).start()
+        is_last = asked is clients[-1]
+        while waiting if is_last else asked in waiting:
+            try:
+                client, trouble = answers.get(timeout=LAST_WAIT_S if is_last else HEAD_START_S)
+            except queue.Empty:
+                break
+            if not trouble:
+                return client, said
+            waiting.remove(client)
+            said[client.host] = trouble
+    return next((one for one in clients if said[one.host] == _NO_LEADER), None), said
+
+
+def _ping(client: Client) -> str:
+    """Return why `client` cannot be used as a manager, or ""."""
+    try:
+        with client.open("GET", "/_ping") as answer:
+            state = answer.headers.get("swarm", "")
+            if answer.headers.get("shoal-leader") == "none":
+                return _NO_LEADER
+    except (CliError, OSError, HttpError) as error:
+        return " ".join(str(error).replace(f" at {client.host}", "").split()) or "no answer"
+    return "" if state == "active/manager" else _NO_MANAGER.get(state, "it is not a manager")

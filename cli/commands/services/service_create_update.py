@@ -1,0 +1,279 @@
+"""Implements the commands of `shoal service` that create and change services."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cli.client.client import Client
+from cli.client.errors import CliError
+from cli.commands.services.secret import resolve_references
+from cli.flags import types
+from cli.flags.option_groups import GroupedCommand, combine_options
+from cli.flags.resolve_image import no_resolve_option, pin_image_digest
+from cli.flags.service.options import add_create_flags, add_update_flags
+from cli.flags.service.spec import apply_scale_flags, apply_update_flags, spec_from_flags
+from cli.flags.suggestions import move_options_before_image
+from cli.output import format as fmt
+from cli.output.command_helpers import (
+    explicit_flags,
+    no_wait_option,
+    pass_client,
+    quiet_wait_option,
+)
+from cli.output.views.dry_run_plan import dry_run_option, show_plan
+from cli.waiting.service_progress import wait_converged
+
+if TYPE_CHECKING:
+    from cli.client.api_types import Service
+
+
+# The options that say how `create` and `update` do their work, such as --detach.
+sending_options = combine_options(
+    click.option(
+        "--with-registry-auth",
+        is_flag=True,
+        help="Let the nodes use your registry credentials to pull the image.",
+    ),
+    no_resolve_option,
+    no_wait_option,
+    quiet_wait_option,
+    dry_run_option,
+)
+_SENDING = ("with_registry_auth", "no_resolve_image", "detach", "quiet", "dry_run")
+
+
+@click.command(cls=GroupedCommand, context_settings={"allow_interspersed_args": False})
+@sending_options
+@add_create_flags
+@click.argument("image", required=False)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.pass_context
+def create(ctx: click.Context, /, **_: Any) -> None:
+    """Create a service that runs IMAGE on the cluster.
+
+    COMMAND replaces the default arguments of the image.
+    """
+    client: Client = ctx.obj
+    flags = _with_image(explicit_flags(ctx), required=True)
+    arguments = flags.get("args", [])
+    # Warn if a long option of `create` comes after the image. Ignore short ones such as -p and -e,
+    # because many programs have them, too.
+    is_long = bool(arguments) and arguments[0].startswith("--")
+    if is_long and (right := move_options_before_image(ctx.command, flags["image"], arguments)):
+        why = f"{arguments[0]} comes after the image, so the container gets it"
+        others = "… " if flags.keys() - {"image", "args"} else ""
+        text = f"Warning: {why}. As an option: shoal service create {others}{right}"
+        click.echo(text, err=True)
+    spec = spec_from_flags(flags, dict(os.environ))
+    for kind in ("secret", "config"):
+        if texts := flags.get(kind):
+            found = resolve_references(client, kind, texts)
+            spec["TaskTemplate"]["ContainerSpec"][f"{kind.capitalize()}s"] = found
+    if not flags.get("no_resolve_image"):
+        pin_image_digest(client, spec["TaskTemplate"])
+    if output := ctx.params["dry_run"]:
+        plan = client.post("/services/create", spec, headers=_login(spec, flags), dryRun=True)
+        show_plan(plan, output)
+        return
+    answer = client.post("/services/create", spec, headers=_login(spec, flags))
+    fmt.show_warnings(answer)
+    click.echo(answer["ID"])
+    _wait(client, answer["ID"], flags)
+
+
+@click.command(cls=GroupedCommand)
+@sending_options
+@add_update_flags
+@click.argument("ref", metavar="SERVICE")
+@click.pass_context
+def update(ctx: click.Context, /, **_: Any) -> None:
+    """Change a service, and replace its tasks step by step.
+
+    Usually, tasks are only replaced if the change affects them. Options that you do not give stay
+    as they are. Some settings can be removed with an empty value, as in --autoscale ''.
+    """
+    client: Client = ctx.obj
+    flags = explicit_flags(ctx)
+    found = client.get(f"/services/{flags['ref']}")
+    dry: str | None = ctx.params["dry_run"]
+    if flags.get("rollback"):
+        if flags.keys() - {"ref", "rollback", *_SENDING}:
+            raise click.UsageError(
+                "--rollback cannot be combined with other changes: roll back first, then update"
+            )
+        login = _rollback_login(client, found, flags)
+        _send(client, found, found["Spec"], dry, rollback="previous", login=login)
+    else:
+        if "args" in flags:
+            flags["args"] = types.split_command("--args", flags["args"])
+        if networks := flags.get("network_rm"):
+            flags["network_rm"] = (*networks, *(_network_id(client, name) for name in networks))
+        for kind in ("secret", "config"):
+            if texts := flags.get(f"{kind}_add"):
+                flags[f"{kind}_add"] = resolve_references(client, kind, texts)
+        spec = apply_update_flags(found["Spec"], flags, dict(os.environ))
+        if "image" in flags and not flags.get("no_resolve_image"):
+            pin_image_digest(client, spec["TaskTemplate"])
+        _send(client, found, spec, dry, login=_login(spec, flags))
+    if dry:
+        return
+    click.echo(flags["ref"])
+    _wait(client, found["ID"], flags)
+
+
+@click.command()
+@click.option(
+    "--to",
+    type=int,
+    metavar="REVISION",
+    help="Return to this revision; `service history` lists them (default: the previous one).",
+)
+@no_wait_option
+@quiet_wait_option
+@dry_run_option
+@click.argument("ref", metavar="SERVICE")
+@pass_client
+def rollback(
+    client: Client, to: int | None, detach: bool, quiet: bool, dry_run: str | None, ref: str
+) -> None:
+    """Return a service to the spec before its last update."""
+    found = client.get(f"/services/{ref}")
+    if to is None:
+        _send(client, found, found["Spec"], dry_run, rollback="previous")
+    else:
+        _send(client, found, found["Spec"], dry_run, rollback_to=to)
+    if dry_run:
+        return
+    click.echo(ref)
+    _wait(client, found["ID"], {"detach": detach, "quiet": quiet, "rollback": True})
+
+
+@click.command()
+@no_wait_option
+@quiet_wait_option
+@dry_run_option
+@click.argument("targets", metavar="SERVICE=REPLICAS...", nargs=-1, required=True)
+@pass_client
+def scale(
+    client: Client, detach: bool, quiet: bool, dry_run: str | None, targets: tuple[str, ...]
+) -> None:
+    """Set the number of tasks of services.
+
+    Works for replicated services and replicated jobs. A job runs again.
+    """
+    changed, wanted = [], []
+    if len(targets) == 2 and "=" not in targets[0] and targets[1].isdecimal():
+        raise click.UsageError(f"write {'='.join(targets)}, without a space")
+    for target in targets:  # check all of them before the first change
+        ref, _, text = target.partition("=")
+        if not text.isdecimal():
+            raise click.BadParameter(f"{target!r}: write SERVICE=REPLICAS, as in web=5")
+        wanted.append((ref, int(text)))
+    for ref, count in wanted:
+        found = client.get(f"/services/{ref}")
+        if not apply_scale_flags(found["Spec"]["Mode"], {"replicas": count}):
+            raise CliError(
+                f"{ref} is global and cannot be scaled: it runs one task on each node that matches "
+                "its constraints"
+            )
+        _send(client, found, found["Spec"], dry_run)
+        if dry_run:
+            continue
+        click.echo(f"{ref} scaled to {count}")
+        changed.append(found["ID"])
+    for service_id in changed:
+        _wait(client, service_id, {"detach": detach, "quiet": quiet})
+
+
+def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:
+    """Return `flags` with the image and its arguments, which the user can give in several ways."""
+    option = flags.pop("image_flag", None)
+    image = option or flags.get("image")
+    arguments = list(flags.pop("command", ()))
+    if option and "image" in flags:
+        arguments.insert(0, flags["image"])
+    if required and not image:
+        raise click.UsageError("name the image: shoal service create [OPTIONS] IMAGE [COMMAND]...")
+    if text := flags.pop("command_flag", None):
+        arguments = [*types.split_command("--command", text), *arguments]
+    flags["image"] = image
+    if arguments:
+        flags["args"] = arguments
+    return flags
+
+
+def _send(
+    client: Client,
+    found: Service,
+    spec: dict[str, Any],
+    dry_run: str | None = None,
+    *,
+    rollback: str | None = None,
+    rollback_to: int | None = None,
+    login: dict[str, str] | None = None,
+) -> None:
+    """Send an update of a service. With `dry_run`, only show its effects."""
+    answer = client.post(
+        f"/services/{found['ID']}/update",
+        spec,
+        version=found["Version"]["Index"],
+        rollback=rollback,
+        rollbackTo=rollback_to,
+        headers=login,
+        **({"dryRun": True} if dry_run else {}),
+    )
+    if dry_run:
+        show_plan(answer, dry_run)
+    else:
+        fmt.show_warnings(answer)
+
+
+def _login(spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, str]:
+    """Return the header with the user's login for the image's registry.
+
+    Return {} without --with-registry-auth, or if the user is not logged in.
+    """
+    if not flags.get("with_registry_auth"):
+        return {}
+    # Imported here, because the import is slow.
+    from cli.client.registry_auth import registry_auth_header
+
+    image = spec["TaskTemplate"]["ContainerSpec"]["Image"]
+    found = registry_auth_header(image)
+    if not found:  # only a warning, because public images need no login
+        click.echo(f"Warning: you are not logged in to the registry of {image}", err=True)
+    return found
+
+
+def _rollback_login(client: Client, found: Service, flags: dict[str, Any]) -> dict[str, str]:
+    """Return the header of `_login` for the image that a rollback restores."""
+    if not flags.get("with_registry_auth") or not (previous := found.get("PreviousSpec")):
+        return {}
+    from common.docker.image_reference import parse  # imported here, because the import is slow
+
+    if previous == found["Spec"]:
+        # The leader then chooses a revision, whose registry must not get the login of another.
+        specs = (one["Spec"] for one in client.get(f"/services/{found['ID']}/history"))
+        if len({parse(spec["TaskTemplate"]["ContainerSpec"]["Image"]).host for spec in specs}) > 1:
+            why = "the service's revisions have images of several registries"
+            click.echo(f"Warning: the rollback uses the stored login, as {why}", err=True)
+            return {}
+    return _login(previous, flags)
+
+
+def _wait(client: Client, service_id: str, flags: dict[str, Any]) -> None:
+    if not flags.get("detach"):
+        wait_converged(
+            client,
+            service_id,
+            quiet=bool(flags.get("quiet")),
+            rollback=bool(flags.get("rollback")),
+            forced=bool(flags.get("force")),
+        )
+
+
+def _network_id(client: Client, name: str) -> str:
+    return str(client.get(f"/networks/{name}")["Id"])

@@ -1,0 +1,98 @@
+"""Gets the Debian package for machines: from the user, or built from this command's own code."""
+
+import io
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Collection, Sequence
+from email.parser import BytesParser
+from pathlib import Path
+from typing import NamedTuple
+
+from cli.client.errors import CliError
+from common.releases import is_older
+from common.version import VERSION
+
+_CODE = Path(__file__).resolve().parents[2]
+_BUILD_S = 1800
+_ARCHIVE, _HEAD = b"!<arch>\n", 60  # the start of an ar archive, and the size of a member's header
+
+
+class DebianPackage(NamedTuple):
+    release: str
+    arch: str
+    data: bytes
+
+
+def parse(data: bytes) -> DebianPackage:
+    """Return the package of Shoal in `data`. Raises ValueError with the reason."""
+    if not data.startswith(_ARCHIVE):
+        raise ValueError("it is not a Debian package")
+    members, at = {}, len(_ARCHIVE)
+    while at < len(data):
+        head = data[at : at + _HEAD]
+        size = int(head[48:58]) if head[48:58].strip().isdigit() else len(data)
+        if at + _HEAD + size > len(data):
+            raise ValueError("it is damaged or incomplete")
+        members[head[:16].partition(b".")[0]] = slice(at + _HEAD, at + _HEAD + size)
+        at += _HEAD + size + size % 2
+    if b"data" not in members:
+        raise ValueError("it is damaged or incomplete")
+    try:
+        with tarfile.open(fileobj=io.BytesIO(data[members[b"control"]])) as archive:
+            control = archive.extractfile("./control")
+            fields = BytesParser().parsebytes(control.read() if control else b"")
+    except Exception as error:  # each kind of compression has errors of its own
+        raise ValueError("it is damaged, or was not built by `make package`") from error
+    if fields["Package"] != "shoal":
+        raise ValueError(f"it is the package {fields['Package']}, not shoal")
+    if is_older(str(fields["Version"]), "0.3.0"):
+        raise ValueError(f"it is release {fields['Version']}, but 0.3.0 or newer is needed")
+    return DebianPackage(str(fields["Version"]), str(fields["Architecture"]), data)
+
+
+def read(files: Sequence[Path]) -> dict[str, DebianPackage]:
+    """Return the packages of --package, by architecture. Raises CliError and OSError."""
+    found: dict[str, DebianPackage] = {}
+    for file in files:
+        try:
+            package = parse(file.read_bytes())
+        except ValueError as error:
+            raise CliError(f"--package {file}: {error}") from error
+        if found.setdefault(package.arch, package) is not package:
+            raise CliError(f"--package {file}: give only one package for {package.arch}")
+    return found
+
+
+def check_available(given: dict[str, DebianPackage], needed: Collection[str], release: str) -> None:
+    """Raise CliError unless each architecture in `needed` can get a package of `release`."""
+    for arch in needed:
+        can_build = not given and release == VERSION and (_CODE / "package/control").exists()
+        if not can_build and (arch not in given or given[arch].release != release):
+            has = " and ".join(f"{one.release} for {one.arch}" for one in given.values())
+            raise CliError(
+                f"the machines need release {release} for {arch}, but "
+                f"{f'--package is {has}' if has else 'this command cannot build that'}; give "
+                f"--package shoal_{release}_{arch}.deb"
+            )
+
+
+def build(arch: str) -> DebianPackage:
+    """Build the package. pip downloads its pinned dependencies. Raises CliError."""
+    with tempfile.TemporaryDirectory(prefix="shoal-") as directory:
+        command = [sys.executable, "-E", "-m", "package.build_deb", "--fast", "--arch", arch]
+        try:
+            done = subprocess.run(
+                [*command, "--output", directory],
+                cwd=_CODE,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=_BUILD_S,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise CliError(f"the package was not built in {_BUILD_S} s; give --package") from error
+        if done.returncode:
+            raise CliError(f"{done.stderr.strip()}\nTo use a built package, give --package.")
+        return parse(next(Path(directory).glob("*.deb")).read_bytes())

@@ -1,1 +1,0 @@
-"""Waits for the cluster to finish a change, and shows the progress."""

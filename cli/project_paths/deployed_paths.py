@@ -1,0 +1,65 @@
+"""Asks the cluster what it knows about the paths of a stack."""
+
+from collections.abc import Mapping, Sequence
+from urllib.parse import quote
+
+import msgspec
+
+from cli.client.client import Client
+from cli.client.errors import ApiError, ignore_not_found
+from cli.project_paths import mount_planner
+from cli.project_paths.mount_planner import DeployedPaths
+from cli.project_paths.relative_mounts import RelativeMount, bind_mounts
+from cli.project_paths.rewrite_mounts import looks_like_data_directory
+from common.compose.container_spec import Spec
+from common.compose.stack_labels import decode_mount_decisions
+from common.model.extension_labels import STACK
+from common.model.host_paths import PATHS_MAX, NodePaths
+
+
+def fetch_deployed_paths(
+    client: Client, stack: Spec, uses: Mapping[str, Sequence[RelativeMount]]
+) -> DeployedPaths:
+    """Raises CliError and Invalid."""
+    route = f"/shoal/stacks/{quote(stack['Name'], safe='')}"
+    history = ignore_not_found(lambda: client.get(f"{route}/deployments")) or {}
+    labels = (ignore_not_found(lambda: client.get(route)) or {}).get("Labels") or {}
+    services = client.get("/services", filters={"label": [f"{STACK}={stack['Name']}"]})
+    homes = ignore_not_found(lambda: client.get("/shoal/volume-homes")) or ()
+    deployed = DeployedPaths(
+        decisions=decode_mount_decisions(labels),
+        services=[service["Spec"] for service in services],
+        homes={home["Volume"] for home in homes},
+        is_old=not history.get("TakesProjectFiles"),
+    )
+    if deployed.is_old:
+        return deployed
+    binds = (mount for service in stack["Services"] for mount in bind_mounts(service))
+    sources = {mount["Source"] for mount in binds if looks_like_data_directory(mount)}
+    for path, (use, *_) in uses.items():
+        if path in deployed.decisions:
+            sources.discard(use.mount["Source"])
+        else:
+            sources |= {
+                use.mount["Source"],
+                *mount_planner.previous_bind_sources(path, uses, stack, deployed),
+            }
+    asked = sorted(source for source in sources if source.startswith("/"))
+    return deployed._replace(asked=asked, nodes=_query_nodes(client, asked))
+
+
+def _query_nodes(client: Client, sources: list[str]) -> list[NodePaths]:
+    nodes: dict[str, NodePaths] = {}
+    for start in range(0, len(sources), PATHS_MAX):
+        try:
+            rows = client.post("/shoal/nodes/paths", {"Paths": sources[start : start + PATHS_MAX]})
+        except ApiError as error:
+            if error.status == 403:  # this role may not use bind mounts either
+                return []
+            raise
+        for row in msgspec.convert(rows, list[NodePaths]):
+            known = nodes.get(row.node_id, row)
+            nodes[row.node_id] = msgspec.structs.replace(
+                row, found=known.found | row.found, unknown=known.unknown or row.unknown
+            )
+    return list(nodes.values())

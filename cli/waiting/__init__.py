@@ -1,0 +1,1 @@
+"""Waits for the cluster to finish a change, shows the progress, and decides the exit code."""

@@ -1,0 +1,118 @@
+"""Asks the leader for its verdict on changed services, and shows their progress until then."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, HttpError, NoResponse, NotReady
+from cli.output import format as fmt
+from cli.output.service_logs import tail_task_log
+from cli.waiting import legacy_polling
+from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
+from cli.waiting.status_line import StatusLine
+from common.reasons import Reason
+from common.verdict import VerdictState
+
+if TYPE_CHECKING:
+    from cli.client.api_types import Task, VerdictReport
+
+LOG_LINES = 40  # number of log lines in the error about a failed task
+HINT = "Ctrl-C stops waiting and leaves the {} in place."
+
+
+def wait_converged(
+    client: Client, service_id: str, *, quiet: bool, rollback: bool = False, forced: bool = False
+) -> None:
+    """Wait until a service is ready, or until a job is done. Raises NotReady, or another CliError.
+
+    `rollback`: the user has asked for one. `forced`: a job runs now, even if it has a schedule.
+    """
+    shown, has_hinted = StatusLine(quiet=quiet), quiet
+    with explain_interruption("service"):
+        for report in stream_progress(client, [service_id], rollback=rollback, forced=forced):
+            if report.get("IsTroubled") and not has_hinted:
+                has_hinted = True
+                shown.print_note(HINT.format("service"))
+            [service] = report["Services"]
+            if report["Verdict"] == service["Verdict"] == VerdictState.WAITING:
+                shown.update(fmt.replace_control_chars(service["Status"]))
+    shown.end(
+        fmt.replace_control_chars(service["Status"])
+        if report["Verdict"] == VerdictState.READY
+        else ""
+    )
+    raise_unless_ready(client, report)
+
+
+def stream_progress(
+    client: Client, ids: Sequence[str], *, rollback: bool = False, forced: bool = False
+) -> Iterator[VerdictReport]:
+    """Yield reports up to the verdict. If they end before it, ask again, maybe a new leader."""
+    managers = ManagerRetry()
+    while True:
+        try:
+            for report in _request_verdict(client, ids, rollback=rollback, forced=forced):
+                managers.record_success()
+                yield report
+                if report["Verdict"] != VerdictState.WAITING:
+                    return
+            raise HttpError("the connection to the leader has ended")
+        except INTERRUPTIONS as error:
+            managers.prepare_retry(client, error)
+
+
+def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Iterator[VerdictReport]:
+    body = json.dumps({"Services": ids}).encode()
+    try:
+        response = client.open("POST", "/shoal/verdict", query={**flags}, body=body)
+    except ApiError as error:
+        # A role is refused the routes that a daemon lacks.
+        if error.status not in (403, 404) and error.reason is not Reason.UNKNOWN_ROUTE:
+            raise
+        yield from legacy_polling.poll_progress(client, ids, **flags)
+    else:
+        with response:
+            yield from (json.loads(line) for line in response if line.endswith(b"}\n"))
+
+
+def raise_unless_ready(client: Client, report: VerdictReport) -> None:
+    """Raise NotReady, with the end of the failed task's log, unless the verdict is READY."""
+    if report["Verdict"] == VerdictState.READY:
+        return
+    lines = [fmt.replace_control_chars(report["Reason"])]
+    with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
+        if id := report.get("FailedTask"):
+            lines += task_log_excerpt(client, client.get(f"/tasks/{id}"))
+    lines.append("For what to do, run: shoal why")
+    raise NotReady("\n".join(lines), VerdictState(report["Verdict"]))
+
+
+@contextlib.contextmanager
+def explain_interruption(what: str) -> Iterator[None]:
+    """After Ctrl-C or a lost connection, tell the user that this has not undone anything."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
+        raise
+    except (NoResponse, HttpError, TimeoutError, ConnectionResetError) as error:
+        raise CliError(
+            f"{error}\nThe cluster has accepted the change, but its result is not known; to see "
+            "it, run: shoal why"
+        ) from error
+
+
+def task_log_excerpt(client: Client, task: Task) -> list[str]:
+    """Return the end of a failed task's log under a heading, or [] if it has none."""
+    if not (
+        log := task["Status"].get("ContainerStatus") and tail_task_log(client, task, LOG_LINES)
+    ):
+        return []
+    name = fmt.replace_control_chars(task.get("Name") or task["ID"])
+    return [f"Last log lines of task {name}:", *(f"  {line}" for line in log)]

@@ -1,0 +1,47 @@
+"""The route table, which the dispatcher sends with the assignments of nodes that have a proxy."""
+
+import msgspec
+
+from common.model.routes import CHECK_OFF
+
+
+class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """What the proxy does with the requests of a route, besides passing them on."""
+
+    redirect: str = ""  # the host to which it sends all clients
+    strips: bool = False  # whether it removes the route's path
+    timeout_s: int = 0  # how long a task may be silent; 0: the default
+    secret_id: str = ""  # of the secret with the password
+    digest: str = ""  # see `manager.queries.route_password.salted_hash`
+
+    def __repr__(self) -> str:
+        return f"RouteOptions({self.redirect!r}, {self.strips}, {self.timeout_s}, {self.secret_id})"
+
+
+class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    host: str
+    path: str
+    service: str  # its name
+    servers: tuple[str, ...]  # ADDRESS:PORT of the tasks that can take requests
+    options: RouteOptions = RouteOptions()
+    # Nodes of release 0.3.0 ignore `options`. If they must not serve the route without them, its
+    # servers travel in this field, which these nodes ignore too.
+    guarded_servers: tuple[str, ...] = ()
+    check: str = CHECK_OFF  # the label shoal.route.check; leaders before 0.5.0 expect no check
+    has_own_certificate: bool = False  # by the label shoal.route.cert
+
+
+class RouteChange(msgspec.Struct, frozen=True, kw_only=True):
+    """A change of the route table. An empty value removes its key.
+
+    A `complete` change replaces the whole table. `thumbprint` and `trusted` are always complete.
+    """
+
+    complete: bool = False
+    routes: dict[str, tuple[RouteEntry, ...]] = {}  # by service id
+    certificates: dict[str, bytes] = {}  # host -> chain and key (PEM), not checked yet
+    thumbprint: str = ""  # of the ACME account
+    trusted: tuple[str, ...] = ()  # address ranges whose X-Forwarded-For is believed
+
+    def __repr__(self) -> str:
+        return f"RouteChange({len(self.routes)} services, {len(self.certificates)} certificates)"

@@ -1,0 +1,50 @@
+"""Lists the labels that `deploy` may set and that `discover` sees, among those that Shoal reads.
+
+Other labels are the users' own, and mean nothing to the cluster.
+"""
+
+from collections.abc import Iterator, Mapping
+
+from common.compose import stack_labels
+from common.model import extension_labels as labels
+from common.model import project_mounts
+
+_SETTINGS = frozenset({
+    labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,
+    labels.AUTOSCALE_MEMORY, labels.AUTOSCALE_COOLDOWN, labels.SCHEDULE, labels.SCHEDULE_OVERLAP,
+    labels.SCHEDULE_HISTORY, labels.NEAR, labels.NEAR_PREFERRED, labels.APART,
+    labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE, labels.ROUTE_CERT,
+    labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_PAUSE,
+    labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO, labels.TIME_LIMIT, labels.RUN_OF,
+    labels.ROUTE_REDIRECT, labels.ROUTE_STRIP, labels.ROUTE_PASSWORD, labels.ROUTE_TIMEOUT,
+    labels.ROUTE_CHECK,
+    labels.VOLUMES_WITH,
+})  # fmt: skip
+# `discover` does not see these, because a command can have a password.
+_COMMANDS = frozenset({labels.BACKUP_BEFORE, labels.BACKUP_CHECK, labels.BACKUP_RESTORE})
+OF_ADMINS = frozenset({
+    labels.DEVICES, labels.PRIVILEGED, labels.PUBLISH_OVER, labels.ROUTE_TRUSTED, labels.UPGRADE,
+    labels.BACKUP_OF, labels.VOLUME_ID,
+})  # fmt: skip
+# `stack deploy` writes these on stacks and containers.
+_GENERATED = frozenset(
+    {project_mounts.LABEL, stack_labels.PATHS, stack_labels.UNTRANSLATED, stack_labels.ON_ONE_NODE}
+)
+
+WRITTEN = _SETTINGS | _COMMANDS
+_VISIBLE = _SETTINGS | OF_ADMINS
+
+
+def forbidden_labels(given: Mapping[str, str]) -> Iterator[str]:
+    """Yield the names in `given` that `deploy` may not set."""
+    ours = (name for name in given if name.startswith(labels.PREFIX))
+    return (name[:80] for name in ours if name not in WRITTEN and name not in _GENERATED)
+
+
+def visible_labels(given: dict[str, str]) -> dict[str, str]:
+    """Return the labels that `discover` sees."""
+    return {
+        name: value
+        for name, value in given.items()
+        if name in _VISIBLE or not name.startswith(labels.PREFIX)
+    }

@@ -1,0 +1,136 @@
+"""Decides which errors have lasted, which have ended, and how to say so. Does no I/O."""
+
+import re
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+
+import msgspec
+
+from common.model.alert import NotifiedError
+from common.protocol.problem import Problem
+
+ALERT_AFTER_S = 60.0  # shorter errors are part of each deployment or reboot
+QUIET_S = 180.0  # an error that returns within this time has not ended
+TOLD_MAX = 200  # so many are stored, in one entry of the Raft log; a new leader repeats the others
+LINES_MAX, LINE_MAX = 8, 200  # Discord refuses more than 2,000 characters
+_BLIND = Problem(
+    severity="error",
+    kind="cluster",
+    name="alerts",
+    text="the leader cannot look for errors; see its log: journalctl -u shoald",
+)
+
+
+class Notification(msgspec.Struct, frozen=True):
+    """The lines of a message, and what its receiver knows afterwards."""
+
+    lines: tuple[str, ...]
+    told: tuple[NotifiedError, ...]
+    errors: dict[NotifiedError, Problem]  # those in `lines`
+
+
+class _TrackedError(msgspec.Struct):
+    last: float
+    total_s: float = 0.0
+
+
+def _key(problem: Problem) -> NotifiedError:
+    pattern = zlib.crc32(re.sub(r"\d+", "0", problem.text).encode(errors="replace"))
+    return NotifiedError(kind=problem.kind, name=problem.name, pattern=f"{pattern:x}")
+
+
+def _subject(key: NotifiedError) -> NotifiedError:
+    """Return the key for any error of the same service or node, whose text may keep changing."""
+    return NotifiedError(kind=key.kind, name=key.name, pattern="")
+
+
+class ErrorTracker:
+    """The errors that this leader has seen lately, and for how long."""
+
+    def __init__(self, now: float, told: Iterable[NotifiedError]) -> None:
+        """`told` has the errors that an earlier leader has seen."""
+        self._now = now
+        self._well_from = now + ALERT_AFTER_S
+        self._present: dict[NotifiedError, Problem] = {}
+        self._seen = {
+            key: _TrackedError(now, ALERT_AFTER_S) for one in told for key in (one, _subject(one))
+        }
+
+    def record_problems(self, problems: Iterable[Problem], now: float) -> None:
+        # The expiry of a client certificate never becomes an error: only its holder is locked out.
+        # Nor does a volume that may have lost its data: that may be intended.
+        urgent = (
+            one for one in problems if one.severity == "error" or one.kind in ("access", "backup")
+        )
+        self._present = {_key(one): one for one in urgent}
+        for key in {*self._present, *map(_subject, self._present)}:
+            if (seen := self._seen.get(key)) is None:
+                self._seen[key] = _TrackedError(now)
+                continue
+            # An error that comes and goes adds up, too, but not the time between.
+            seen.total_s += now - self._now
+            seen.last = now
+        self._seen = {key: seen for key, seen in self._seen.items() if now - seen.last < QUIET_S}
+        self._now = now
+        errors = (key for key, one in self._present.items() if one.severity == "error")
+        if any(self._has_lasted(_subject(key)) for key in errors):
+            self._well_from = now + QUIET_S
+
+    def record_failed_diagnosis(self, now: float) -> None:
+        """Note that the diagnosis has failed. That is an error, and no other one ends meanwhile."""
+        for seen in self._seen.values():
+            seen.last += now - self._now
+        self.record_problems([_BLIND], now)
+
+    def _has_lasted(self, key: NotifiedError) -> bool:
+        return key in self._seen and self._seen[key].total_s >= ALERT_AFTER_S
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether each error that has lasted has ended. A new leader cannot know that at once."""
+        return self._now >= self._well_from
+
+    def build_notification(
+        self, told: Sequence[NotifiedError], missed: Mapping[NotifiedError, Problem] | None = None
+    ) -> Notification:
+        """Return what is new to a receiver that has heard of `told`.
+
+        `missed` has the errors that could not be delivered. They are told even if they have ended.
+        """
+        known, heard = set(map(_subject, told)), set(told)
+        new = {
+            key: problem
+            for key, problem in self._present.items()
+            if key not in heard
+            and self._has_lasted(key if _subject(key) in known else _subject(key))
+        }
+        new |= {key: one for key, one in (missed or {}).items() if key not in new}
+        keys = (*told, *new)
+        # Lines have no kind, and a service often has the name of its volume.
+        troubled = {key.name for key in keys if _subject(key) in self._seen}
+        ended = dict.fromkeys(key.name for key in keys if key.name not in troubled)
+        # An entry stays as long as it is the only one that could tell of its subject's end.
+        current = {_subject(key) for key in keys if key in self._seen}
+        kept = (
+            key
+            for key in keys
+            if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
+        )
+        lines = [f"{one.severity} {one.name}: {one.text}" for one in new.values()]
+        lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
+        return Notification(tuple(lines), tuple(kept), new)
+
+
+def format_message(sender: str, lines: Sequence[str]) -> str:
+    """Return the text for `lines`. It leaves out the reasons, which can quote a task's log."""
+    shown = [_line(line) for line in lines[:LINES_MAX]]
+    if len(lines) > LINES_MAX:
+        shown.append(f"… and {len(lines) - LINES_MAX} more")
+    if any(line.startswith(("error", "warning")) for line in lines):
+        shown.append("For reasons and remedies, run: shoal why")
+    return "\n".join([_line(f"Shoal on {sender}"), *shown])
+
+
+def _line(text: str) -> str:
+    plain = "".join(letter if letter.isprintable() else " " for letter in text[: LINE_MAX + 1])
+    return plain if len(plain) <= LINE_MAX else f"{plain[: LINE_MAX - 1]}…"

@@ -1,0 +1,267 @@
+"""Chooses the source of a restore, and checks all that can be known before a service stops."""
+
+import contextlib
+import itertools
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.disk.usage_breakdown import format_size
+from common.errors import Conflict, Invalid, NotFound
+from common.ids import IdGenerator
+from common.model import extension_labels as labels
+from common.model.node import Node, NodeState
+from common.model.service import Service, VolumeSwap
+from common.model.task import ContainerSpec, Task, TaskState
+from common.protocol.exec import BackupDownload
+from common.volumes import databases
+from manager.backups.repository import RemoteRepository, find_backup_plan
+from manager.backups.restore.from_job import JobRestoreSource, TaskLogReader
+from manager.backups.restore.from_repository import RepositorySource
+from manager.backups.restore.placement import (
+    check_no_stranded_volumes,
+    driver_volume_warnings,
+    stranded_volume_warnings,
+)
+from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
+from manager.backups.restore.volume_selection import (
+    RestoreSelection,
+    resolve_selection,
+    resolve_volume_path,
+)
+from manager.queries.ephemeral_data import ephemeral_database_path
+from manager.queries.nodes import hostname_or_id, is_ready
+from manager.store.node_version_checks import PATH_RESTORES, check_manager_releases, check_release
+from manager.store.store import Store, View
+from manager.volume_operations import move_plan, multi_node_changes
+from manager.volume_operations.change_types import Restore, staging_volume_name
+from manager.volume_operations.move_checks import constraint_warnings
+from manager.volume_operations.prepared_change import PreparedChange, Progress
+from manager.volume_operations.volume_moves import VolumeMoves
+from manager.volume_rules import records
+from manager.volume_rules.consumers import is_always_on
+
+
+class RestoreCoordinator:
+    """Restores volumes from backups, while this manager leads.
+
+    The methods raise Conflict, Invalid, NotFound or Unavailable, with the remedy.
+    """
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        moves: VolumeMoves,
+        repository: Callable[[], RemoteRepository],
+        clock: Clock,
+        ids: IdGenerator,
+        logs: TaskLogReader | None = None,
+    ) -> None:
+        self._store = store
+        self._moves = moves
+        self._repository = repository
+        self._ids = ids
+        self._jobs = JobRestoreSource(store=store, moves=moves, clock=clock, ids=ids, logs=logs)
+
+    async def restore(
+        self, request: RestoreRequest, *, background: bool = False
+    ) -> AsyncGenerator[Progress, None]:
+        """Return the progress of a new restore, or of the same one if it runs."""
+        runner = self._moves.runner
+        if running := runner.reattach(request.cli_command):
+            return running
+        parts = multi_node_changes.with_commit_barrier(self._store, await self.prepare(request))
+        return runner.start_change(*parts, background=background)
+
+    async def prepare(self, request: RestoreRequest) -> list[PreparedChange]:
+        """Return a change for each node and source."""
+        parts = await self._parts(request)
+        volumes = [name for part in parts for name in part.volumes]
+        for unknown in sorted({*request.may_be_empty} - {*volumes}):
+            raise Invalid(
+                f"--allow-empty {unknown[:80]}: {request.name} has no such volume, only "
+                f"{', '.join(volumes)}"
+            )
+        ids = multi_node_changes.member_ids(self._ids.new(), len(parts))
+        changes = [await self._plan(request, *pair) for pair in zip(parts, ids, strict=True)]
+        for one, other in itertools.combinations(changes, 2):
+            for service in {s.spec.name for s in one.affected_services} & {
+                s.spec.name for s in other.affected_services
+            }:
+                raise Conflict(
+                    f"volumes {one.change.volume_names[0]} and {other.change.volume_names[0]} "
+                    f"of {service} are "
+                    "on different nodes, or in different backups; restore each by its own name"
+                )
+        for node in {part.node.id: part.node for part in parts}.values():
+            await self._check_room(node, [part for part in parts if part.node.id == node.id])
+        return changes
+
+    async def prepare_download(self, request: RestoreRequest) -> tuple[str, BackupDownload]:
+        """Return the id of a node, and what it has to send. The volume need not exist any more."""
+        view, repository = self._store.view(), self._repository()
+        volumes: Mapping[str, Service | None] = {request.name: None}
+        with contextlib.suppress(NotFound):
+            selection = resolve_selection(view, request.name)
+            volumes = selection.volumes(view, selection.services) or volumes
+        volume, path = resolve_volume_path(volumes, request.path)
+        home = records.get(view, volume).home
+        ready = [node for node in view.all(Node) if is_ready(view, node.id)]
+        if (node := max(ready, key=lambda one: one.id == home, default=None)) is None:
+            raise Conflict("no node is ready; see: shoal why")
+        check_release(node, PATH_RESTORES)
+        source = RepositorySource(view, repository, self._moves.disks, request)
+        snapshot = (await source.choose_snapshots(node.id, [volume]))[volume]
+        return node.id, BackupDownload(repository.plan.kit.repository, snapshot, path)
+
+    async def _parts(self, request: RestoreRequest) -> list[NodeRestorePlan]:
+        view, parts, excluded = self._store.view(), list[NodeRestorePlan](), dict[str, str]()
+        selection = resolve_selection(view, request.name)
+
+        def is_wanted(volume: str) -> bool:
+            if selection.stack and (why := selection.exclusion_reason(view, volume)):
+                excluded[volume] = f"volume {volume} is not restored, because {why}"
+                return False
+            return selection.volume in ("", volume) and all(volume not in p.volumes for p in parts)
+
+        if request.path:
+            check_manager_releases(view, PATH_RESTORES, "restores of single paths")
+        by_job = [one for one in selection.services if _uses_job(view, request, selection, one)]
+        for service in by_job:
+            parts += filter(None, [await self._jobs.plan_restore(request, service, is_wanted)])
+        others = selection.volumes(view, (one for one in selection.services if one not in by_job))
+        volumes = {name: service for name, service in others.items() if is_wanted(name)}
+        if parts and find_backup_plan(view) is None:
+            excluded |= {
+                v: f"volume {v} is not restored, because it has no backup" for v in volumes
+            }
+        elif volumes:
+            source = RepositorySource(view, self._repository(), self._moves.disks, request)
+            parts += await source.plan_restores(volumes, is_stack=bool(selection.stack))
+        if not parts:
+            if selection.volume:
+                raise Conflict(f"volume {request.name} has no home, so it cannot be restored")
+            why = "".join(f"; {note}" for note in excluded.values())
+            raise Conflict(f"{request.name} has no volume with backups{why}; see: shoal backup ls")
+        return [replace(parts[0], notes=(*parts[0].notes, *excluded.values())), *parts[1:]]
+
+    async def _check_room(self, node: Node, parts: Sequence[NodeRestorePlan]) -> None:
+        needed, free = (
+            sum(part.room for part in parts),
+            await self._moves.disks.available_bytes(node.id),
+        )
+        if needed <= free:
+            return
+        names = ", ".join(name for part in parts for name in part.volumes)
+        way = "restore a part with --path"
+        for service in (s for part in parts if part.is_estimate for s in part.volumes.values()):
+            way = (
+                "if the backup is smaller than the present files, first run: shoal service scale "
+                f"{service.spec.name}=0"
+            )
+        raise Conflict(
+            f"the restore of {names} needs {format_size(needed)}, but {hostname_or_id(node)} "
+            "has room for "
+            f"{format_size(free)}; nothing was stopped. Make room there, choose another node with "
+            f"--to, or {way}"
+        )
+
+    async def _plan(
+        self, request: RestoreRequest, part: NodeRestorePlan, id: str
+    ) -> PreparedChange:
+        """Check that the volumes of `part` can be replaced."""
+        view, volumes, old, node = self._store.view(), [*part.volumes], part.old, part.node
+        services = {one.id: one for one in part.volumes.values()}  # even if no task of it runs now
+        for volume, service in part.volumes.items():
+            users = {user.id: user for user in move_plan.services_using(view, volume, old)}
+            users[service.id] = service
+            move_plan.check_services_movable(view, users.values(), volume, old)
+            services |= users | {
+                s.id: s for s in move_plan.other_affected_services(view, volume, node, users)
+            }
+        # If the old node is lost, such a service waits until its other volumes are restored, too.
+        if old.id != node.id and old.status.state is NodeState.READY:
+            check_no_stranded_volumes(view, services.values(), volumes, old)
+        for volume in volumes:
+            found = await self._moves.disks.inspect_volume(node.id, volume)
+            if found and (why := found.swap_obstacle):
+                raise Conflict(f"cannot restore volume {volume} on {hostname_or_id(node)}: {why}")
+        ending = "replaced-files" if part.path else "before-restore"
+        swaps = [
+            VolumeSwap(
+                name=volume,
+                new_name=staging_volume_name(volume, id),
+                old_name=await self._moves.disks.unused_volume_name(node, f"{volume}.{ending}"),
+                path=part.path,
+            )
+            for volume in volumes
+        ]
+        restore = Restore(id=id, source=old.id, destination=node.id, swaps=tuple(swaps))
+        if len(volumes) == 1 and move_plan.find_move_group(view, volumes[0], old).is_of_one_slot:
+            restore = replace(restore, is_of_one_slot=True)
+        held = tuple(services.values())
+        _check_no_data_is_lost(view, held)
+        prepared = PreparedChange(
+            change=restore,
+            services=held,
+            source=old,
+            destination=node,
+            work=partial(part.fill, restore),
+            command=request.cli_command,
+        )
+        notes = [*part.notes, *_password_notes(request, held if not part.path else ())]
+        if old.id != node.id:
+            notes += driver_volume_warnings(view, prepared)
+            await self._moves.check_placement(held, restore, old, node)
+            notes += (
+                *constraint_warnings(held, old, node),
+                *stranded_volume_warnings(view, prepared),
+            )
+        return replace(prepared, notes=tuple(notes))
+
+
+def _uses_job(
+    view: View, request: RestoreRequest, selection: RestoreSelection, service: Service
+) -> bool:
+    """Whether `service` is restored by its own job. Only the repository has --from and --path."""
+    is_enabled = find_backup_plan(view) is not None
+    if labels.BACKUP_BY not in service.spec.labels:
+        # The job's error names both ways to get backups.
+        return request.prefers_job and not (is_enabled or selection.stack or selection.volume)
+    is_covered = is_enabled and selection.volumes(view, [service])
+    return not (request.source or request.path) and (request.prefers_job or not is_covered)
+
+
+def _check_no_data_is_lost(view: View, services: Sequence[Service]) -> None:
+    """Raise Conflict if stopping `services` would delete a database that no backup has."""
+    for service in filter(is_always_on, services):
+        name = service.spec.name
+        for task in view.find(Task, service_id=service.id):
+            if task.status.state is not TaskState.RUNNING or not is_ready(view, task.node_id):
+                continue
+            container = task.spec.container_spec or ContainerSpec()
+            if path := ephemeral_database_path(container, task.status.image_volumes):
+                raise Conflict(
+                    f"the restore would stop {name}, and so delete its files in {path}, which no "
+                    "named volume or backup has. Copy them out, and mount a named volume at that "
+                    f"path; or to give them up, first run: shoal service scale {name}=0"
+                )
+
+
+def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Iterator[str]:
+    """A database reads the passwords in its variables only when it starts without files."""
+    containers = ((one.spec.name, one.spec.task_template.container_spec) for one in services)
+    names = [
+        name for name, container in containers if container and databases.detect_database(container)
+    ]
+    if request.source and services:
+        yield (
+            f"{', '.join(names) or 'a database in these files'} now has the accounts and passwords "
+            f"of {request.source}, whatever its variables and secrets say; change them in the "
+            "database, or give them to its clients"
+        )
+    elif names:
+        yield f"accounts and passwords in {', '.join(names)} are those of the backup again"

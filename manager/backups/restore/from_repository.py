@@ -1,0 +1,189 @@
+"""Fills new volumes from the snapshots in the repository."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.asyncio_tasks import cancel_and_wait
+from common.byte_sizes import format_bytes
+from common.errors import Conflict, Invalid, NotFound
+from common.model.backups import BackupStatus, Snapshot, backup_version
+from common.model.node import Node
+from common.model.service import Service
+from common.protocol.backups import MEASURE, RESTORE, BackupVolume
+from common.protocol.local_volumes import PROGRESS_S, VolumeReply
+from common.releases import is_older
+from manager.backups import snapshot_selection
+from manager.backups.repository import RemoteRepository
+from manager.backups.restore import empty_volume_guard
+from manager.backups.restore.placement import source_and_target_nodes
+from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
+from manager.backups.restore.volume_selection import resolve_volume_path
+from manager.store.node_version_checks import PATH_RESTORES, REPOSITORY_BACKUPS, check_release
+from manager.store.store import View
+from manager.volume_operations.change_types import Restore
+from manager.volume_operations.node_volume_client import NodeVolumeClient
+from manager.volume_operations.prepared_change import Progress
+from manager.volume_rules import consumers, records
+
+
+class RepositorySource:
+    """Serves one request."""
+
+    def __init__(
+        self,
+        view: View,
+        repository: RemoteRepository,
+        disks: NodeVolumeClient,
+        request: RestoreRequest,
+    ) -> None:
+        self._view = view
+        self._repository = repository
+        self._disks = disks
+        self._request = request
+
+    async def plan_restores(
+        self, volumes: dict[str, Service], *, is_stack: bool
+    ) -> list[NodeRestorePlan]:
+        """Return the restore of `volumes`, node by node. In a stack, some may have no backups."""
+        view, request, path = self._view, self._request, ""
+        if self._repository.plan.is_recovering:
+            raise Conflict("the cluster is still being restored; see: shoal why")
+        if request.path:
+            name, path = resolve_volume_path(volumes, request.path)
+            volumes = {name: volumes[name]}
+        home = {name: records.get(view, name).home for name in volumes}
+        places, skipped = {}, {}
+        for name, service in volumes.items():
+            if is_stack and not records.get(view, name).key:
+                skipped[name] = "it has no home"
+                continue
+            beside = (home[other] for other, user in volumes.items() if user is service)
+            old, node = source_and_target_nodes(view, service, request, home[name] or max(beside))
+            # A restored volume is a directory of the node, which must not replace a file server.
+            if records.has_driver_or_options(view, name, old.id):
+                skipped[name] = "it has options or a driver"
+                continue
+            check_release(node, PATH_RESTORES if path else REPOSITORY_BACKUPS)
+            places[name] = old, node
+        chosen = {}
+        if places:
+            reader = next(iter(places.values()))[1]
+            chosen = await self.choose_snapshots(reader.id, [*places], may_lack=is_stack)
+        skipped |= {name: "it has no backup" for name in places if name not in chosen}
+        notes = [f"volume {name} is not restored, because {why}" for name, why in skipped.items()]
+        if not chosen:
+            raise Conflict(notes[0])
+        if not path:
+            await self._check_not_empty({name: places[name][0] for name in chosen}, chosen)
+        parts = []
+        for old, node in {places[name][0].id: places[name] for name in chosen}.values():
+            own = {name: one for name, one in chosen.items() if places[name][0].id == old.id}
+            if path and old.id != node.id:
+                raise Invalid("--path leaves the other files where they are; leave out --to")
+            room = await self._room(node, own, path)
+            stacks = {name: consumers.owning_stack(view, records.get(view, name)) for name in own}
+            fill = partial(_fill, self._repository, own, stacks, room)
+            of_node = {name: volumes[name] for name in own}
+            parts.append(
+                NodeRestorePlan(
+                    volumes=of_node, old=old, node=node, fill=fill, room=room, path=path
+                )
+            )
+        return [replace(parts[0], notes=tuple(notes)), *parts[1:]]
+
+    async def choose_snapshots(
+        self, reader: str, volumes: Sequence[str], *, may_lack: bool = False
+    ) -> dict[str, Snapshot]:
+        """Return the snapshots for `volumes`, all of one version. `reader` is the id of a node."""
+        view, request = self._view, self._request
+        snapshots = await self._repository.snapshots(reader)
+        sources = _sources(view, request.source, volumes, snapshots)
+        if may_lack:
+            saved = {one.name for one in snapshots}
+            saved |= {one.id for one in view.all(BackupStatus) if one.made_at or one.error}
+            sources = {name: one for name, one in sources.items() if one in saved} or sources
+        found = snapshot_selection.choose_snapshots(
+            self._repository.plan, snapshots, sources.values(), request.version
+        )
+        if request.version.strip().lower() == snapshot_selection.LATEST:
+            snapshot_selection.check_not_outdated(view, found)
+            snapshot_selection.check_same_volume(snapshots, found)
+            snapshot_selection.check_no_data_loss(view, found)
+        return {volume: found[source] for volume, source in sources.items()}
+
+    async def _room(self, node: Node, chosen: Mapping[str, Snapshot], path: str) -> int:
+        if is_older(node.description.engine.engine_version, PATH_RESTORES):
+            return sum(one.size for one in chosen.values())
+        volumes = tuple(BackupVolume(name=k, snapshot=one, path=path) for k, one in chosen.items())
+        return (await self._repository.run_task(node.id, MEASURE, volumes=volumes)).needed_bytes
+
+    async def _check_not_empty(
+        self, old: Mapping[str, Node], chosen: Mapping[str, Snapshot]
+    ) -> None:
+        request = self._request
+        sizes = [
+            await empty_volume_guard.measure_sizes(self._disks, old[name].id, name, one.size)
+            for name, one in chosen.items()
+        ]
+        if empty := empty_volume_guard.rejected_volumes(sizes, request.may_be_empty):
+            again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).cli_command
+            raise Conflict(
+                f"version {backup_version(chosen[empty[0]].made_at)} of {', '.join(empty)} is "
+                "empty; "
+                f"choose another one with --version, or run: {again}"
+            )
+
+
+def _sources(
+    view: View, source: str, volumes: Sequence[str], snapshots: Sequence[Snapshot]
+) -> dict[str, str]:
+    """Return volume -> the name that its files have in the repository."""
+    if not source:
+        return {name: name for name in volumes}
+    if any(one.name == source for one in snapshots) and not source.startswith("/"):
+        if len(volumes) > 1:
+            raise Conflict(f"--from {source} is one volume; restore one of {', '.join(volumes)}")
+        return {volumes[0]: source}
+    if not any(one.stack == source for one in snapshots):
+        raise NotFound(f"--from {source[:80]}: no backup is of such a stack or volume")
+    stacks = {name: consumers.owning_stack(view, records.get(view, name)) for name in volumes}
+    return {name: f"{source}_{name.removeprefix(f'{stacks[name]}_')}" for name in volumes}
+
+
+async def _fill(
+    repository: RemoteRepository,
+    chosen: Mapping[str, Snapshot],
+    stacks: Mapping[str, str],
+    total: int,
+    restore: Restore,
+) -> AsyncGenerator[Progress, None]:
+    """Have the node create the new volumes of `restore`."""
+    volumes = tuple(
+        BackupVolume(
+            name=swap.new_name, stack=stacks[swap.name], snapshot=chosen[swap.name], path=swap.path
+        )
+        for swap in restore.swaps
+    )
+    newest = VolumeReply(request_id="")
+
+    def progress(reply: VolumeReply) -> None:
+        nonlocal newest
+        newest = reply
+
+    for swap in restore.swaps:
+        one = chosen[swap.name]
+        what, size = (f"{swap.path} in {swap.name}", total) if swap.path else (swap.name, one.size)
+        origin = f" of {one.name}" if one.name != swap.name else ""
+        version = f"version {backup_version(one.made_at)}{origin}"
+        yield Progress(step=f"restoring {what} from {version}, {format_bytes(size)}")
+    work = repository.run_task(restore.destination, RESTORE, progress, volumes=volumes)
+    task = asyncio.get_running_loop().create_task(work, name="restore")
+    try:
+        while not (await asyncio.wait([task], timeout=PROGRESS_S))[0]:
+            yield Progress(copied=min(newest.copied_bytes, total), total=total)
+        await task
+    finally:
+        await cancel_and_wait(task)

@@ -1,0 +1,113 @@
+"""Decides on which node volumes are restored, and what stays behind. Does no I/O."""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskSpec
+from manager.api.nodes import find_node
+from manager.backups import coverage
+from manager.backups.jobs.job_specs import volume_driver
+from manager.backups.restore.request import RestoreRequest
+from manager.queries import nodes
+from manager.queries.backup_template import find_backup_template
+from manager.queries.nodes import hostname_or_id, placement_blocker
+from manager.specs import local_volumes
+from manager.specs.local_volumes import NamedVolume, VolumeScope
+from manager.store.node_version_checks import (
+    LOCAL_VOLUMES,
+    VOLUME_HOMES,
+    check_manager_releases,
+    check_release,
+)
+from manager.store.store import View
+from manager.volume_operations import move_plan
+from manager.volume_operations.move_checks import uncopied_volume_warnings
+from manager.volume_operations.prepared_change import PreparedChange
+from manager.volume_rules import homes, records
+
+
+def source_and_target_nodes(
+    view: View, service: Service, request: RestoreRequest, home: str = ""
+) -> tuple[Node, Node]:
+    """Return the node that has the volumes of `service`, and the one that gets the restored ones.
+
+    The first is `home`, if given, and may be down or removed. Raises Conflict and NotFound.
+    """
+    to, elsewhere = request.to, replace(request, to="NODE", path="").cli_command
+    found = homes.locate_all(view, service, local_volumes.initial_slots(service)[0])
+    tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
+    places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
+    places += [records.get(view, each.volume).home for each in found if each.doubt]
+    old_id, name = next(filter(None, (home, *places)), ""), service.spec.name
+    if not to and not old_id:
+        raise Conflict(f"the volumes of service {name} are on no node; choose one with --to NODE")
+    if not to and (why := placement_blocker(view, old_id, TaskSpec())):
+        old = hostname_or_id(move_plan.source_node(view, old_id))
+        raise Conflict(
+            f"the volumes of service {name} are on {old}, which {why}; correct that, or restore "
+            f"them elsewhere: {elsewhere}"
+        )
+    new = find_node(view, to or old_id)
+    check_release(new, LOCAL_VOLUMES)
+    move_plan.check_node_usable(new, is_new=True)
+    if old_id not in ("", new.id):
+        check_manager_releases(view, VOLUME_HOMES, "restores on another node")
+    return move_plan.source_node(view, old_id or new.id), new
+
+
+def has_driver_or_options(view: View, service: Service, volume: str, node: Node) -> bool:
+    """Whether `volume` has options or a driver on `node`, or would get them from `service`."""
+    if records.get(view, volume).find_copy(node.id) is None:
+        return volume_driver(service, volume, node) is not None
+    return records.has_driver_or_options(view, volume, node.id)
+
+
+def check_no_stranded_volumes(
+    view: View, services: Iterable[Service], restored: Collection[str], old: Node
+) -> None:
+    """Raise Conflict if a service that shares a restored volume needs another one on `old`."""
+    for service in services:
+        for found in homes.locate_all(view, service, local_volumes.initial_slots(service)[0]):
+            if found.node_id == old.id and found.volume not in restored:
+                raise Conflict(
+                    f"service {service.spec.name} also needs {found.volume}, "
+                    f"which would stay on {hostname_or_id(old)}; move the volumes first: shoal "
+                    "volume "
+                    f"move {found.volume} NODE"
+                )
+
+
+def driver_volume_warnings(view: View, prepared: PreparedChange) -> Iterator[str]:
+    """Yield a note for each volume with options. Raises Conflict if the new node would lack it."""
+    old, new, services = prepared.source, prepared.destination, prepared.services
+    names = {name for service in services for name in local_volumes.volume_record_names(service)}
+    mounted = sorted(name for name in names if records.has_driver_or_options(view, name, old.id))
+    staying = (NamedVolume(name, VolumeScope.SERVICE, is_plain=False) for name in mounted)
+    return uncopied_volume_warnings(view, staying, services, old, new)
+
+
+def stranded_volume_warnings(view: View, prepared: PreparedChange) -> list[str]:
+    """Return a note for each other volume on the lost node for which a service will still wait.
+
+    Raises Conflict for one that no restore brings back.
+    """
+    old, new, notes = prepared.source, prepared.destination, {}
+    for service in prepared.affected_services:
+        for at in homes.locate_all(view, service, local_volumes.initial_slots(service)[0]):
+            if at.node_id != old.id or at.volume in prepared.change.volume_names:
+                continue
+            needs = f"service {service.spec.name} also needs {at.volume} from {at.hostname}"
+            if coverage.is_excluded(view, at.volume) and not find_backup_template(view, service):
+                raise Conflict(
+                    f"{needs}, which has no backups; to let that volume start empty, first run: "
+                    f"shoal volume forget {at.volume}"
+                )
+            command = RestoreRequest(
+                name=at.volume, to=nodes.node_reference(view, new.id)
+            ).cli_command
+            notes[at.volume] = f"{needs}, and waits until you run: {command}"
+    return [*notes.values()]

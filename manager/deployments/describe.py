@@ -1,0 +1,79 @@
+"""Describes deployments for clients. Does no I/O."""
+
+import datetime as dt
+
+from common.model.base import Model
+from common.model.deployment import RUNNING, Deployment, DeploymentStep
+from common.model.stack import StackObjectChange
+from common.verdict import VerdictState
+from manager.deployments import contents
+from manager.store.view import View
+from manager.verdicts import progress
+
+# These classes have no defaults, because the API leaves out fields that equal their default.
+
+
+class DeployedServiceInfo(Model, frozen=True, kw_only=True):
+    name: str
+    status: str
+    is_ready: bool
+    is_live: bool
+    is_held: bool
+    is_changed: bool
+    is_one_time: bool
+    before: int
+
+
+class DeploymentInfo(Model, frozen=True, kw_only=True):
+    number: int
+    state: str
+    verdict: VerdictState
+    created_at: dt.datetime
+    finished_at: dt.datetime | None
+    by: str
+    author: str
+    message: str
+    error: str
+    failed_task: str
+    rollback_to: int
+    rolled_back_by: int
+    notes: tuple[str, ...]
+    parts: tuple[StackObjectChange, ...]
+    services: tuple[DeployedServiceInfo, ...]
+
+
+def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) -> DeploymentInfo:
+    """Return `deployment`. While it runs, its services have their progress in `view`."""
+
+    def service(step: DeploymentStep) -> DeployedServiceInfo:
+        found = progress.ServiceProgress(step.status, step.is_ready)
+        if deployment.state == RUNNING:
+            found = progress.evaluate_deploy_step(view, step, now)
+        return DeployedServiceInfo(
+            name=step.name,
+            status=found.text,
+            is_ready=found.is_ready,
+            is_live=found.is_ready or found.is_live,
+            is_held=step.is_pending,
+            is_changed=step.is_changed,
+            is_one_time=step.is_one_time,
+            before=step.before,
+        )
+
+    return DeploymentInfo(
+        number=deployment.number,
+        state=deployment.state,
+        verdict=deployment.verdict,
+        created_at=deployment.created_at,
+        finished_at=deployment.finished_at,
+        by=deployment.by,
+        author=contents.unpack(deployment).author,
+        message=deployment.message,
+        error=deployment.error,
+        failed_task=deployment.failed_task,
+        rollback_to=deployment.rollback_to,
+        rolled_back_by=deployment.rolled_back_by,
+        notes=deployment.notes,
+        parts=contents.unpack(deployment).parts,
+        services=tuple(map(service, deployment.steps)),
+    )

@@ -1,0 +1,240 @@
+"""Finds problems between nodes: lost overlay traffic, full conntrack tables, clocks, releases.
+
+`manager/dispatcher/requests/connectivity_checks.py` stores the facts.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from common.model.cluster import Cluster
+from common.model.node import SHARED_MTU_MIN, Node, NodeState, UnreachablePeer
+from common.model.remedy import Words, command, shell_command
+from common.model.service import Service
+from common.protocol.data_path_checks import PathReport
+from common.protocol.problem import Problem
+from common.releases import parse_release
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.queries.nodes import hostname_or_id
+from manager.store.view import View
+
+NETWORK = "network"  # name of the problems that concern all services with networks or ports
+_NAMED_MAX = 5
+_SETTINGS = "/etc/shoal/shoald.toml"
+_RESTART = shell_command("systemctl", "restart", "shoald")
+
+
+class _NodePair(NamedTuple):
+    near: Node
+    far: Node
+    path: UnreachablePeer
+    one_way: bool = False  # whether packets from `far` to `near` are known to arrive
+
+    def __str__(self) -> str:
+        if self.one_way:
+            return f"from {_place(self.near)} to {_place(self.far)}"
+        ends = sorted(map(_place, (self.near, self.far)))
+        return f"between {ends[0]} and {ends[1]}"
+
+    @property
+    def refusals(self) -> list[tuple[str, str]]:
+        """Return the name of each node that drops overlay packets, with their source."""
+        ends = (self.near, self.path.refused_here), (self.far, self.path.refused_there)
+        return [(hostname_or_id(node), source) for node, sources in ends for source in sources]
+
+
+def connectivity_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield what is wrong between the nodes that are ready."""
+    ready = sorted(
+        (n for n in snapshot.nodes if n.status.state is NodeState.READY), key=hostname_or_id
+    )
+    yield from _lost(snapshot.view, _pairs(ready))
+    yield from _lossy(ready)
+    yield from _conntrack(ready)
+    yield from _clocks(ready)
+    yield from _releases(ready)
+
+
+def problems_from_probes(
+    view: View, nodes: Sequence[Node], reports: Mapping[str, PathReport]
+) -> list[Problem]:
+    """Return what is wrong according to reports that `nodes` made at the same time, by node id."""
+    by_index = {node.index: node for node in nodes if node.id in reports}
+    found: dict[frozenset[str], _NodePair] = {}
+    for near in by_index.values():
+        report = reports[near.id]
+        for index, largest in report.lost.items():
+            if far := by_index.get(index):
+                other = reports[far.id]
+                path = UnreachablePeer(
+                    node_id=far.id,
+                    largest=largest,
+                    refused_here=report.refused,
+                    refused_there=other.refused,
+                )
+                one_way = not largest and index in report.heard and near.index not in other.heard
+                ends = frozenset((near.id, far.id))
+                if one_way or ends not in found:
+                    found[ends] = _NodePair(near, far, path, one_way)
+    return list(_lost(view, list(found.values())))
+
+
+def _lost(view: View, pairs: Sequence[_NodePair]) -> Iterator[Problem]:
+    port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
+    if closed := [pair for pair in pairs if not pair.path.largest and not pair.refusals]:
+        yield _blocked_port(closed, port)
+    if refused := [pair for pair in pairs if not pair.path.largest and pair.refusals]:
+        yield _refused(refused, port)
+    if narrow := [pair for pair in pairs if pair.path.largest]:
+        yield _mtu_too_small(narrow, port)
+
+
+def affects_service_network(kind: str, name: str, service: Service) -> bool:
+    """Whether the problem with this kind and name is one of the network that `service` uses."""
+    uses = service.endpoint.ports or service.spec.task_template.networks
+    return (kind, name) == ("cluster", NETWORK) and bool(uses)
+
+
+def _pairs(nodes: Sequence[Node]) -> list[_NodePair]:
+    """Return each pair of `nodes` with a lost path once, although both may have reported it."""
+    by_id = {node.id: node for node in nodes}
+    found: dict[frozenset[str], _NodePair] = {}
+    for node in nodes:
+        for path in node.checks.lost if node.checks else ():
+            if path.node_id in by_id:
+                pair = _NodePair(node, by_id[path.node_id], path)
+                found.setdefault(frozenset((node.id, path.node_id)), pair)
+    return list(found.values())
+
+
+def _blocked_port(pairs: Sequence[_NodePair], port: int) -> Problem:
+    return _problem(
+        "error",
+        NETWORK,
+        f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
+        [f"no packet passes {pair}" for pair in pairs],
+        f"open {port}/udp between these addresses, in both directions: at your provider, "
+        "and on the machines (run there: "
+        + command("check")
+        + "). On VMware with a vmxnet3 interface, also run: "
+        + shell_command("ethtool", "-K", "INTERFACE", "tx-checksum-ip-generic", "off"),
+    )
+
+
+def _refused(pairs: Sequence[_NodePair], port: int) -> Problem:
+    name, source = pairs[0].refusals[0]
+    reasons = [
+        f"no packet passes {pair}; "
+        + ", ".join(f"{name} drops packets from {source}" for name, source in pair.refusals)
+        for pair in pairs
+    ]
+    return _problem(
+        "error",
+        NETWORK,
+        f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
+        "no node has",
+        reasons,
+        f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
+        f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: '
+        + _RESTART
+        + f". Otherwise, open {port}/udp between the nodes",
+    )
+
+
+def _mtu_too_small(pairs: Sequence[_NodePair], port: int) -> Problem:
+    worst = min(pairs, key=lambda pair: pair.path.largest)
+    size = worst.path.largest
+    where = hostname_or_id(worst.near) if size >= SHARED_MTU_MIN else "every node"
+    return _problem(
+        "error",
+        NETWORK,
+        f"large packets to {port}/udp are lost between some nodes, so large answers hang",
+        [f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs],
+        f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
+    )
+
+
+def _lossy(nodes: Sequence[Node]) -> Iterator[Problem]:
+    places = {node.id: _place(node) for node in nodes}
+    if pairs := {
+        " and ".join(sorted((places[node.id], places[id])))
+        for node in nodes
+        for id in (node.checks.lossy if node.checks else ())
+        if id in places
+    }:
+        yield _problem(
+            "warning",
+            NETWORK,
+            "there is packet loss between some nodes, so requests may be slow",
+            [f"some packets are lost between {pair}" for pair in sorted(pairs)],
+            "see whether their links are saturated, or tell your provider. To find the place, run "
+            "there: " + shell_command("mtr", "--report", "ADDRESS"),
+        )
+
+
+def _conntrack(nodes: Sequence[Node]) -> Iterator[Problem]:
+    sizes = [(node, node.checks.conntrack_full) for node in nodes if node.checks]
+    if full := [(node, size) for node, size in sizes if size]:
+        setting = f"net.netfilter.nf_conntrack_max={2 * max(size for _, size in full)}"
+        yield _problem(
+            "error",
+            NETWORK,
+            "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
+            "connections",
+            [f"{hostname_or_id(node)} has room for {size} connections" for node, size in full],
+            "run there: "
+            + shell_command("sysctl", "-w", setting)
+            + "; to keep it, add it to a file in /etc/sysctl.d",
+        )
+
+
+def _clocks(nodes: Sequence[Node]) -> Iterator[Problem]:
+    offsets = [(node, node.checks.clock_s) for node in nodes if node.checks]
+    if reasons := [
+        f"{hostname_or_id(node)} is {abs(offset)} s {'ahead of' if offset > 0 else 'behind'} "
+        "the leader"
+        for node, offset in offsets
+        if offset
+    ]:
+        yield _problem(
+            "warning",
+            "clocks",
+            "the clocks of the nodes differ: logs are out of order, and new certificates may be "
+            "refused",
+            reasons,
+            "run on these nodes and on the leader: "
+            + shell_command("timedatectl", "set-ntp", "true"),
+        )
+
+
+def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
+    releases = [(node, node.description.engine.engine_version[:40]) for node in nodes]
+    newest = max((release for _, release in releases), key=parse_release, default="")
+    if reasons := [
+        f"{hostname_or_id(node)} has {release}"
+        for node, release in releases
+        if release and parse_release(release) < parse_release(newest)
+    ]:
+        yield _problem(
+            "warning",
+            "releases",
+            f"some nodes have an older release than {newest}, and lack its features",
+            reasons,
+            f"install release {newest} on them, one after the other: first managers, then workers",
+        )
+
+
+def _problem(severity: str, name: str, text: str, reasons: Sequence[str], remedy: Words) -> Problem:
+    if (more := len(reasons) - _NAMED_MAX) > 0:
+        reasons = [*reasons[:_NAMED_MAX], f"and {more} more"]
+    return Problem(
+        severity=severity,
+        kind="cluster",
+        name=name,
+        text=text,
+        reasons=tuple(reasons),
+        remedy=remedy,
+    )
+
+
+def _place(node: Node) -> str:
+    return f"{hostname_or_id(node)} ({node.status.addr})"

@@ -1,0 +1,154 @@
+"""Runs the stop barrier: decides whom each stop waits for, and releases it afterwards."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
+
+from common.model import routes
+from common.model.service import Service
+from common.protocol.dispatcher import (
+    DRAIN_S,
+    Applied,
+)
+from common.waiting import wait_for_event
+from manager.dispatcher.assignments.assignments import Assignments, DelayedStop
+from manager.dispatcher.assignments.endpoint_entries import Topics
+from manager.dispatcher.assignments.proxy_detection import PossibleProxies, has_traefik_labels
+from manager.dispatcher.assignments.stop_barrier import NOTICE_S, StopBarrier
+from manager.dispatcher.node_registry import NodeRecord, NodeRegistry, event_loop_time
+
+log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
+
+# Maximum number of seconds that a leaving node waits before it stops its containers. A node that
+# has just booted is slow to confirm. The wait must end within the limit of a call, `rpc.CALL_S`.
+AVOID_S = 8.0
+_INHERITED_PROXIES = "those of the last leader"
+
+
+class DelayedStops:
+    """The delayed stops of tasks. The barrier treats a node that leaves like such a task."""
+
+    def __init__(self, assignments: Assignments, nodes: NodeRegistry) -> None:
+        self._assignments = assignments
+        self._nodes = nodes
+        self._barrier = StopBarrier()
+        self._changed = asyncio.Event()  # set when the barrier's next deadline may have changed
+        self._leaving: dict[str, asyncio.Event] = {}  # set when the node may stop its containers
+        self._newly_leaving: list[str] = []
+        self.unanswered = 0  # how many confirmations of nodes were missing when tasks were stopped
+
+    async def run(self, on_release: Callable[[], None]) -> None:
+        """Release the stops whose delay is over, until cancelled."""
+        while True:
+            at = self._barrier.wake_at
+            self._changed.clear()
+            await wait_for_event(self._changed, None if at is None else at - event_loop_time())
+            for id in self._barrier.tasks_ready_to_stop(event_loop_time()):
+                if id in self._leaving:
+                    self._leaving[id].set()
+                else:
+                    self._assignments.release_delayed_stop(id)
+                    on_release()
+            if late := self._barrier.late_nodes:
+                self.unanswered += len(late)
+                log.warning(
+                    "stopping tasks, although these nodes did not confirm that they send them "
+                    "no more requests: %s",
+                    " ".join(sorted(set(late))),
+                )
+                late.clear()
+
+    def start_delays(self, holds: Iterable[DelayedStop]) -> None:
+        """Start the delays, after the batch that takes the tasks out of the nodes' tables."""
+        alike: dict[tuple[Topics, PossibleProxies, float], list[str]] = {}
+        for hold in holds:
+            key = hold.topics, hold.proxies, self._drain_of(hold)
+            alike.setdefault(key, []).append(hold.task_id)
+        waits, now = cache(self._unconfirmed), event_loop_time()
+        for (topics, proxies, drain_s), tasks in alike.items():
+            polled = proxies.service_id if proxies.networks else ""
+            wait_s = partial(self._notice_or, drain_s, proxies)
+            is_routed = routes.NETWORK_ID in topics
+            self._barrier.delay_stops(
+                tasks, waits(topics), now, wait_s, polled, is_routed=is_routed
+            )
+        for node_id in self._newly_leaving:
+            topics = self._assignments.feed.node_topics(node_id)
+            self._barrier.delay_stops([node_id], waits(topics), now, lambda: DRAIN_S)
+        self._newly_leaving.clear()
+        self._changed.set()
+
+    async def wait_out_of_rotation(self, node_id: str) -> None:
+        """Wait until the nodes have confirmed the next batch, but at most AVOID_S seconds."""
+        released = self._leaving[node_id] = asyncio.Event()
+        self._newly_leaving.append(node_id)
+        try:
+            await wait_for_event(released, AVOID_S)
+        finally:
+            self._leaving.pop(node_id, None)
+
+    def on_applied(self, node_id: str, applied: Applied) -> None:
+        if applied.proxy_lags:
+            self._barrier.on_proxy_lagging(node_id, event_loop_time())
+        else:
+            self.on_proxy_caught_up(node_id)
+        self._barrier.on_applied(node_id, applied.sequence, event_loop_time())
+        self._changed.set()
+
+    def on_proxy_caught_up(self, node_id: str) -> None:
+        if self._barrier.on_proxy_caught_up(node_id, event_loop_time()):
+            self._changed.set()
+
+    def forget_node(self, node_id: str) -> None:
+        self._barrier.forget_node(node_id, event_loop_time())
+        self._changed.set()
+
+    def expect_proxy_polls(self, services: Iterable[Service]) -> None:
+        """Make a new leader wait for the proxies that have polled the old one.
+
+        It does not know them, so it waits as for a proxy that has just polled for the last time.
+        """
+        for service in filter(has_traefik_labels, services):
+            self.on_proxy_polled(service.id, _INHERITED_PROXIES)
+
+    def on_proxy_polled(self, service_id: str, proxy: str) -> None:
+        """Record that `proxy` has just got the list of the service's tasks from the API."""
+        self._barrier.on_proxy_polled(service_id, proxy, event_loop_time())
+        self._changed.set()
+
+    def _drain_of(self, hold: DelayedStop) -> float:
+        """Return the seconds that a task continues after the nodes have confirmed."""
+        connection = self._nodes.connection(self._assignments.index.task_node_id(hold.task_id))
+        # A client that has just got the task's address from DNS has no connection yet.
+        is_seen = connection is not None and connection.hello.drains and not hold.proxies.is_dnsrr
+        return 0 if is_seen else DRAIN_S
+
+    def _notice_or(self, drain_s: float, proxies: PossibleProxies) -> float:
+        """Return the seconds that proxies need if one may have the task, else `drain_s`."""
+        if not proxies.networks:
+            return drain_s
+        is_listed = proxies.are_assumed or any(
+            node.listed is None or proxies.service_id in node.listed
+            for _, node in self._users(proxies.networks)
+        )
+        return NOTICE_S if is_listed else drain_s
+
+    def _unconfirmed(self, topics: Topics) -> dict[str, int]:
+        """Return node id -> number of the assignment that the node still has to apply."""
+        waits = {}
+        for node_id, node in self._users(topics):
+            # Complete assignments that are still to be sent will have the next number.
+            last = node.sent if self._assignments.is_subscribed(node_id) else node.sent + 1
+            if node.applied < last:
+                waits[node_id] = last
+        return waits
+
+    def _users(self, topics: Topics) -> Iterator[tuple[str, NodeRecord]]:
+        """Yield the nodes that use one of `topics`: ids of networks, or EVERYWHERE for all nodes.
+
+        A disconnected node may still send requests to tasks, so it is included until it is down.
+        """
+        for node_id in self._nodes.liveness.live_nodes():
+            if self._assignments.feed.node_topics(node_id) & topics:
+                yield node_id, self._nodes.records[node_id]

@@ -1,0 +1,253 @@
+"""Has each node try the overlay data path to a few others, and stores what is wrong.
+
+The leader chooses the peers, because it knows which nodes can answer: not those of older releases,
+nor those that are down or still joining. A node's work does not grow with the cluster.
+"""
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.errors import ShoalError
+from common.model.node import Node, NodeCheckResults, NodeState, UnreachablePeer
+from common.protocol import validate_reports
+from common.protocol.data_path_checks import SAMPLES, PathCheck, PathReport
+from common.protocol.timeouts import ANSWER_S, WORK_S
+from common.releases import is_older
+from manager.store.store import Store, Tx
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 10.0  # seconds between two checks of a node
+CHECKS_PER_S = 100  # in a large cluster, that time is so long that the leader gets no more reports
+SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows this much sooner
+NEW_PEERS = 2  # number of peers that are chosen at random for each check
+LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
+MISSES = 3  # a path counts as lost after this many checks in a row
+LOSS_CHECKS = 5  # a path is lossy once `MISSES` of so many checks lost packets, and until none did
+CLOCK_S = 5  # clocks may differ by less than this many seconds
+
+
+def clock_offset(asked: float, report: PathReport, answered: float, known: int) -> int:
+    """Return by how many seconds a node's clock is at least ahead (or behind: negative), or 0.
+
+    The node read its clock between the leader's times `asked` and `answered`, so slow messages
+    cannot cause an offset. `known` is the last result; it is kept if it is about right.
+    """
+    offset = min(report.began - asked, 0) + max(report.ended - answered, 0)
+    if known and abs(offset - known) < CLOCK_S / 2:
+        return known
+    return round(offset) if abs(offset) >= CLOCK_S else 0
+
+
+@dataclass
+class _MissedProbes:
+    """The checks in a row in which the session `peer` did not answer a node's probes."""
+
+    peer: "_Session"
+    reports: int  # the number of the peer's reports at the last check that was counted
+    count: int = 1
+
+
+@dataclass
+class _Session:
+    send: Callable[[PathCheck], None]
+    reports: int = 0
+    last: PathReport | None = None
+    misses: dict[str, _MissedProbes] = field(default_factory=dict)
+    # Node id -> for each of the last checks, whether it lost some packets
+    losses: dict[str, tuple[bool, ...]] = field(default_factory=dict)
+    answer: asyncio.Future[PathReport] | None = None
+    number: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # one request at a time
+
+
+class ConnectivityChecks:
+    """Runs the checks of all nodes that have a session with this leader."""
+
+    def __init__(self, store: Store, clock: Clock, rng: random.Random) -> None:
+        self._store = store
+        self._clock = clock
+        self._rng = rng
+        self._sessions: dict[str, _Session] = {}
+        # These three are calculated once for all nodes, and again at the time `_stale_at`.
+        self._ids: list[str] = []
+        self._mtu = 0
+        # Nodes before release 0.3.0 keep their MTU, and their packets must still fit everywhere.
+        self._has_older_nodes = False
+        self._stale_at = 0.0
+
+    async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
+        """Check a node regularly, until cancelled at the end of its session."""
+        session = self._sessions[node_id] = _Session(send)
+        try:
+            while True:
+                try:
+                    async with session.turn:
+                        await self._check(node_id, session)
+                except (TimeoutError, ShoalError) as error:
+                    log.info("no check of the paths of node %s: %r", node_id, error)
+                wait_s = max(CHECK_S, len(self._sessions) / CHECKS_PER_S)
+                if any(miss.count < MISSES for miss in session.misses.values()):
+                    wait_s *= SUSPECT_SHARE
+                await asyncio.sleep(wait_s * self._rng.uniform(0.8, 1.2))
+        finally:
+            if self._sessions.get(node_id) is session:
+                del self._sessions[node_id]
+
+    def on_report(self, node_id: str, report: PathReport) -> None:
+        """Accept a node's report, if it is the one that was asked for."""
+        session = self._sessions.get(node_id)
+        if (
+            session
+            and session.answer
+            and not session.answer.done()
+            and report.number == session.number
+        ):
+            session.answer.set_result(report)
+
+    async def probe_now(self, peers: Mapping[str, Sequence[int]]) -> dict[str, PathReport]:
+        """Have nodes probe at once: node id -> indexes of its peers. Return their reports.
+
+        Nodes that send no probes in time are left out.
+        """
+        reports: dict[str, PathReport] = {}
+
+        async def prepare(node_id: str, session: _Session) -> None:
+            # A new node answers probes only after a check, and may lower the cluster's MTU.
+            if not (session.last and session.last.probes):
+                await self._check(node_id, session)
+
+        async def probe(node_id: str, session: _Session) -> None:
+            if (report := await self._request_report(session, peers[node_id])).probes:
+                reports[node_id] = report
+
+        async def in_turn(step: Callable[[str, _Session], Awaitable[None]], node_id: str) -> None:
+            if session := self._sessions.get(node_id):
+                with contextlib.suppress(TimeoutError, ShoalError):
+                    async with asyncio.timeout(ANSWER_S), session.turn:
+                        await step(node_id, session)
+
+        for step in (prepare, probe):
+            async with asyncio.TaskGroup() as group:
+                for node_id in peers:
+                    group.create_task(in_turn(step, node_id))
+        return reports
+
+    async def _request_report(self, session: _Session, peers: Iterable[int]) -> PathReport:
+        session.number += 1
+        session.answer = asyncio.get_running_loop().create_future()
+        mtu = 0 if self._has_older_nodes else self._mtu
+        session.send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
+        async with asyncio.timeout(WORK_S):
+            report = await session.answer
+        validate_reports.check_path_report(report)
+        return report
+
+    async def _check(self, node_id: str, session: _Session) -> None:
+        self._refresh()
+        node = self._store.view().get(Node, node_id)
+        if node is None:
+            return
+        known = node.checks or NodeCheckResults()
+        was_lost = [path.node_id for path in known.lost]
+        peers = self._peers(node_id, [*was_lost, *session.misses, *session.losses])
+        asked = self._clock.now().timestamp()
+        report = await self._request_report(session, peers)
+        answered = self._clock.now().timestamp()
+        session.last, session.reports = report, session.reports + 1
+        before, session.misses = session.misses, {}
+        if not report.probes:
+            peers = {}
+        lost = []
+        for index, (id, peer) in peers.items():
+            if (
+                index in report.lost
+                and self._sessions.get(id) is peer
+                and len(session.misses) < LOST_MAX
+            ):
+                session.misses[id] = miss = _missed(before.get(id), peer)
+                if miss.count >= MISSES or id in was_lost:
+                    there = peer.last.refused if peer.last else ()
+                    path = UnreachablePeer(node_id=id, largest=report.lost[index])
+                    lost.append(replace(path, refused_here=report.refused, refused_there=there))
+        # A new session of the peer, as after each change of its description, mends nothing.
+        tried = {id for id, peer in peers.values() if self._sessions.get(id) is peer}
+        untried = (path for path in known.lost if path.node_id not in tried)
+        lost += (path for path in untried if self._may_be_up(path.node_id))
+        dropped = {id: report.dropped.get(index, 0) for index, (id, _) in peers.items()}
+        session.losses = _add_losses(session.losses, dropped)
+        lossy = (id for id, n in session.losses.items() if sum(n) >= MISSES or id in known.lossy)
+        found = NodeCheckResults(
+            mtu=report.mtu or known.mtu,
+            lost=tuple(sorted(lost[:LOST_MAX], key=lambda path: path.node_id)),
+            lossy=tuple(sorted(lossy)),
+            clock_s=clock_offset(asked, report, answered, known.clock_s),
+            conntrack_full=report.conntrack_full,
+        )
+        if found.mtu:
+            self._mtu = min(self._mtu or found.mtu, found.mtu)
+        if found != known:
+            await self._store.update(partial(_store, node_id=node_id, checks=found))
+
+    def _may_be_up(self, node_id: str) -> bool:
+        node = self._store.view().get(Node, node_id)
+        return node is not None and node.status.state is not NodeState.DOWN
+
+    def _refresh(self) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= self._stale_at:
+            self._stale_at = now + CHECK_S / 2
+            self._ids = list(self._sessions)
+            # Nodes that are down count, too: the MTU should not change with each reboot.
+            checks = (node.checks for node in self._store.view().all(Node))
+            self._mtu = min((one.mtu for one in checks if one and one.mtu), default=0)
+            self._has_older_nodes = any(map(_keeps_its_mtu, self._store.view().all(Node)))
+
+    def _peers(self, node_id: str, again: list[str]) -> dict[int, tuple[str, _Session]]:
+        """Return the nodes to probe, by index: those of `again` that can answer, and some more."""
+        view, found = self._store.view(), {}
+        drawn = self._rng.sample(self._ids, min(NEW_PEERS + 1, len(self._ids)))
+        for id in (*again, *[id for id in drawn if id != node_id][:NEW_PEERS]):
+            node, peer = view.get(Node, id), self._sessions.get(id)
+            if node and peer and peer.last and peer.last.probes:
+                found[node.index] = id, peer
+        return found
+
+
+def _keeps_its_mtu(node: Node) -> bool:
+    release = node.description.engine.engine_version
+    return node.status.state is not NodeState.DOWN and bool(release) and is_older(release, "0.3.0")
+
+
+def _missed(before: _MissedProbes | None, peer: _Session) -> _MissedProbes:
+    """Count a check without an answer, if the peer has shown since the last one that it lives."""
+    if before is None or before.peer is not peer:
+        return _MissedProbes(peer, peer.reports)
+    if peer.reports == before.reports:
+        return before
+    return _MissedProbes(peer, peer.reports, before.count + 1)
+
+
+def _add_losses(
+    before: Mapping[str, tuple[bool, ...]], dropped: Mapping[str, int]
+) -> dict[str, tuple[bool, ...]]:
+    """Return `_Session.losses` after a check. A peer that has answered no sample was just busy."""
+    every = {
+        id: (*before.get(id, ()), 0 < count < SAMPLES)[-LOSS_CHECKS:]
+        for id, count in dropped.items()
+    }
+    return dict([item for item in every.items() if any(item[1])][:LOST_MAX])
+
+
+def _store(tx: Tx, node_id: str, checks: NodeCheckResults) -> None:
+    node = tx.get(Node, node_id)
+    if node is not None:
+        tx.put(replace(node, checks=checks))

@@ -1,5 +1,0 @@
-"""Knows which node has which local volume, and moves volumes between nodes.
-
-Start with `changes.py`. An inventory is a node's list of volumes; a home is the node that has
-a service's files.
-"""

@@ -1,0 +1,172 @@
+"""Finds the paths whose files a service of a stack loses with each task. Does no I/O.
+
+Anonymous volumes, also those for an image's VOLUME, are removed with their task, as in Swarm.
+Compose gives them to the next container instead, so people who bring its files do not expect that.
+"""
+
+import itertools
+import posixpath
+import re
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import PurePosixPath
+
+from common.model import extension_labels, project_mounts
+from common.model.mounts import Mount
+from common.model.remedy import OR, Words
+from common.model.service import Service, ServiceSpec
+from common.model.task import ContainerSpec, Task, TaskSpec
+from common.protocol.problem import Problem
+from common.volumes import databases
+from manager.specs.local_volumes import ANYWHERE
+from manager.store.view import View
+
+
+def warnings(view: View, service: Service) -> list[str]:
+    """Return a warning for each path, as far as the tasks of `service` have shown its image."""
+    return format_warnings(task_data_loss_risks(service, view.find(Task, service_id=service.id)))
+
+
+def format_warnings(found: Iterable[Problem]) -> list[str]:
+    return [f"{one.name} {one.text}: {one.reasons[0]}; {one.remedy!s}" for one in found]
+
+
+def task_data_loss_risks(service: Service, tasks: Sequence[Task]) -> list[Problem]:
+    return data_loss_risks(
+        service, image_volume_paths(tasks, spec_image(service.spec.task_template))
+    )
+
+
+def image_volume_paths(tasks: Sequence[Task], image: str = "") -> tuple[str, ...] | None:
+    """Return the VOLUME paths of the last task that has a container, of `image` if that is given.
+
+    Return None if there is no such task.
+    """
+    for task in reversed(tasks):
+        if task.status.container_status is not None and image in ("", spec_image(task.spec)):
+            return task.status.image_volumes
+    return None
+
+
+def spec_image(spec: TaskSpec) -> str:
+    return (spec.container_spec or ContainerSpec()).image
+
+
+def may_hold_data(spec: ServiceSpec) -> bool:
+    """Whether the files of `spec` may matter.
+
+    Jobs and global services mostly run a server's image as a client or an agent.
+    """
+    return (
+        extension_labels.STACK in spec.labels
+        and spec.mode.name == "replicated"
+        and spec.labels.get(extension_labels.VOLUMES) != ANYWHERE
+    )
+
+
+def data_loss_risks(service: Service, declared: Sequence[str] | None) -> list[Problem]:
+    """Return what the tasks of `service` lose, if their image has the VOLUME paths `declared`."""
+    if not may_hold_data(spec := service.spec):
+        return []
+    container = spec.task_template.container_spec or ContainerSpec()
+    text, mounts = "loses the files in {} whenever its task is replaced", _mounts(container)
+    return [
+        Problem.for_service(
+            service, text.format(path), _remedy(spec, path, mounts), [reason], "warning"
+        )
+        for path, reason in ephemeral_paths(container, declared).items()
+    ]
+
+
+def _mounts(container: ContainerSpec) -> dict[str, Mount]:
+    mounts = {_clean(mount.target): mount for mount in container.mounts}
+    for own in project_mounts.from_spec(container):  # in the compose file, these are bind mounts
+        if own.kind == "copy" or _clean(own.target) in mounts:
+            mounts[_clean(own.target)] = Mount(
+                type="bind", source=own.source or ".", target=own.target, read_only=own.read_only
+            )
+    return mounts
+
+
+def ephemeral_paths(container: ContainerSpec, declared: Sequence[str] | None) -> dict[str, str]:
+    """Return each path whose files end with a task, and why. `declared` is None if unknown."""
+    found, mounts = {}, _mounts(container)
+    paths = set(map(_clean, filter(None, declared or ())))
+    if declared is not None and (path := _unmounted_data(container, {*mounts, *paths})):
+        found[path] = "its database has its data there, and no volume holds it"
+    if not any("--configsvr" in word for word in (*container.command, *container.args)):
+        paths.discard("/data/configdb")  # only MongoDB's config servers use it
+    for path in sorted({*mounts, *paths}):
+        above = max((one for one in mounts if path.startswith(f"{one}/")), key=len, default="")
+        if reason := _reason(path, mounts.get(path), mounts.get(above)):
+            found[path] = reason
+    return found
+
+
+def ephemeral_database_path(container: ContainerSpec, declared: Sequence[str]) -> str:
+    """Return the path of a known database's data if that ends with its task, or ""."""
+    if (database := databases.detect_database(container)) is None:
+        return ""
+    lost = ephemeral_paths(container, declared)
+    for directory in map(PurePosixPath, databases.data_directories(container, database)):
+        above = filter(directory.is_relative_to, (*lost, *_mounts(container)))
+        if path := max(above, key=len, default=""):
+            return path if path in lost else ""
+    return ""
+
+
+def _unmounted_data(container: ContainerSpec, volumes: Collection[str]) -> str:
+    """Return the data directory of a known database, if none of the paths `volumes` holds it."""
+    if (database := databases.detect_database(container)) is None:
+        return ""
+    words = (*container.command, *container.args)
+    if ("--save", "") in itertools.pairwise(words) and "yes" not in words:  # Redis as a cache
+        return ""
+    if not databases.configured_data_directory(container) and databases.possible_data_mounts(
+        container
+    ):
+        return ""  # a configuration file may name one of them
+    possible = databases.data_directories(container, database)
+    if any(PurePosixPath(one).is_relative_to(path) for one in possible for path in volumes):
+        return ""
+    return min(possible, key=lambda one: ("bitnami" in one) != ("bitnami" in container.image))
+
+
+def _reason(path: str, own: Mount | None, above: Mount | None) -> str:
+    """Return why `path` loses files that may matter, or ""."""
+    if above is not None and above.type == "tmpfs":
+        return ""
+    if own is not None:
+        # Under a bind mount, an anonymous volume is the usual way to show the image's own files.
+        is_mask = path.endswith("/node_modules") or (above is not None and above.type == "bind")
+        is_lost = _is_anonymous(own) and not own.read_only and not is_mask
+        return "the volume at this path has no name" if is_lost else ""
+    if above is not None and above.source:
+        return f"its image declares a VOLUME there, which the mount at {above.target} does not hold"
+    return "its image declares a VOLUME there"
+
+
+def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> Words:
+    service = spec.name.removeprefix(f"{spec.labels[extension_labels.STACK]}_")
+    # With the whole path, the name is unlikely to be that of another volume.
+    name = "-".join([service, *re.findall(r"[A-Za-z0-9_.]+", path)])
+    written, instead = path.replace("$", "$$"), " in place of that one" if path in mounts else ""
+    label = f"{extension_labels.VOLUMES}: {ANYWHERE}"
+    scratch = f'if all files of the service are scratch, write "{label}" under deploy: labels:'
+    # The label would also let tasks start without the files of their other volumes.
+    if any(mount.source and not mount.read_only for mount in mounts.values()):
+        scratch = f'if the files are scratch, write "tmpfs: {written}" in the service{instead}'
+    return (
+        f'write "- {name}:{written}" in the volumes of the service{instead}, and '
+        f'"{name}:" in those of the file (it starts empty, so first copy out what you '
+        "need)" + OR + scratch
+    )
+
+
+def _is_anonymous(mount: Mount) -> bool:
+    """With options, the files are elsewhere, as with NFS, or in memory on purpose."""
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    return mount.type == "volume" and not mount.source and not (driver and driver.options)
+
+
+def _clean(path: str) -> str:
+    return posixpath.normpath(f"/{path.lstrip('/')}")

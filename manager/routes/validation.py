@@ -1,0 +1,318 @@
+"""Refuses routes that could not work, or would harm other routes."""
+
+from collections.abc import Iterable, Sequence
+
+from common.crypto import server_certificate
+from common.errors import Conflict, Invalid
+from common.model import extension_labels, routes
+from common.model.caller_context import restricted_caller
+from common.model.node import Node
+from common.model.secret import Secret
+from common.model.service import Service, ServiceSpec
+from manager.queries import route_password, visibility
+from manager.routes import proxy_service
+from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
+from manager.specs import defaults, extensions
+from manager.store.node_version_checks import (
+    ROUTE_CHECKS,
+    ROUTE_OPTIONS,
+    check_manager_releases,
+    check_release,
+)
+from manager.store.view import View
+
+_OPTIONS = (
+    extension_labels.ROUTE_REDIRECT,
+    extension_labels.ROUTE_STRIP,
+    extension_labels.ROUTE_PASSWORD,
+    extension_labels.ROUTE_TIMEOUT,
+)
+_FREE_PORTS = f"first remove all routes, and run: shoal service rm {routes.PROXY}"
+
+
+def check_routes(view: View, services: Sequence[Service]) -> None:
+    """Check the routes and ports of the changed `services`. Raises Invalid and Conflict."""
+    own = [route for service in services for route in service_routes(service)]
+    for service in services:
+        _check_labels(service.spec)
+        if service_routes(service):
+            _check_options(view, service)
+    if own:
+        changed = {service.id for service in services}
+        others = (one for one in view.find(Service, routed=True) if one.id not in changed)
+        existing = [route for other in others for route in service_routes(other)]
+        _check_names(view, existing, own)
+        _check_wildcards(existing, own)
+        _check_redirects(existing, own)
+        _check_certificates(view, own)
+    if proxy_service.find(view) is not None:
+        _check_ports(view, services, has_routes=bool(own))
+
+
+def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise Conflict if `spec` asks of routes what a manager or node is too old for.
+
+    An old node that joins later blocks no update. It refuses the requests of such routes.
+    """
+    if (label := extension_labels.ROUTE_CHECK) in spec.labels:
+        check_manager_releases(view, ROUTE_CHECKS, f"routes with the label {label}")
+    had = _newer_features(old.spec) if old else []
+    for feature in _newer_features(spec):
+        check_manager_releases(view, ROUTE_OPTIONS, feature)
+        for node in view.find(Node) if feature not in had else ():
+            if node.description.engine.engine_version:
+                try:
+                    check_release(node, ROUTE_OPTIONS)
+                except Conflict as error:
+                    needed = f"{feature} need release {ROUTE_OPTIONS} on all nodes"
+                    raise Conflict(f"{needed}: {error}") from error
+
+
+def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise Invalid if a restricted sender newly names a secret that is missing or hidden.
+
+    The later checks of the secret's content would tell the two apart.
+    """
+    for label in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_PASSWORD):
+        name = spec.labels.get(label, "").strip()
+        had = old.spec.labels.get(label, "").strip() if old else ""
+        if name in ("", had) or restricted_caller() is None:
+            continue
+        secret = resolve_secret(view, Service(id="", spec=spec), name)
+        if secret is None or not visibility.try_access(secret):
+            # The value is not shown, because it may be a password instead of a secret's name.
+            raise Invalid(
+                f"label {label} of {spec.name}: the secret is not found; create it first"
+                f"{visibility.access_hint()}"
+            )
+
+
+def _newer_features(spec: ServiceSpec) -> list[str]:
+    """Return what `spec` uses that release 0.3.0 cannot read, in the plural."""
+    found = [f"routes with the label {name}" for name in _OPTIONS if name in spec.labels]
+    if routes.WILDCARD in spec.labels.get(extension_labels.ROUTE, ""):
+        found.append("wildcard hosts")
+    ranges = spec.labels.get(extension_labels.ROUTE_TRUSTED, "").split(",")
+    if sum(bool(one.strip()) for one in ranges) > extensions.RANGES_MAX:
+        found.append(f"more than {extensions.RANGES_MAX} trusted ranges")
+    return found
+
+
+def _check_labels(spec: ServiceSpec) -> None:
+    label = extension_labels.ROUTE
+    if extension_labels.ROUTE_TRUSTED in spec.labels and not proxy_service.is_proxy(spec):
+        raise Invalid(
+            f"label {extension_labels.ROUTE_TRUSTED} of {spec.name} applies to all routes; set it "
+            f"on the service {routes.PROXY}"
+        )
+    if label not in spec.labels:
+        for name in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_CHECK, *_OPTIONS):
+            if name in spec.labels:
+                raise Invalid(f"service {spec.name} has {name}, but no {label}")
+    elif spec.mode.is_job or spec.name == routes.PROXY:
+        raise Invalid(f"label {label} is not for jobs or the proxy; remove it from {spec.name}")
+    elif any(attachment.target == "host" for attachment in spec.task_template.networks):
+        raise Invalid(f"the proxy cannot reach {spec.name} on network host; use another network")
+
+
+def _check_options(view: View, service: Service) -> None:
+    name, found = service.spec.name, extensions.parse_stored(service.spec)
+    if found.strip and not any(route.path for route in found.routes):
+        raise Invalid(
+            f"label {extension_labels.ROUTE_STRIP} of {name}: no route has a path to strip; write "
+            "one such as example.com/api:8000, or remove the label"
+        )
+    what = f"label {extension_labels.ROUTE_REDIRECT} of {name}"
+    if found.redirect and found.routes[0].host.startswith(routes.WILDCARD):
+        raise Invalid(
+            f"{what} leads to the first host of {extension_labels.ROUTE}, which is a wildcard; "
+            "put an exact name first"
+        )
+    for route in found.routes:
+        if route.name in found.redirect:
+            raise Invalid(f"{what}: {route.name} is in {extension_labels.ROUTE} too; name it once")
+    if found.password:
+        secret = resolve_secret(view, service, found.password)
+        if secret is None:
+            # The value is not shown, because it may be a password instead of a secret's name.
+            raise Invalid(
+                f"label {extension_labels.ROUTE_PASSWORD} of {name}: the secret is not found; "
+                "create it with: echo USER:PASSWORD | shoal secret create NAME -, and give the "
+                "label that NAME"
+            )
+        _check_password(service, secret)
+
+
+def check_new_secret(view: View, secret: Secret) -> None:
+    """Raise Invalid if `secret`, just stored, spoils the password or certificate of a route."""
+    stack = secret.spec.labels.get(extension_labels.STACK)
+    for service in view.find(Service, routed=True):
+        name = service.spec.labels.get(extension_labels.ROUTE_PASSWORD, "").strip()
+        found = resolve_secret(view, service, name) if not service.pending_delete else None
+        if found is not None and found.id == secret.id:
+            _check_password(service, found)
+        name = service.spec.labels.get(extension_labels.ROUTE_CERT, "").strip()
+        found = resolve_secret(view, service, name)
+        if found is not None and found.id == secret.id:
+            # The secret's own stack may change its hosts with it, and is checked after that.
+            _check_certificates(
+                view, (one for one in service_routes(service) if one.stack != stack)
+            )
+
+
+def _check_password(service: Service, secret: Secret) -> None:
+    try:
+        route_password.basic_auth_token(secret)
+    except Invalid as error:
+        raise Invalid(
+            f"label {extension_labels.ROUTE_PASSWORD} of {visibility.visible_name(service)}: "
+            "secret "
+            f"{secret.spec.name} is unusable: {error}"
+        ) from error
+
+
+def _check_wildcards(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
+    """A wildcard and the names that it stands for belong to one stack."""
+    for wide, narrow in ((own, (*others, *own)), (others, own)):
+        wildcards = {one.host: one for one in wide if one.host.startswith(routes.WILDCARD)}
+        for exact in narrow if wildcards else ():
+            wildcard = wildcards.get(routes.wildcard_for_host(exact.host))
+            if wildcard is not None and wildcard.stack != exact.stack:
+                # The other stack's host is not named, because the caller may not see it.
+                mine, other = (wildcard, exact) if wide is own else (exact, wildcard)
+                raise Conflict(
+                    f"host {mine.host} overlaps with a route of {_owner(other)}; a wildcard and "
+                    "its names must be in one stack: choose another name, or remove it there"
+                )
+
+
+def _check_redirects(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
+    """No redirect leads to another one, so there are no loops."""
+    redirects = {one.host: one for one in (*others, *own) if one.redirect}
+    served = {one.name for one in (*others, *own) if not one.redirect}
+    for route in redirects.values():
+        target = route.redirect
+        if target in redirects or (
+            target not in served and routes.wildcard_for_host(target) in redirects
+        ):
+            host = target if visibility.is_visible(route.service) else "a host"
+            raise Conflict(
+                f"label {extension_labels.ROUTE_REDIRECT} of "
+                f"{visibility.visible_name(route.service)} leads to "
+                f"{host}, which is redirected itself; put another host first in "
+                f"{extension_labels.ROUTE}, or remove a redirect"
+            )
+
+
+def _owner(route: ServiceRoute) -> str:
+    if not visibility.is_visible(route.service):
+        return visibility.describe_if_visible(route.service)
+    stack = f"stack {route.stack}" if route.stack else "no stack"
+    return f"service {route.service.spec.name}, which belongs to {stack}"
+
+
+def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
+    """A host belongs to one stack, and a path to one service.
+
+    One change gives a host one certificate. Its other services may follow in later changes.
+    """
+    changed = {route.service.id for route in own}
+    hosts: dict[str, list[ServiceRoute]] = {route.host: [] for route in own}
+    for other in others:
+        if other.host in hosts:
+            hosts[other.host].append(other)
+    for route in own:
+        for other in hosts[route.host]:
+            if other.stack != route.stack:
+                raise Conflict(
+                    f"host {route.host} is in use by {_owner(other)}; choose another name, or "
+                    "remove it there"
+                )
+            if other.path == route.path:
+                raise Conflict(
+                    f"route {route.name} leads to service {other.service.spec.name} already; give "
+                    f"{route.service.spec.name} another host or path"
+                )
+            both = route.cert and other.cert and other.service.id in changed
+            if both and certificate_secret(view, route) != certificate_secret(view, other):
+                raise Conflict(
+                    f"host {route.host} has the certificate {other.cert} by service "
+                    f"{other.service.spec.name}; name the same secret, or none"
+                )
+        hosts[route.host].append(route)
+
+
+def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:
+    read: dict[str, server_certificate.ServerCertificate] = {}
+    for route in (route for route in own if route.cert):
+        what = f"label {extension_labels.ROUTE_CERT} of {visibility.visible_name(route.service)}"
+        secret = certificate_secret(view, route)
+        if secret is None:
+            raise Invalid(
+                f"{what}: secret {route.cert[:80]!r} not found; create it with: cat fullchain.pem "
+                "privkey.pem | shoal secret create NAME -"
+            )
+        try:
+            found = read.get(secret.id) or server_certificate.read(secret.spec.data)
+        except Invalid as error:
+            raise Invalid(f"{what}: secret {secret.spec.name} is unusable: {error}") from error
+        read[secret.id] = found
+        if not found.matches_host(route.host):
+            names = ", ".join(found.names[:5]) or "no host"
+            host = route.host if visibility.is_visible(route.service) else "its host"
+            raise Invalid(f"{what}: secret {secret.spec.name} is for {names}, not {host}")
+
+
+def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -> None:
+    for service in view.find(Service) if has_routes else services:
+        if service.pending_delete or proxy_service.is_proxy(service.spec):
+            continue
+        for port in defaults.endpoint_ports(service.spec):
+            if port.protocol == "tcp" and port.published_port in routes.PORTS:
+                route = f"{extension_labels.ROUTE}: HOST:{port.target_port}"
+                remedy = "remove it from ports:"
+                if not service_routes(service):
+                    label = f'write "{route}" under deploy: labels:'
+                    remedy += f" and {label}" if port.published_port == 80 else ""
+                    remedy += ", or publish another port"
+                raise Conflict(
+                    f"{visibility.describe_if_visible(service)} publishes port "
+                    f"{port.published_port}, but "
+                    "routes "
+                    f"need ports 80 and 443 of every node; {remedy}"
+                    + ("" if has_routes else f", or {_FREE_PORTS}")
+                )
+
+
+def check_proxy_removal(view: View, service: Service) -> None:
+    """Raise Conflict if `service` is the proxy, and routes need it."""
+    if proxy_service.is_proxy(service.spec):
+        for other in filter(service_routes, view.find(Service, routed=True)):
+            raise Conflict(
+                f"service {routes.PROXY} serves the routes of {other.spec.name}; remove all labels "
+                f"{extension_labels.ROUTE} first"
+            )
+
+
+def has_fallback_secret(view: View, service: Service, secret: Secret) -> bool:
+    """Whether the route labels that mean `secret`, STACK_NAME, would mean NAME without it."""
+    found = extensions.parse_stored(service.spec)
+    return all(
+        any(
+            one.id != secret.id and visibility.is_visible(one)
+            for one in view.find(Secret, name=name.lower())
+        )
+        for name in (found.cert, found.password)
+        if resolve_secret(view, service, name) == secret
+    )
+
+
+def services_using_secret(view: View, secret: Secret) -> list[Service]:
+    """Return the services that have `secret` as the certificate or password of their routes."""
+    return [
+        service
+        for service in view.find(Service, routed=True)
+        for route in service_routes(service)[:1]
+        if secret
+        in (certificate_secret(view, route), resolve_secret(view, service, route.password))
+    ]

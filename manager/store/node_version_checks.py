@@ -1,0 +1,49 @@
+"""Checks that the nodes have the release that a feature needs."""
+
+from common.errors import Conflict
+from common.model.cluster import Cluster
+from common.model.node import Node
+from common.releases import is_older
+from manager.store.new_fields import upgrade_blocker
+from manager.store.view import View
+
+LOCAL_VOLUMES = "0.2.0"  # first release whose nodes answer requests about local volumes
+BACKUPS = "0.2.0"  # first release that knows the labels shoal.backup…
+TIMES = "0.3.0"  # first release that reads time zones in schedules, and durations such as 2d
+ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs proxies
+VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
+ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
+API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
+SHARED_PORTS = "0.3.0"  # first release that knows the label shoal.publish.over
+SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
+VOLUME_RECORDS = (
+    "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
+)
+REPOSITORY_BACKUPS = "0.4.0"  # first release that runs restic, and knows shoal.backup.pause
+ROUTE_OPTIONS = "0.4.0"  # first release that knows wildcard hosts, shoal.route.strip and so on
+ROUTE_CHECKS = "0.5.0"  # first release that knows the label shoal.route.check
+BACKEND_PORTS = "0.4.0"  # first release whose digest covers `IngressBackend.ports`, `Peer.ipv4`
+INTERNAL_MARKS = "0.4.0"  # first release that stores `NetworkAttachment.internal`
+SIBLINGS = "0.5.0"  # first release that knows the label shoal.volumes.with
+PATH_RESTORES = "0.5.0"  # first release that restores single paths, and measures snapshots
+EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume moves to them
+TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
+
+
+def check_release(node: Node, needed: str) -> None:
+    """Raise Conflict if the release on `node` is older than `needed`."""
+    if is_older(node.description.engine.engine_version, needed):
+        name = node.description.hostname or node.id
+        raise Conflict(f"install release {needed} on {name} first")
+
+
+def check_manager_releases(view: View, needed: str, purpose: str) -> None:
+    """Raise Conflict until the cluster uses release `needed` or a later one.
+
+    The cluster uses a release some time after all managers have it (`manager/cluster_upgrade.py`).
+    `purpose` is the feature for the error message, in the plural.
+    """
+    for cluster in view.find(Cluster):
+        if is_older(cluster.release, needed):
+            why = upgrade_blocker(cluster, view.find(Node))
+            raise Conflict(f"{purpose} need release {needed} on all managers: {why}")

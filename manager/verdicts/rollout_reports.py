@@ -1,0 +1,165 @@
+"""Reports the verdict to a client that has changed services outside a deployment."""
+
+import contextlib
+import dataclasses
+import datetime as dt
+from collections.abc import AsyncGenerator, Sequence
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.model.base import Model
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.verdict import VerdictState
+from manager.orchestrator import dependencies, update
+from manager.orchestrator.reconcile_state import (
+    has_completed,
+    is_unassigned,
+    node_is_down,
+    node_is_drained,
+    should_run,
+)
+from manager.specs import defaults, extensions
+from manager.store.store import Store, View
+from manager.verdicts import progress
+from manager.verdicts.failure_tracker import FailureTracker
+from manager.verdicts.progress import ServiceProgress
+from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
+
+# A report is repeated this often, so that the client can tell a long wait from a lost leader.
+HEARTBEAT = dt.timedelta(seconds=1)
+_REQUEST_TIME = dt.timedelta(seconds=2)  # a task can fail between the change and this request
+
+
+class ServiceReport(Model, frozen=True, kw_only=True):
+    name: str
+    verdict: VerdictState
+    status: str
+
+
+class VerdictReport(Model, frozen=True, kw_only=True):
+    verdict: VerdictState
+    reason: str
+    failed_task: str
+    is_troubled: bool  # a task has failed or is blocked, so the wait may be long
+    services: tuple[ServiceReport, ...]
+
+
+async def stream_reports(
+    store: Store,
+    clock: Clock,
+    routes: RouteChecker | None,
+    services: Sequence[Service],
+    *,
+    rollback: bool = False,
+    forced: bool = False,
+) -> AsyncGenerator[VerdictReport, None]:
+    """Yield reports, up to the first whose verdict is not WAITING.
+
+    `rollback`: the user has asked for one. `forced`: a job runs now, even if it has a schedule.
+    """
+    sent, sent_at = None, clock.now()
+    since = max([sent_at - _REQUEST_TIME, *(one.updated_at for one in services)])
+    tracker = FailureTracker(sent_at)
+
+    def read(view: View, now: dt.datetime) -> ProgressByService:
+        return {
+            one.spec.name: _of_change(view, one.id, now, since, rollback=rollback, forced=forced)
+            for one in services
+        }
+
+    def describe(name: str, one: ServiceProgress) -> ServiceReport:
+        count = tracker.max_slot_failures(one) if one.state is VerdictState.WAITING else 0
+        attempts = f" ({count} failed attempt{'s' * (count > 1)})" if count else ""
+        return ServiceReport(name=name, verdict=one.state, status=one.text + attempts)
+
+    looks = RolloutEvaluator(routes, tracker).stream_verdicts(store, clock, read)
+    async with contextlib.aclosing(looks):
+        async for result, found in looks:
+            now = clock.now()
+            report = VerdictReport(
+                verdict=result.state,
+                reason=result.reason,
+                failed_task=result.task.id if result.task else "",
+                is_troubled=tracker.has_problems(now),
+                services=tuple(describe(*item) for item in found.items()),
+            )
+            if report != sent or abs(now - sent_at) >= HEARTBEAT:
+                sent, sent_at = report, now
+                yield report
+
+
+def _of_change(
+    view: View, id: str, now: dt.datetime, since: dt.datetime, *, rollback: bool, forced: bool
+) -> ServiceProgress:
+    """Return the progress of a service, if it is what the command has asked for."""
+    service = view.get(Service, id)
+    if service is None or service.pending_delete:
+        return ServiceProgress(
+            "removed", failure="the service was removed before all its tasks ran"
+        )
+    if not forced and extensions.parse_stored(service.spec).schedule is not None:
+        return ServiceProgress(progress.describe_idle_job(service), is_ready=True)
+    if progress.is_scaled_to_zero(service) and (left := _count_processes(view, service)):
+        # The user's next command may copy or remove the files that they still write.
+        return ServiceProgress(f"waiting for {left} task{'s' * (left > 1)} to stop")
+    status = service.update_status
+    if status is not None and status.state == "rollback_completed" and not rollback:
+        changed_at = service.revisions[-1].at if service.revisions else None
+        return progress.evaluate_rollback(view, service, changed_at or since)
+    found = progress.evaluate_service(view, service, now, since)
+    if found.is_ready and status is not None and update.has_failed_rebalance(service):
+        return dataclasses.replace(found, is_ready=False, failure=status.message)
+    if found.is_ready and not rollback and _lacks_new_replicas(service, found):
+        return dataclasses.replace(found, is_ready=False, doubt="")
+    if found.is_ready and service.spec.mode.global_job and (left := _count_lost(view, found.tasks)):
+        nodes = f"{left} node{'s' * (left > 1)} (down or drained)"
+        failure = f"the job has not completed on {nodes}; see: shoal node ls"
+        return ServiceProgress("not completed", failure=failure)
+    if progress.update_wait_reason(service) or any(
+        t.waits_for for t in found.tasks if should_run(t)
+    ):
+        awaited = [
+            progress.evaluate_service(view, one, now, since) for one in _awaited(view, service)
+        ]
+        return dataclasses.replace(found, awaited=awaited)
+    return found
+
+
+def _awaited(view: View, service: Service) -> list[Service]:
+    """Return the services that hold up `service` or its update, directly or through others."""
+    found, queue = dict[str, Service](), [service]
+    while queue:
+        for _, other in dependencies.find_unmet(view, queue.pop()):
+            if other is not None and other.id not in found:
+                found[other.id] = other
+                queue.append(other)
+    return [*found.values()]
+
+
+def _lacks_new_replicas(service: Service, found: ServiceProgress) -> bool:
+    """An absent node excuses replicas in an update, but not if they are what the user wants."""
+    spec, before = service.spec, service.previous_spec
+    is_scaled = spec.mode.name == "replicated" and (
+        before is None
+        or defaults.replicas(spec) > defaults.replicas(before)
+        or (replace(before, mode=spec.mode) == spec and not found.doubt)
+    )
+    return is_scaled and any(should_run(task) and is_unassigned(task) for task in found.tasks)
+
+
+def _count_processes(view: View, service: Service) -> int:
+    """Count the tasks that have a process. A node that is down would never report their end."""
+    return sum(
+        task.status.state in (TaskState.STARTING, TaskState.RUNNING)
+        and not node_is_down(view.get(Node, task.node_id))
+        for task in view.find(Task, service_id=service.id)
+    )
+
+
+def _count_lost(view: View, tasks: Sequence[Task]) -> int:
+    """Count the nodes that have gone before their part of a global job was done."""
+    left = {task.node_id for task in tasks} - {t.node_id for t in tasks if has_completed(t)}
+    return sum(node_is_drained(view.get(Node, id)) for id in left)

@@ -1,0 +1,56 @@
+"""Stores how the last move or restore of each volume has ended. Does no I/O."""
+
+from collections.abc import Iterable
+
+from common.model.cluster import Cluster
+from common.model.service import Service
+from common.model.volume_move_result import VolumeOutcome
+from common.releases import is_older
+from manager.store.view import Tx, View
+from manager.volume_rules import consumers, records
+
+RELEASE = "0.4.0"  # the first one that stores outcomes
+KEPT_MAX = 100
+
+
+def record(tx: Tx, outcome: VolumeOutcome) -> None:
+    """Store `outcome`, unless a manager may be too old to read it."""
+    if any(is_older(cluster.release, RELEASE) for cluster in tx.all(Cluster)):
+        return
+    earlier = sorted(
+        tx.all(VolumeOutcome), key=lambda one: (is_unreported_failure(one), one.created_at)
+    )
+    for old in earlier[: max(len(earlier) + 1 - KEPT_MAX, 0)]:
+        tx.delete(VolumeOutcome, old.id)
+    tx.put(outcome)
+
+
+def forget(tx: Tx, volumes: Iterable[str]) -> None:
+    """Delete the outcomes for `volumes`, of which another change begins."""
+    names = set(volumes)
+    for old in list(tx.all(VolumeOutcome)):
+        if not names.isdisjoint(old.volumes):
+            tx.delete(VolumeOutcome, old.id)
+
+
+def latest(view: View, name: str) -> VolumeOutcome | None:
+    """Return the newest outcome for a volume, a service or a stack."""
+    names = {name, *stack_service_names(view, name)}
+    found = (
+        one for one in view.all(VolumeOutcome) if name in one.volumes or names & {*one.services}
+    )
+    return max(found, key=lambda one: one.created_at, default=None)
+
+
+def stack_service_names(view: View, stack: str) -> set[str]:
+    """Return the names of the services of `stack`, unless a service or volume has that name."""
+    if view.find(Service, name=stack.lower()) or records.get(view, stack).copies:
+        return set()
+    return {
+        one.spec.name for one in view.all(Service) if consumers.service_stack(one.spec) == stack
+    }
+
+
+def is_unreported_failure(outcome: VolumeOutcome) -> bool:
+    """Whether `outcome` is a failure of which no user knows yet."""
+    return bool(outcome.error) and not outcome.is_acknowledged

@@ -1,0 +1,87 @@
+"""Follows the services of a finished move or restore until there is a verdict on them."""
+
+import contextlib
+import datetime as dt
+from collections.abc import AsyncGenerator, Sequence
+
+from common.clock import Clock
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.verdict import VerdictState
+from manager.orchestrator import dependencies, graceful_drain
+from manager.store.store import Store, View
+from manager.verdicts import progress
+from manager.verdicts.failure_tracker import FailureTracker
+from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
+from manager.volume_operations import change_state
+from manager.volume_operations.change_types import Change
+from manager.volume_operations.prepared_change import Progress
+
+
+class StartupMonitor:
+    def __init__(self, store: Store, clock: Clock, routes: RouteChecker | None) -> None:
+        self._store = store
+        self._clock = clock
+        self._routes = routes
+        self.is_deposed = False  # True: only the next leader has a verdict
+
+    async def follow_until_running(
+        self,
+        reports: AsyncGenerator[Progress, None],
+        title: str,
+        names: Sequence[str],
+        change: Change | None = None,
+    ) -> AsyncGenerator[Progress, None]:
+        """Yield `reports`, but hold back the news of success until the services `names` run."""
+        since = self._clock.now()
+        async with contextlib.aclosing(reports):
+            async for report in reports:
+                if report.is_done:
+                    break
+                yield report
+            else:
+                return
+
+        def read(view: View, now: dt.datetime) -> ProgressByService:
+            return {
+                name: _progress(view, one, change, now, since)
+                for name in names
+                for one in view.find(Service, name=name)
+                if not (one.spec.mode.is_job or one.pending_delete)
+            }
+
+        judge = RolloutEvaluator(self._routes, FailureTracker(self._clock.now()))
+        async with contextlib.aclosing(
+            judge.stream_verdicts(self._store, self._clock, read)
+        ) as looks:
+            async for result, _ in looks:
+                if result.state is VerdictState.READY:
+                    yield Progress(is_done=True)
+                elif result.state is not VerdictState.WAITING or self.is_deposed:
+                    reason = result.reason or "the leader has changed"
+                    error = f"the {title} is done, but {reason}; see: shoal why"
+                    yield Progress(error=error, verdict=result.state)
+                    return
+
+
+def _progress(
+    view: View, service: Service, change: Change | None, now: dt.datetime, since: dt.datetime
+) -> progress.ServiceProgress:
+    """Return the progress of `service`. What the change has no part in does not make it fail."""
+    found = progress.evaluate_service(view, service, now, since, is_restart=True)
+    if found.failure and change and found.task and found.task.updated_at < since:
+        return progress.ServiceProgress(found.text, doubt=found.failure)
+    tasks = change_state.affected_tasks(view, service, change) if change else found.tasks
+    left = list(filter(_is_starting, tasks))
+    waits = dependencies.wait_reasons(view, service).tasks
+    if left and waits and not any(graceful_drain.can_start(view, service, task) for task in left):
+        # Such as a database whose volume the user moves next.
+        return progress.ServiceProgress(found.text, doubt=waits)
+    lacks_node = any(_is_starting(t) and not t.node_id and t.status.err for t in found.tasks)
+    if lacks_node and not left and found.state is VerdictState.WAITING:  # another replica does
+        return progress.ServiceProgress(found.text, doubt=found.text)
+    return found
+
+
+def _is_starting(task: Task) -> bool:
+    return task.desired_state.to_run and task.status.state is not TaskState.RUNNING

@@ -1,0 +1,260 @@
+"""Changes the record of a volume when a task is placed, or when the user chooses its files."""
+
+from collections.abc import Collection, Iterable
+
+from msgspec.structs import replace
+
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskSpec, TaskState
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.queries import nodes
+from manager.specs.local_volumes import HOME
+from manager.store.view import Tx, View
+from manager.volume_rules import consumers, homes, records, sharing
+from manager.volume_rules.homes import VolumeLocation
+from manager.volume_rules.sharing import SharingMode
+
+USED, LEFT, AWAY, OLD = CopyState.USED, CopyState.LEFT, CopyState.AWAY, CopyState.OLD
+
+
+def record_placement(
+    tx: Tx, service: Service, task: Task, node: Node, found: Iterable[VolumeLocation]
+) -> None:
+    """Store that `task` uses the copies on `node`. `found` is where its files were before."""
+    before, name = (
+        {location.volume: location for location in found},
+        consumers.consumer_name(service),
+    )
+    for record, is_bound in sharing.tracked_records(tx, service, task.slot, task.spec):
+        copy, at = record.find_copy(node.id), before.get(record.id)
+        if record.is_bind_mount and at is None:  # a volume has decided, and may lead away from it
+            is_own = not homes.is_used_only_by_others(tx, service, record)
+            at = homes.locate(tx, service, task.slot, record, task.spec) if is_own else None
+            at = at or VolumeLocation(volume=record.id)
+        if (is_bound and at is None) or (copy is not None and copy.state is CopyState.MOUNTED):
+            continue
+        if not is_bound and not any(name in one.users for one in records.copies_in_use(tx, record)):
+            record = _kept_for_first(tx, record, service, task)
+        if at is not None and (at.doubt or at.node_id not in ("", node.id)):
+            record = _leave(tx, record, service, at, node)
+        records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
+
+
+def _kept_for_first(view: View, record: VolumeRecord, service: Service, task: Task) -> VolumeRecord:
+    """Give `service` the copy for slot 1, which would otherwise follow `task` in another slot."""
+    at = homes.locate(view, service, 1, record, task.spec)
+    copy = record.find_copy(record.home if at.doubt else at.node_id) if at is not None else None
+    if copy is None or copy.state not in (USED, CopyState.FOUND):
+        return record
+    names = tuple(sorted({*copy.users, consumers.consumer_name(service)}))
+    home = record.home if copy.state is USED else copy.node_id
+    return replace(records.with_copy(record, replace(copy, state=USED, users=names)), home=home)
+
+
+def record_running_task(tx: Tx, service: Service, task: Task) -> None:
+    """Store that `task` runs, in case its service has changed, or it is older than the records."""
+    node = tx.get(Node, task.node_id)
+    for record, is_bound in (
+        sharing.tracked_records(tx, service, task.slot, task.spec) if node else ()
+    ):
+        copy = record.find_copy(task.node_id)
+        if node is None or record.is_outdated:
+            continue
+        if copy is None or copy.state in (CopyState.FOUND, USED, OLD):
+            records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
+
+
+def _used(
+    view: View, record: VolumeRecord, service: Service, task: Task, node: Node, *, may_be_home: bool
+) -> VolumeRecord:
+    for void in record.copies_in_state(USED):
+        if void.node_id != node.id and records.has_no_needed_data(view, record, void):
+            record = records.without_copy(record, void.node_id)
+    for found in record.copies_in_state(CopyState.FOUND) if may_be_home and not record.home else ():
+        if found.generation and found.node_id != node.id:  # used after the cluster's backup
+            record = records.with_copy(record, replace(found, state=LEFT))
+    copy = record.find_copy(node.id) or replace(_new(node), is_missing=True)
+    # A removed service that came back would otherwise know only its other copies.
+    elsewhere = {user for one in record.copies if one != copy for user in one.users}
+    known = (user for user in copy.users if user in elsewhere or view.has(Service, name=user))
+    copy = replace(
+        copy, state=USED, users=tuple(sorted({*known, consumers.consumer_name(service)}))
+    )
+    if record.is_bind_mount and task.status.state in (TaskState.RUNNING, TaskState.COMPLETE):
+        copy = replace(copy, is_missing=False)  # a node without the directory rejects the task
+    record = records.with_copy(record, copy)
+    home = record.find_copy(record.home)
+    is_free = home is None or home.state is not USED
+    # Of a split volume, the first replica has the home, unless another service counts on it.
+    if home is not None and task.slot == 1 and consumers.consumer_name(service) in home.users:
+        is_free |= homes.is_exclusive_to(view, service, record, home)
+    return replace(
+        record,
+        home=node.id if may_be_home and is_free else record.home,
+        key=record.key or task.id,
+        # So it is higher than that of any earlier volume with this name.
+        generation=record.generation or max(view.version, 1),
+        is_shared=record.is_shared or bool(sharing.services_sharing(view, service, record.id)),
+    )
+
+
+def _new(node: Node) -> VolumeCopy:
+    return VolumeCopy(node_id=node.id, hostname=nodes.hostname_or_id(node), state=USED)
+
+
+def _leave(
+    view: View, record: VolumeRecord, service: Service, at: VolumeLocation, node: Node
+) -> VolumeRecord:
+    """Return `record` after `service` has gone to `node` without its files.
+
+    Services that share the volume keep sharing it, unless they wait for the old node.
+    """
+    new = record.find_copy(node.id) or replace(_new(node), is_missing=True)
+    for old in at.copies if at.doubt else filter(None, [record.find_copy(at.node_id)]):
+        if old.node_id == node.id or old.state is OLD:
+            continue
+        others = [o for user in old.users for o in view.find(Service, name=user) if o != service]
+        if old.node_id == record.home and not record.is_bind_mount:  # new services wait there, too
+            placed = {user for copy in record.copies for user in copy.users}
+            others += (
+                o
+                for o in consumers.services_mounting(view, record.id)
+                if o != service and consumers.consumer_name(o) not in placed
+                if sharing.service_policy(view, o) == HOME
+                and record.id in sharing.pinned_volumes(view, o, 1)
+            )
+        must_go = bool(at.doubt or nodes.placement_blocker(view, old.node_id, TaskSpec()))
+        going = [
+            other
+            for other in others
+            if must_go
+            and sharing.service_policy(view, other) != HOME
+            and nodes.constraints_allow(view, node.id, other.spec.task_template)
+        ]
+        stay = tuple(consumers.consumer_name(other) for other in others if other not in going)
+        new = replace(new, users=(*new.users, *map(consumers.consumer_name, going)))
+        if old.is_lost and not stay:  # only the user can say that the loss is dealt with
+            record, new = records.without_copy(record, old.node_id), replace(new, is_lost=True)
+        else:
+            record = records.with_copy(
+                record, replace(old, state=USED if stay else LEFT, users=stay)
+            )
+    return _raised(records.with_copy(record, new))
+
+
+def _raised(record: VolumeRecord) -> VolumeRecord:
+    generation = max(record.generation, record.latest) + 1
+    return replace(record, generation=generation, latest=0)
+
+
+def relocate(
+    tx: Tx, volume: str, node: Node, *, key: str, source: str = "", is_new: bool = False
+) -> None:
+    """Let the services of `volume` use the files on `node`: set-home, a move or a restore.
+
+    With `source`, only the users of that node's copy change; otherwise all. `is_new`: a move or
+    restore puts the files there. `key` is any unique text, for a volume that no task has used.
+    """
+    record = old = records.get(tx, volume)
+    if record.find_copy(source) is None and (earlier := tx.get(Node, source)) is not None:
+        # Its machine may have joined again during the move or restore.
+        same = (c.node_id for c in record.copies if c.hostname == nodes.hostname_or_id(earlier))
+        source = next(same, source)
+    gone = [c for c in _concerned(record, source) if c.node_id != node.id]
+    here = record.find_copy(node.id) or _new(node)
+    names = {user for copy in (here, *gone) for user in copy.users}
+    elsewhere = {user for copy in record.copies for user in copy.users} - names
+    is_of_home = record.home in ("", source)  # where services wait that have no copy yet
+    services = [
+        service
+        for service in consumers.services_mounting(tx, volume)
+        if sharing.sharing_mode(tx, service, old) is not SharingMode.EACH
+        and (not source or (consumers.consumer_name(service) not in elsewhere and is_of_home))
+    ]
+    names |= set(map(consumers.consumer_name, services))
+    record = _given_up(tx, record, gone, names)
+    # A new mark follows. Until then, the files may have none, or that of a copy from before.
+    here = replace(here, state=USED, users=tuple(sorted(names)), generation=0)
+    here = replace(here, is_missing=False, is_lost=False)
+    record = records.with_copy(record, replace(here, size=-1, changed_at=0.0) if is_new else here)
+    home, moved_from = record.find_copy(record.home), {*record.moved_from, source * is_new}
+    record = replace(
+        _raised(record),
+        home=record.home if home is not None and home.state is USED else node.id,
+        key=record.key or key,
+        is_shared=record.is_shared
+        or any(sharing.sharing_mode(tx, s, old) is SharingMode.UNSAID for s in services),
+        moved_from=tuple(sorted(id for id in moved_from - {node.id} if tx.get(Node, id))),
+    )
+    records.put(tx, record)
+
+
+def forget(tx: Tx, volume: str, source: str = "") -> None:
+    """Give up the files of `volume`, on the node `source` or on all."""
+    record = records.get(tx, volume)
+    record = _given_up(tx, record, _concerned(record, source), ())
+    home = next((copy.node_id for copy in records.copies_in_use(tx, record)), "")
+    records.put(tx, replace(_raised(record), home=home, key=record.key or volume, moved_from=()))
+
+
+def _concerned(record: VolumeRecord, source: str) -> list[VolumeCopy]:
+    plain = (copy for copy in record.copies if copy.state is not CopyState.MOUNTED)
+    return [copy for copy in plain if source in ("", copy.node_id)]
+
+
+def _given_up(
+    view: View, record: VolumeRecord, gone: Collection[VolumeCopy], names: Collection[str]
+) -> VolumeRecord:
+    """Return `record` without a use for the copies `gone`. The users `names` leave the others."""
+    for copy in record.copies:
+        stay = tuple(user for user in copy.users if user not in names)
+        if copy not in gone:
+            state = LEFT if copy.users and not stay else copy.state
+            record = records.with_copy(record, replace(copy, state=state, users=stay))
+        elif (
+            (copy.is_lost and copy.is_missing)
+            or records.has_no_needed_data(view, record, copy)
+            or record.is_bind_mount
+        ):
+            record = records.without_copy(record, copy.node_id)
+        else:
+            # The user could not look at the files of a node that is down.
+            is_away = copy.state is USED and not nodes.is_ready(view, copy.node_id)
+            old = replace(copy, state=AWAY if is_away else OLD, users=(), is_lost=False)
+            record = records.with_copy(record, old)
+    return record
+
+
+def stop_misplaced_tasks(tx: Tx, volume: str, *, is_chosen: bool) -> None:
+    """Stop the tasks that have other files than their successors would get.
+
+    `is_chosen`: the user has chosen the files, so that the policy `anywhere` is no reason to stay.
+    """
+    for service in consumers.services_mounting(tx, volume):
+        if not is_chosen and sharing.service_policy(tx, service) != HOME:
+            continue
+        record = records.get(tx, volume)
+        if sharing.sharing_mode(tx, service, record) is SharingMode.EACH:
+            continue
+        for task in filter(nodes.is_placed, consumers.tasks_mounting(tx, service, volume)):
+            copy = record.find_copy(task.node_id)
+            is_given_up = copy is None or copy.state is not USED
+            if (is_chosen and is_given_up) or not homes.is_at_home(tx, service, task):
+                tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
+
+
+def prune_record(tx: Tx, volume: str) -> None:
+    """Store the record of `volume` without what means nothing any more."""
+    record = records.get(tx, volume)
+    services = consumers.services_mounting(tx, volume)
+    for copy in record.copies:
+        node = tx.get(Node, copy.node_id)
+        if node is None and copy.state not in (USED, LEFT):
+            record = records.without_copy(record, copy.node_id)
+        elif node is not None and copy.hostname != nodes.hostname_or_id(node):
+            record = records.with_copy(record, replace(copy, hostname=nodes.hostname_or_id(node)))
+    if not services and all(records.has_no_needed_data(tx, record, copy) for copy in record.copies):
+        record = replace(record, copies=(), is_shared=False)
+    together = tuple(name for name in record.together if tx.has(Service, name=name))
+    records.put(tx, replace(record, together=together))

@@ -1,0 +1,192 @@
+"""Creates the agent that runs the cluster's tasks on this node."""
+
+import random
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from common.clock import Clock
+from common.config import DaemonConfig
+from common.csi.client import CSIPlugins
+from common.model.node import NodeDescription, TLSInfo
+from common.model.routes import NETWORK_ID
+from common.model.task import Task
+from common.protocol.exec import BackupDownload
+from common.protocol.layer_peers import ImagePeer
+from common.protocol.local_volumes import ImagePull
+from node.host.node_description import describe_node
+from node.membership.cluster_membership import ClusterMembership
+from node.membership.credentials.identity import NodeIdentity
+from node.membership.peer_api import layer_transfer, volume_transfer
+from node.worker import Worker
+from worker.agent.agent import Agent, AgentHandlers, AgentHost
+from worker.agent.exec_runner import Process
+from worker.agent.executor import EngineExecutor, is_host_path_in_use
+from worker.agent.image_peers import ImagePeerLookup
+from worker.agent.task_api_sockets import TaskApiSockets
+from worker.agent.task_images import TaskImages
+from worker.agent.task_secrets import TaskSecrets
+from worker.engine.ended_task_cleanup import remove_ended_volume_users
+from worker.images.registry.peer_layer_fetcher import LayerPeers
+from worker.proxy.node_proxy import NodeProxy
+from worker.prune_protection import resources_used_by_tasks
+from worker.volumes.cluster_volumes import ClusterVolumes
+from worker.volumes.leader_requests import VolumeRequestHandler
+
+if TYPE_CHECKING:
+    from worker.backups.task_runner import BackupTaskRunner
+
+
+def make_agent(
+    worker: Worker,
+    config: DaemonConfig,
+    version: str,
+    clock: Clock,
+    rng: random.Random,
+    membership: ClusterMembership,
+) -> Agent:
+    """Return a new agent for this node. It connects to the managers through `membership`."""
+    handlers = _handlers(worker, config, clock, membership)
+    description = _Description(
+        worker,
+        partial(describe_node, config, version),
+        membership,
+        handlers.volumes,
+        handlers.proxy,
+    )
+    ask_layer = partial(layer_transfer.request_layer, membership.trust.client)
+
+    async def peers(task: Task) -> LayerPeers:
+        return LayerPeers(
+            membership.state.node_id, await handlers.holders.peers_for_task(task.id), ask_layer
+        )
+
+    executor = EngineExecutor(
+        worker.engine,
+        worker.images,
+        description.now,
+        handlers.files,
+        handlers.volumes,
+        stop_grace_s=config.stop_grace_s,
+        access=config.resource_access,
+        peers=peers,
+        proxy=handlers.proxy,
+        sockets=handlers.sockets,
+        project_directory=worker.agent_directory / "project",
+        archive=worker.log_archive,
+        is_backend=worker.networks.is_backend,
+        download=partial(_download_backup, worker, config),
+    )
+    description.task_warnings = executor.warnings
+    task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
+    host = AgentHost(
+        describe=description.fresh, task_db=task_db, boot_id=boot_id, clock=clock, rng=rng
+    )
+    agent = Agent(membership, host, executor, handlers)
+    worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
+    worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
+    worker.route_counters = handlers.proxy.route_counters
+    return agent
+
+
+class _Description(msgspec.Struct):
+    """Describes this node. Only `fresh` asks the plugins for their volume drivers."""
+
+    worker: Worker
+    of_machine: Callable[[TLSInfo, tuple[str, ...]], NodeDescription]
+    membership: ClusterMembership
+    volumes: ClusterVolumes
+    proxy: NodeProxy
+    drivers: tuple[str, ...] = ("local",)
+    task_warnings: Callable[[], tuple[str, ...]] = tuple
+
+    async def fresh(self) -> NodeDescription:
+        self.drivers = await self.worker.engine.volumes.drivers()
+        return self.now()
+
+    def now(self) -> NodeDescription:
+        worker = self.worker
+        networks, routes, addresses6, addresses4 = worker.networks.host_networks
+        return msgspec.structs.replace(
+            self.of_machine(self.membership.trust.tls_info, self.drivers),
+            networks=networks,
+            routes=routes,
+            addresses4=addresses4,
+            addresses6=addresses6,
+            warnings=(
+                *self.membership.warnings,
+                *worker.networks.warnings,
+                *worker.disk.warnings,
+                *self.proxy.warnings,
+                *worker.engine.warnings,
+                *self.task_warnings(),
+            ),
+            network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
+            tunnel_key=worker.networks.tunnel_key,
+            csi_info=self.volumes.csi_node_info,
+        )
+
+
+def _download_backup(worker: Worker, config: DaemonConfig, wanted: BackupDownload) -> Process:
+    # Imported here, because only clusters with backups need it.
+    from worker.agent.copy_and_port_forward import TransferProcess
+    from worker.backups.downloads import download_from_snapshot
+    from worker.backups.restic_container import ResticRunner
+
+    host = ResticRunner(worker.engine, worker.images, config)
+    return TransferProcess(lambda _: download_from_snapshot(host, wanted))
+
+
+def _handlers(
+    worker: Worker, config: DaemonConfig, clock: Clock, membership: ClusterMembership
+) -> AgentHandlers:
+    @cache
+    def backup_tasks() -> "BackupTaskRunner":
+        # Imported here, because only clusters with backups need it.
+        from node.membership.cluster_backup_files import ClusterBackupFiles
+        from worker.backups.restic_container import ResticRunner
+        from worker.backups.task_runner import BackupTaskRunner
+
+        cluster = ClusterBackupFiles(lambda: membership.manager, worker.images.shared, clock)
+        return BackupTaskRunner(ResticRunner(worker.engine, worker.images, config), cluster)
+
+    async def pull(image: ImagePull, peer: ImagePeer) -> None:
+        async def peers() -> LayerPeers:
+            ask = partial(layer_transfer.request_layer, membership.trust.client)
+            return LayerPeers(membership.state.node_id, (peer,) if peer.address else (), ask)
+
+        await TaskImages(worker.images).ensure_pulled(image.name, image.auth, peers, image.stack)
+
+    plugins = CSIPlugins(config.csi_directory)
+    return AgentHandlers(
+        networks=worker.networks,
+        paths=worker.networks.check_paths,
+        files=TaskSecrets(),
+        volumes=ClusterVolumes(
+            worker.cluster_volumes, plugins, partial(is_host_path_in_use, worker.engine)
+        ),
+        local_volumes=VolumeRequestHandler(
+            worker.engine.volumes,
+            worker.engine.references.containers_with_volume,
+            worker.volume_offers,
+            partial(volume_transfer.download_volume, membership.trust.client),
+            partial(remove_ended_volume_users, worker.engine, lambda: worker.task_needs()),
+            lambda task, progress: backup_tasks().run(task, progress),
+            pull,
+        ),
+        holders=ImagePeerLookup(),
+        proxy=NodeProxy(
+            config.run_dir / "proxy", partial(worker.networks.node_id_by_address, NETWORK_ID)
+        ),
+        sockets=TaskApiSockets(
+            config.run_dir / "api", membership.open_task_api_stream, config.api_hosts
+        ),
+    )
+
+
+def _other_managers(state: NodeIdentity, rng: random.Random) -> list[ImagePeer]:
+    others = [one for one in state.managers if one.node_id != state.node_id]
+    rng.shuffle(others)
+    return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]

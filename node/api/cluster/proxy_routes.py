@@ -1,0 +1,59 @@
+"""Lists the routes of the label `shoal.route`. Not in Docker's API."""
+
+from aiohttp import web
+
+from common.model.caller_context import acting_as, restricted_caller
+from node.api.cluster.services import leading_manager
+from node.api.server import params
+from node.api.server.backend import Backend
+from node.api.server.route import Route, json_response
+
+
+class ProxyRoutes:
+    def __init__(self, daemon: Backend) -> None:
+        self._daemon = daemon
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("GET", "/shoal/routes", self.list_proxy_routes, on_leader=True, stale=True),
+            Route("GET", "/shoal/route-traffic", self.traffic_stats, on_leader=True),
+        ]
+
+    async def list_proxy_routes(self, request: web.Request) -> web.StreamResponse:
+        """List all routes, or those of `stack`. With `try`, send each of them a request."""
+        # Imported on first use, because only managers need them.
+        from manager.routes.listing import all_routes
+        from manager.routes.status import probe_routes, route_statuses
+
+        store, stack = leading_manager(self._daemon).store, request.query.get("stack", "")
+        with acting_as(None):  # the proxy belongs to no stack
+            view = store.view()
+        wanted = (one for one in all_routes(store.view()) if stack in ("", one.stack))
+        found = route_statuses(view, wanted)
+        if params.flag(request, "try"):
+            found = await probe_routes(view, found, self._daemon.swarm.node_id)
+        return json_response(found)
+
+    async def traffic_stats(self, request: web.Request) -> web.StreamResponse:
+        """Return requests, errors and latency by route, over all proxies that answer."""
+        from manager.routes.listing import all_routes
+        from manager.routes.status import proxy_nodes
+
+        manager = leading_manager(self._daemon)
+        with acting_as(None):
+            nodes = proxy_nodes(manager.store.view())
+        found = await manager.route_traffic(nodes)
+        if restricted_caller():
+            own = {route.name for route in all_routes(manager.store.view())}
+            found = [one for one in found if one.route in own]
+        return json_response(
+            {
+                one.route: {
+                    "Requests": one.requests,
+                    "Errors": one.errors,
+                    "LatencySeconds": one.latency_s,
+                    "History": [*manager.recent_traffic.samples.get(one.route, ())],
+                }
+                for one in found
+            }
+        )

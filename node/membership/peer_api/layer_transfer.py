@@ -1,0 +1,93 @@
+"""Serves this node's image layers to the other nodes of the cluster, and reads theirs.
+
+A node may read a layer if it knows the layer's digest. Nodes learn digests only from the registry,
+which checks the credentials of the node's own task (docs/design/images.md).
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Protocol
+
+import aiohttp
+from aiohttp import web
+
+from common.docker.image_reference import is_digest
+from common.errors import NotFound, ShoalError, Unavailable
+from common.protocol.layer_peers import ImagePeer
+from common.wire import rpc
+from common.wire.transports import abort
+
+# Highest number of simultaneous readers; further nodes are refused, and use the registry.
+READERS_MAX = 48
+IDLE_S = 30.0  # a transfer is cancelled if no byte moves for this long
+_DIGITS = 15  # the longest offset that is accepted, in digits
+PATH = "/layers/{digest}"
+
+
+class ReadLayer(Protocol):
+    """The type of `worker.images.registry.peer_layer_server.PeerLayerServer.read`."""
+
+    def __call__(self, digest: str, offset: int, *, whole: bool) -> AsyncGenerator[bytes, None]: ...
+
+
+class LayerDownloadHandler:
+    """Answers the requests of other nodes for layers of this node.
+
+    The cluster listener has already checked the caller's certificate.
+    """
+
+    def __init__(self, read: ReadLayer) -> None:
+        self._read = read
+        self._readers = 0
+
+    async def get(self, request: web.Request) -> web.StreamResponse:
+        digest, offset = request.match_info["digest"], request.query.get("offset", "0")
+        if not is_digest(digest) or not offset.isdecimal() or len(offset) > _DIGITS:
+            raise NotFound("no such layer")
+        if self._readers >= READERS_MAX:
+            raise Unavailable(f"{READERS_MAX} nodes are reading layers here; use the registry")
+        self._readers += 1
+        try:
+            chunks = self._read(digest, int(offset), whole="whole" in request.query)
+            async with contextlib.aclosing(chunks):
+                return await self._send(request, chunks, f"bytes {offset}-")
+        finally:
+            self._readers -= 1
+
+    async def _send(
+        self, request: web.Request, chunks: AsyncIterator[bytes], place: str
+    ) -> web.StreamResponse:
+        first = await anext(chunks, b"")
+        response = web.StreamResponse(status=206, headers={"Content-Range": place})
+        await response.prepare(request)
+        try:
+            await _write(response, first)
+            async for chunk in chunks:
+                await _write(response, chunk)
+        # The status was sent already, so only a broken connection can show the error.
+        except (ShoalError, TimeoutError) as error:
+            abort(request.transport)
+            raise ConnectionResetError(str(error)) from error
+        await response.write_eof()
+        return response
+
+
+async def _write(response: web.StreamResponse, chunk: bytes) -> None:
+    """Send `chunk`. Raises TimeoutError if the caller does not take it within `IDLE_S` seconds."""
+    async with asyncio.timeout(IDLE_S):
+        await response.write(chunk)
+
+
+@contextlib.asynccontextmanager
+async def request_layer(
+    client: rpc.Client, node: ImagePeer, digest: str, offset: int, whole: bool
+) -> AsyncIterator[aiohttp.ClientResponse]:
+    """Request a layer from another node, and yield the response. The caller has to read its body.
+
+    The body begins at byte `offset` of the layer. With `whole`, the other node refuses if it does
+    not have the complete layer. Raises ShoalError.
+    """
+    path = f"/layers/{digest}?offset={offset}{'&whole=1' if whole else ''}"
+    async with client.download(node.address, path, host=node.node_id, idle_s=IDLE_S) as answer:
+        yield answer

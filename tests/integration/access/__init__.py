@@ -1,0 +1,1 @@
+"""Tests roles and the audit log on lab machines."""

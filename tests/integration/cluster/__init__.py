@@ -1,0 +1,1 @@
+"""Forms clusters, and takes them through changes and failures."""

@@ -1,0 +1,1 @@
+"""Installs, runs, damages and removes the daemon of a machine."""

@@ -1,0 +1,1 @@
+"""Builds, pulls and pushes images."""

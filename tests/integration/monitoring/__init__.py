@@ -1,0 +1,1 @@
+"""Tests what a cluster reports about itself."""

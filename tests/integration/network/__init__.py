@@ -1,0 +1,1 @@
+"""Tests names and connections between containers and nodes."""

@@ -1,0 +1,1 @@
+"""Tests `shoal-runtime`, alone and under other container engines."""

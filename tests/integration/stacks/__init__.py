@@ -1,0 +1,1 @@
+"""Deploys Compose projects on lab machines."""

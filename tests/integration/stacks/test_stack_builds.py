@@ -1,0 +1,378 @@
+"""Deploys stacks with `build:` on three managers and a worker, which reach no registry."""
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab import images
+from lab.api import patience, wait_until
+from lab.cluster import Cluster
+from lab.machine import Machine
+from tests.integration.stacks.local_ssh import PROGRAM, SSH
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
+
+# No two runs of the first stage give the same file, as with most compilers.
+DOCKERFILE = """
+FROM scratch AS base
+COPY busybox /bin/sh
+COPY busybox /bin/sleep
+FROM base AS compile
+COPY source.txt /
+RUN read word </source.txt; read id </proc/sys/kernel/random/uuid; echo "$word $id" >/program
+FROM base
+COPY --from=compile /program /
+STOPSIGNAL SIGKILL
+CMD ["/bin/sleep", "1000"]
+"""
+COMPOSE = """
+services:
+  web:
+    build: web
+    deploy:
+      placement: {constraints: [node.role==worker]}
+      update_config: {monitor: 1ms}
+      rollback_config: {monitor: 1ms}
+      restart_policy: {delay: 200ms}
+"""
+
+
+class Project:
+    """A directory with a compose file, and the stack `name` that is deployed from it."""
+
+    def __init__(self, lab: Cluster, directory: Path, name: str) -> None:
+        self.lab, self.directory, self.name, self.service = lab, directory, name, f"{name}_web"
+        self.via = lab.machines[0]
+        self.write("compose.yaml", COMPOSE)
+        self.write("web/Dockerfile", DOCKERFILE)
+        self.write("web/source.txt", f"{name}-1\n")
+        shutil.copy(shutil.which("busybox") or "", directory / "web/busybox")
+        for program, text in (("ssh", SSH), ("shoal", PROGRAM)):
+            self.write(f"bin/{program}", text).chmod(0o755)
+
+    def write(self, name: str, text: str) -> Path:
+        path = self.directory / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        return path
+
+    def start(self, *arguments: str, host: str = "") -> subprocess.Popen[str]:
+        variables = {
+            "PATH": f"{self.directory}/bin:{os.environ['PATH']}",
+            "HOME": str(self.directory),
+            "PYTHONPATH": str(ROOT),
+            "SHOAL_HOST": host or self.via.host,
+        }
+        return subprocess.Popen(
+            [sys.executable, "-m", "cli.main", *arguments],
+            cwd=self.directory,
+            env=variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+
+    def shoal(self, *arguments: str, code: int = 0, host: str = "") -> str:
+        with self.start(*arguments, host=host) as process:
+            try:
+                output = process.communicate(timeout=120 * patience())[0]
+            finally:
+                process.kill()
+        assert process.returncode == code, output
+        return output
+
+    def deploy(self, *options: str, code: int = 0, host: str = "") -> str:
+        return self.shoal("stack", "deploy", "-d", *options, self.name, code=code, host=host)
+
+    def inspect(self) -> dict[str, Any]:
+        return self.via.api.get(f"/services/{self.service}")
+
+    def image(self) -> str:
+        return self.inspect()["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+
+    def wait_running(self, count: int = 1) -> list[dict[str, Any]]:
+        """Wait until `count` tasks of the present image run, and no others."""
+        image, tasks = self.image(), []
+
+        def is_done() -> bool:
+            every = self.via.api.get("/tasks", filters={"service": [self.service]})
+            tasks[:] = [task for task in every if task["Status"]["State"] == "running"]
+            return [task["Spec"]["ContainerSpec"]["Image"] for task in tasks] == [image] * count
+
+        wait_until(is_done, f"{count} tasks of {image} run", 90, 0.1)
+        return tasks
+
+    def program(self) -> str:
+        """Return the file that the build has made, from the container of the only task."""
+        [task] = self.wait_running()
+        container = task["Status"]["ContainerStatus"]["ContainerID"]
+        script = "read line </program; echo $line"
+        return self.shoal("exec", container, "/bin/sh", "-c", script, host=self.worker.host)
+
+    @property
+    def worker(self) -> Machine:
+        return self.lab.machines[3]
+
+    def holders(self, image: str) -> list[Machine]:
+        return [machine for machine in self.lab.machines if kept(machine, image).exists()]
+
+    def wait_held_by_all(self, image: str) -> None:
+        managers = self.lab.machines[:3]
+        wait_until(lambda: self.holders(image) == managers, "all managers have the image", 90)
+
+    def wait_checked(self) -> None:
+        """Wait until each manager has checked the images that are needed now, and removed old ones.
+
+        An old entry shows the end of a pass. The first pass may have begun before this call.
+        """
+        entries = [kept(machine, "f" * 64) for machine in self.lab.machines[:3]]
+        mode = {"Replicated": {"Replicas": 0}}
+        idle = {"TaskTemplate": {"ContainerSpec": {"Image": "none"}}, "Mode": mode}
+
+        def is_done() -> bool:
+            news = self.via.api.post("/services/create", idle)
+            self.via.api.delete(f"/services/{news['ID']}")
+            return not any(path.exists() for path in entries)
+
+        for _ in range(2):
+            for path in entries:
+                path.touch()
+                os.utime(path, (1, 1))
+            wait_until(is_done, "the managers look at their images", 90, 0.3)
+
+
+def shared(machine: Machine) -> Path:
+    return machine.state_dir / "images/shared"
+
+
+def kept(machine: Machine, image: str) -> Path:
+    return shared(machine) / "kept" / image.rpartition(":")[2]
+
+
+def prune(machine: Machine) -> None:
+    machine.api.post("/images/prune", filters={"dangling": ["false"]})
+    machine.api.post("/build/prune", all=1)
+
+
+@contextlib.contextmanager
+def mounted(machine: Machine, target: Path | str, *what: str) -> Iterator[None]:
+    """Mount something in the machine's own mount namespace."""
+    machine.exec("mount", *what, str(target))
+    try:
+        yield
+    finally:
+        machine.exec("umount", "--lazy", str(target))
+
+
+@pytest.fixture(scope="module")
+def lab(cluster: Cluster) -> Cluster:
+    cluster.up(4, managers=3)
+    return cluster
+
+
+@pytest.fixture
+def project(lab: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Project]:
+    name = "s" + hashlib.sha256(request.node.name.encode()).hexdigest()[:6]
+    yield (made := Project(lab, tmp_path, name))
+    for service in made.via.api.get("/services"):
+        made.via.api.delete(f"/services/{service['ID']}")
+    wait_until(lambda: not made.worker.api.get("/containers/json", all=1), "tasks are gone", 60)
+    for machine in lab.machines:
+        assert "Traceback" not in machine.log.read_text()
+
+
+def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: Project) -> None:
+    leader = project.lab.leader()
+    follower = next(machine for machine in project.lab.machines if machine is not leader)
+    check = 'RUN --mount=type=secret,id=key read key </run/secrets/key; [ "$key" = "$WORD" ]'
+    project.write("web/Dockerfile", DOCKERFILE.replace("RUN", f"ARG WORD\n{check}\nRUN"))
+    build = "{context: web, args: [WORD=sesame], secrets: [key]}"
+    secrets = "secrets: {key: {file: key.txt}}"
+    project.write("compose.yaml", COMPOSE.replace("build: web", f"build: {build}") + secrets)
+    project.write("key.txt", "sesame\n")
+    assert "to-be-built" not in project.deploy(host=f"ssh://m{follower.api.path}")
+    image, first = project.image(), project.program()
+    assert image.startswith(f"shoal.invalid/{project.service}@sha256:")
+    assert first.startswith(f"{project.name}-1 ")
+    assert project.via.api.get("/secrets") == []
+    platforms = project.inspect()["Spec"]["TaskTemplate"]["Placement"]["Platforms"]
+    assert platforms == [{"Architecture": images.architecture(), "OS": "linux"}]
+
+    project.via, before = leader, project.inspect()["Spec"]
+    os.utime(project.directory / "web/source.txt", (1, 1))  # as in another checkout
+    assert "Nothing differs" in project.deploy()
+    project.write("web/source.txt", "changed\n")
+    assert "(build)" in project.shoal("stack", "plan", project.name)
+    assert project.inspect()["Spec"] == before
+    project.deploy()
+    assert project.program().startswith("changed ")
+    template = project.inspect()["Spec"]["TaskTemplate"]
+    project.write("web/notes.txt", "not in the image")
+    assert "built in" in project.deploy()
+    assert project.inspect()["Spec"]["TaskTemplate"] == template
+    image = project.image()
+    project.deploy("--no-cache")
+    assert project.image() != image
+
+
+def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) -> None:
+    project.deploy()
+    before = project.inspect()["Spec"]
+    project.write("web/source.txt", "changed\n")
+    project.write("compose.yaml", f"{COMPOSE}  other: {{build: {{context: web, target: bad}}}}")
+
+    def with_stage(command: str) -> None:
+        stage = f"FROM base AS bad\nRUN {command}\nFROM base AS compile"
+        project.write("web/Dockerfile", DOCKERFILE.replace("FROM base AS compile", stage))
+
+    with_stage("echo no $((6 * 7)); exit 3")
+    output = project.deploy("--quiet", code=1)
+    assert "no 42" in output
+    assert f"{project.name}_other: The command" in output
+
+    def running() -> list[str]:
+        return [each["Command"] for each in project.via.api.get("/containers/json")]
+
+    with_stage("echo at 42; sleep 1000")
+    with project.start("stack", "deploy", project.name) as process:
+        wait_until(lambda: "at 42" in str(running()), "the slow step runs", 60)
+        [container] = project.via.api.get("/containers/json")
+        limits = project.via.api.get(f"/containers/{container['Id']}/json")["HostConfig"]
+        process.send_signal(signal.SIGINT)
+        assert process.wait() != 0
+    assert 0 < limits["CpuShares"] < 1024
+    wait_until(lambda: not project.via.api.get("/containers/json", all=1), "the build ends", 60)
+
+    # The machine seems to have 64 MB left, and the shell doubles a text until it has 256 MB.
+    with_stage("text=x; while [ ${#text} -lt 200000000 ]; do text=$text$text; done")
+    small = project.via.directory / "meminfo"
+    small.write_text("MemTotal: 999999 kB\nMemAvailable: 65536 kB\n")
+    with mounted(project.via, "/proc/meminfo", "--bind", str(small)):
+        assert "out of memory" in project.deploy(code=1)
+    assert [service["Spec"] for service in project.via.api.get("/services")] == [before]
+
+
+def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> None:
+    _, second, third, _ = project.lab.machines
+    full = "-t", "tmpfs", "-o", "size=64k", "full"
+    for machine in (second, third):
+        shared(machine).mkdir(exist_ok=True)
+    with mounted(third, shared(third), *full):
+        with mounted(second, shared(second), *full):
+            output = project.deploy(code=1)
+        assert "only 1 of 3 managers have the image" in output
+        assert "m2: no space left" in output
+        assert project.via.api.get("/services") == []
+        project.deploy()
+        assert project.holders(project.image()) == project.lab.machines[:2]
+    project.wait_held_by_all(project.image())
+
+
+def test_altered_copies_are_passed_over_and_lost_images_are_built_again(project: Project) -> None:
+    def alter(machines: list[Machine], source: str) -> Path:
+        """Deploy an image, change its last layer on `machines`, and then start the first task."""
+        project.write("web/source.txt", f"{source}\n")
+        project.write("compose.yaml", COMPOSE.replace("deploy:", "deploy:\n      replicas: 0"))
+        project.deploy()
+        project.wait_held_by_all(project.image())
+        project.wait_checked()
+        layer = kept(project.via, project.image()).read_text().split()[-1]
+        for path in (shared(machine) / "blobs" / layer for machine in machines):
+            path.write_bytes(path.read_bytes().replace(source.encode(), b"forged"))
+        project.shoal("service", "scale", "-d", f"{project.service}=1")
+        project.write("compose.yaml", COMPOSE)
+        return shared(project.via) / "blobs" / layer
+
+    copy = alter(project.lab.machines[:2], "honest")
+    assert project.program().startswith("honest ")
+    assert "unchanged" in project.deploy()
+    assert b"honest" in copy.read_bytes()
+
+    alter(project.lab.machines[:3], "second")
+    prune(project.via)
+    wait_until(lambda: "deploy again" in why(project), "`shoal why` has the remedy", 90)
+    assert "built in" in project.deploy()
+    assert project.program().startswith("second ")
+
+
+def why(project: Project) -> str:
+    with project.start("why", project.service) as process:
+        return process.communicate()[0]
+
+
+def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) -> None:
+    project.shoal("build", "-q", "-t", "tool:2", "web")
+    name = project.shoal("image", "share", "tool:2").strip()
+    assert name.startswith("shoal.invalid/tool:2@sha256:")
+    assert len(project.holders(name)) >= 2
+    project.write("compose.yaml", COMPOSE.replace("build: web", f"image: {name}"))
+    assert "Warning" not in project.deploy()
+    project.wait_running()
+    project.write("compose.yaml", COMPOSE)
+    project.write("web/source.txt", "changed\n")
+    project.deploy()
+    built = project.image()
+    project.write("web/source.txt", "unused\n")
+    project.shoal("build", "-q", "-t", "tool:3", "web")
+    unused = project.shoal("image", "share", "tool:3").strip()
+    project.wait_held_by_all(name)
+    project.wait_checked()
+    files = set(kept(project.via, name).read_text().split())
+
+    def blobs_much_later() -> set[str]:
+        for image in (name, built, unused):
+            with contextlib.suppress(FileNotFoundError):
+                os.utime(kept(project.via, image), (1, 1))
+        project.wait_checked()
+        return set(os.listdir(shared(project.via) / "blobs"))
+
+    left = blobs_much_later()
+    assert files <= left
+    assert kept(project.via, unused).name not in left
+    # Not only the service: the stack's deployments keep their images for rollbacks.
+    project.via.api.delete(f"/shoal/stacks/{project.service.removesuffix('_web')}")
+    wait_until(
+        lambda: (
+            kept(project.via, built).name not in blobs_much_later()
+            and built not in json.dumps(project.via.api.get("/images/json"))
+        ),
+        "the stack's image is removed, also from the images of the node that built it",
+        120,
+    )
+    assert project.via.api.get("/images/tool:3/json")
+
+
+def test_a_rollback_finds_its_image_after_a_prune_and_the_builders_death(project: Project) -> None:
+    builder = next(one for one in project.lab.machines if one is not project.lab.leader())
+    project.via = builder
+    project.write("compose.yaml", COMPOSE.replace("deploy:", "deploy:\n      replicas: 0"))
+    project.deploy()
+    first = project.image()
+    project.write("web/source.txt", "changed\n")
+    project.deploy()
+    project.via = project.lab.leader()
+    builder.kill()
+    try:
+        for machine in project.lab.machines:
+            if machine is not builder:
+                prune(machine)
+        project.shoal("service", "rollback", "-d", project.service)
+        project.shoal("service", "scale", "-d", f"{project.service}=1")
+        assert project.image() == first
+        assert project.program().startswith(f"{project.name}-1 ")
+        project.shoal("node", "promote", project.worker.name)
+        wait_until(lambda: project.worker in project.holders(first), "a new manager has it", 90)
+    finally:
+        builder.start_daemon()

@@ -1,0 +1,1 @@
+"""Moves, lists and removes the volumes of a cluster's nodes."""

@@ -1,0 +1,1 @@
+"""Tests published ports and the host's firewall on a real kernel."""

@@ -1,0 +1,1 @@
+"""Simulates agents with their dispatcher."""

@@ -1,0 +1,1 @@
+"""Runs restic, its servers and real databases."""

@@ -1,0 +1,1 @@
+"""Stand-ins for parts of Shoal, the kernel and outside services."""

@@ -1,0 +1,1 @@
+"""Searches for faults with generated inputs."""

@@ -1,0 +1,1 @@
+"""Describes and writes what each release stores and sends."""

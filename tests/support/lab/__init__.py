@@ -1,0 +1,1 @@
+"""Projects, clients and faults for clusters of lab machines."""

@@ -1,0 +1,1 @@
+"""Simulates Raft clusters, and checks their safety."""

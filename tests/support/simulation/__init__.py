@@ -1,0 +1,1 @@
+"""Runs managers and agents in virtual time."""

@@ -1,0 +1,92 @@
+"""Tests what `stack deploy` asks the cluster before it builds."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from cli.client.client import Client
+from cli.client.errors import ApiError, NoResponse
+from cli.main import shoal
+
+
+class Leader:
+    def __init__(self):
+        self.stack = {"Services": []}
+        self.last = {"Number": 1, "State": "succeeded", "Notes": []}
+        self.digest, self.changes, self.problems, self.steps = "a", [], [], []
+
+    def call(self, method, path, body=None, query=None, **_):
+        if path.startswith("/distribution"):
+            self.steps.append("look up")
+            if not self.digest:
+                raise ApiError(404, "manifest unknown")
+            return {"Descriptor": {"digest": "sha256:" + self.digest * 64}}
+        if method == "GET":
+            history = {"Enabled": True, "Deployments": [self.last], "Changes": self.changes}
+            services = [{"Spec": one} for one in self.stack["Services"]]
+            return {"/services": services, "/shoal/stacks/s": self.stack}.get(path, history)
+        if query.get("dryRun"):
+            self.steps.append("check")
+            return {"Problems": self.problems}
+        self.stack = body["Stack"]
+        return {}
+
+    def run(self, keys="", verb="deploy"):
+        self.steps.clear()
+        Path("compose.yaml").write_text(f"services: {{a: {{build: .}}, b: {{image: b, {keys}}}}}")
+        return CliRunner().invoke(shoal, ["-H", "unix:///none", "stack", verb, "s"])
+
+
+@pytest.fixture
+def leader(tmp_path, monkeypatch):
+    made = Leader()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Client, "call", made.call)
+    monkeypatch.setattr("cli.client.registry_auth.registry_auth_header", lambda _: {})
+    monkeypatch.setattr("cli.commands.stacks.stack.follow_deployment", lambda *_: None)
+    monkeypatch.setattr(
+        "cli.commands.stacks.stack_builds.build_all", lambda *_, **__: made.steps.append("build")
+    )
+    return made
+
+
+def test_a_release_of_new_code_alone_is_not_checked_again(leader):
+    leader.run()
+    assert leader.steps == ["look up", "check", "build"]
+    assert leader.run().exit_code == 0
+    assert leader.steps == ["look up", "build"]
+
+
+@pytest.mark.parametrize("news", ["file", "image", "failure", "service", "bind", "device"])
+def test_any_other_release_is_checked(leader, news):
+    keys = {"bind": "volumes: ['/a:/a:ro']", "device": "devices: [/dev/a]"}.get(news, "")
+    leader.run(keys)
+    leader.digest = "b" if news == "image" else "a"
+    leader.last["State"] = "failed" if news == "failure" else "succeeded"
+    leader.changes = [{}] if news == "service" else []
+    leader.run("init: true" if news == "file" else keys)
+    assert "check" in leader.steps
+
+
+def test_a_missing_image_is_named_with_the_other_problems(leader):
+    leader.digest, leader.problems = "", ["port 80 is in use"]
+    assert "shows no b:latest" in leader.run().stderr
+    assert "build" not in leader.steps
+
+
+@pytest.mark.parametrize("verb", ["plan", "deploy"])
+def test_an_unsupported_key_hides_no_problem_of_the_cluster(leader, verb):
+    leader.problems = ["port 80 is in use"]
+    first, second = str(leader.run("volumes_from: [a]", verb).exception).splitlines()
+    assert "volumes_from" in first
+    assert "port 80" in second
+    assert leader.steps == ["check"]
+
+
+def test_an_unsupported_key_is_named_without_a_cluster(leader, monkeypatch):
+    def call(*_, **__):
+        raise NoResponse("no daemon")
+
+    monkeypatch.setattr(Client, "call", call)
+    assert "volumes_from" in str(leader.run("volumes_from: [a]").exception)

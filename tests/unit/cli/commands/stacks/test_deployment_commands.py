@@ -1,0 +1,132 @@
+"""Tests how the commands report the outcome that the leader has stored."""
+
+import pytest
+from click.testing import CliRunner
+
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.main import shoal
+from cli.waiting.stack_progress import ProgressDisplay, ProgressLine
+
+PATH = "/shoal/stacks/s/deployments"
+IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"
+PART = {"Kind": "service", "Action": "update", "Name": "s_web", "Changed": [IMAGE]}
+
+
+def deployment(state, number=4, **more):
+    is_ready = state == "succeeded"
+    web = {"Name": "s_web", "Status": "converged" if is_ready else "waits for s_migrate"}
+    web |= {"IsReady": is_ready, "IsHeld": not is_ready, "IsChanged": True, "Before": 3}
+    found = {"Number": number, "State": state, "Error": "", "FailedTask": "", "Notes": []}
+    found |= {"RollbackTo": 0, "RolledBackBy": 0, "Services": [web | {"IsOneTime": False}]}
+    return found | more
+
+
+@pytest.fixture
+def deploy(tmp_path, monkeypatch):
+    """Return a function that deploys, and gets `answers` to its POST and then to its polls."""
+    (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: web}}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cli.waiting.deployment.POLL_S", 0)
+
+    def run(*answers, earlier="succeeded", flags=(), objects=None):
+        left, posted = list(answers), []
+
+        def call(_, method, path, body=None, query=None, **__):
+            if (method, path) == ("GET", PATH):
+                return {"Enabled": True, "Deployments": [deployment(earlier, 3)]}
+            if not path.startswith(PATH):
+                return (objects or {}).get(path, [])
+            if query and query.get("dryRun"):
+                return {}
+            posted.extend([body] if body else [])
+            if isinstance(answer := left.pop(0), Exception):
+                raise answer
+            return {"Deployment": answer, "Parts": [PART]} if body else answer
+
+        monkeypatch.setattr(Client, "call", call)
+        words = ["-H", "unix:///none", "stack", "deploy", "--resolve-image", "never"]
+        return CliRunner().invoke(shoal, [*words, *flags]), posted
+
+    return run
+
+
+def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
+    away = ApiError(503, "no leader")
+    said, posted = deploy(away, deployment("running"), away, OSError(), deployment("succeeded"))
+    assert said.exit_code == 0
+    assert said.stdout.splitlines() == [
+        "~ update service s_web (Image)",
+        "s_web: converged",
+        "Deployment 4 of s runs.",
+    ]
+    assert posted[0] == posted[1]
+    assert posted[0]["After"] == 3
+
+
+@pytest.mark.parametrize(
+    ("answers", "text"),
+    [
+        ([deployment("failed", Error="exit (3)")], "s_web: not deployed, still deployment 3"),
+        ([deployment("overtaken", Error="by 5")], "deployment 4 of s was overtaken: by 5"),
+        ([ApiError(404, "not found")], "stack s was removed during deployment 4"),
+        (
+            [deployment("failed", RolledBackBy=5), deployment("succeeded", 5, RollbackTo=3)],
+            "The stack runs deployment 3 again",
+        ),
+        (
+            [deployment("failed", RolledBackBy=5), deployment("failed", 5, RollbackTo=3)],
+            "Its rollback has not succeeded",
+        ),
+    ],
+)
+def test_each_other_outcome_is_an_error(deploy, answers, text):
+    said, _ = deploy(deployment("running"), *answers)
+    assert isinstance(said.exception, CliError)
+    assert text in str(said.exception)
+
+
+def test_warnings_that_only_the_tasks_have_shown_are_printed_at_the_end(deploy):
+    said, _ = deploy(deployment("running"), deployment("succeeded", Warnings=["s_web loses"]))
+    assert said.stderr.count("Warning: s_web loses\n") == 1
+
+
+@pytest.mark.parametrize("earlier", ["succeeded", "failed", "overtaken"])
+def test_a_rollback_is_advised_only_if_a_deployment_has_succeeded(deploy, earlier):
+    said, _ = deploy(deployment("running"), deployment("failed"), earlier=earlier)
+    assert ("shoal stack rollback s" in str(said.exception)) == (earlier == "succeeded")
+
+
+def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    display = ProgressDisplay(quiet=False)
+    display.show({"web": ProgressLine("waits"), "db": ProgressLine("fails")})
+    display.show({"web": ProgressLine("starts")})
+    assert capsys.readouterr().out.endswith("web: starts\n\033[J")
+    display.show({"web": ProgressLine("converged")})
+    assert capsys.readouterr().out.startswith("\033[1A")
+
+
+def test_a_detached_deployment_that_has_failed_already_is_an_error(deploy):
+    said, _ = deploy(OSError(), deployment("failed", Error="exit (3)"), flags=["--detach"])
+    assert "deployment 4 of s failed: exit (3)" in str(said.exception)
+
+
+def test_a_release_is_announced_once_when_all_its_services_are_live(deploy):
+    [web] = deployment("running")["Services"]
+    live = web | {"IsLive": True}
+    partly, whole = (deployment("running", Services=[live, one]) for one in (web, live))
+    assert " is live" not in deploy(partly, deployment("failed"))[0].output
+    assert deploy(partly, whole, whole, deployment("succeeded"))[0].output.count(" is live") == 1
+
+
+def test_a_failed_route_shows_the_log_of_the_release_and_not_of_its_rollback(deploy, monkeypatch):
+    monkeypatch.setattr("cli.waiting.service_progress.tail_task_log", lambda *_: ["Fatal"])
+    status = {"ContainerStatus": {"ContainerID": "c"}}
+    tasks = [
+        {"ID": id, "CreatedAt": f"2026-01-01T00:00:{second}Z", "Status": status}
+        for id, second in (("old", "01"), ("new", "10"), ("back", "30.5"))
+    ]
+    failed = deployment("succeeded", State="failed", FinishedAt="2026-01-01T00:00:30Z")
+    said, _ = deploy(deployment("running"), failed, objects={"/tasks": tasks})
+    assert "Last log lines of task new:\n  Fatal" in str(said.exception)

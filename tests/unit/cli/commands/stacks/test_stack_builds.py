@@ -1,0 +1,168 @@
+"""Tests the builds of a stack with a stand-in for the daemon."""
+
+import copy
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cli.client.errors import ApiError, CliError
+from cli.commands.stacks import stack_builds
+from common.compose import project, stack_spec
+
+USUAL = """
+services:
+  migrate: {build: ., image: notes-app}
+  web: {build: ./, image: notes-app}
+  worker: {image: "notes-app:latest"}
+"""
+
+
+class Daemon:
+    """Builds another image each time, as most compilers do."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.specs: list[dict[str, Any]] = []
+        self.builds = 0
+        self.lost: set[str] = set()
+        self.output: list[dict[str, Any]] = [{"stream": "Step 1/1 : RUN make\n"}, {"stream": "a\n"}]
+        self.write("Dockerfile", "FROM scratch")
+        self.write("compose.yaml", USUAL)
+        self.write(".dockerignore", "compose.yaml")
+
+    def write(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text)
+        (self.directory / name).chmod(0o644)
+
+    def deployed(self) -> Any:
+        return {spec["Name"]: copy.deepcopy(spec) for spec in self.specs}
+
+    def stream_json(self, *_: str, body: Iterator[bytes], **more: Any) -> Iterator[dict[str, Any]]:
+        self.query = more["query"]
+        list(body)
+        self.builds += 1
+        yield from self.output
+        yield {"aux": {"ID": f"sha256:{self.builds:064}"}}
+        yield {"stream": f"Successfully built {0:012}\n"}
+
+    def call(self, *_: str, query: dict[str, Any], patient: bool) -> Any:
+        [image], name = query["image"], query["name"]
+        if image in self.lost:
+            raise ApiError(404, f"no node has {image}")
+        platforms = [{"architecture": "amd64", "os": "linux"}]
+        return {"Image": f"shoal.invalid/{name}@{image}" if name else image, "Platforms": platforms}
+
+    def read(self) -> Any:
+        found = project.load_project(
+            project.LoadOptions(directory=self.directory), {}, Path.read_bytes
+        )
+        return self, *stack_spec.convert_with_builds(found, "s")
+
+    def deploy(self, **options: bool) -> list[int]:
+        """Return for each service the number of the build that it runs."""
+        client, spec, builds = self.read()
+        stack_builds.build_all(
+            client, spec, builds, self.deployed(), **{"again": False, "quiet": False} | options
+        )
+        self.specs = spec["Services"]
+        return [int(image(each)[-64:]) for each in self.specs]
+
+    def plan(self) -> list[dict[str, Any]]:
+        _, spec, builds = self.read()
+        stack_builds.reuse_unchanged_images(spec, builds, self.deployed())
+        return spec["Services"]
+
+
+def image(spec: dict[str, Any]) -> str:
+    return spec["TaskTemplate"]["ContainerSpec"]["Image"]
+
+
+@pytest.fixture
+def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Daemon:
+    monkeypatch.setattr(stack_builds, "registry_config_header", dict)
+    return Daemon(tmp_path)
+
+
+def test_equal_builds_run_once_and_print_one_line(daemon: Daemon, capsys) -> None:
+    assert daemon.deploy() == [1, 1, 1]
+    [line] = capsys.readouterr().out.splitlines()
+    assert line.startswith("s_migrate, s_web, s_worker: built in ")
+    daemon.write("compose.yaml", f"{USUAL}  new: {{build: .}}\n  other: {{build: {{target: t}}}}")
+    assert daemon.deploy() == [1, 1, 1, 1, 2]
+    daemon.write("app.py", "changed")
+    assert daemon.deploy() == [3, 3, 3, 3, 4]
+    capsys.readouterr()
+    assert daemon.deploy(again=True, verbose=True) == [5, 5, 5, 5, 6]
+    assert capsys.readouterr().out.count("[1/1] RUN make\na\n") == 2
+
+
+def test_services_keep_the_images_that_were_built_for_each_of_them(daemon: Daemon) -> None:
+    daemon.deploy()
+    first = daemon.specs[0]
+    daemon.deploy(again=True)
+    daemon.specs[0] = first
+    assert daemon.deploy() == [1, 2, 2]
+    daemon.lost = {image(first)}
+    assert daemon.deploy() == [2, 2, 2]
+    daemon.lost = set(map(image, daemon.specs))
+    assert daemon.deploy() == [3, 3, 3]
+
+
+@pytest.mark.parametrize(("mode", "builds"), [(0o664, 1), (0o755, 2), (0o600, 2), (0o666, 2)])
+def test_only_the_groups_permission_to_write_is_no_change(daemon: Daemon, mode, builds) -> None:
+    daemon.deploy()
+    (daemon.directory / "Dockerfile").chmod(mode)
+    assert daemon.deploy() == [builds] * 3
+
+
+def test_no_cache_builds_unchanged_sources_from_the_start(daemon: Daemon) -> None:
+    daemon.write("compose.yaml", "services: {web: {build: {no_cache: true}}}")
+    assert [daemon.deploy(), daemon.deploy()] == [[1], [2]]
+    assert daemon.query["nocache"]
+    assert daemon.plan() != daemon.specs
+
+
+def test_a_plan_changes_nothing_but_the_image(daemon: Daemon) -> None:
+    daemon.deploy()
+    assert daemon.plan() == daemon.specs
+    daemon.write("app.py", "changed")
+    for spec in daemon.specs:
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = f"shoal.invalid/{spec['Name']}:to-be-built"
+    assert (daemon.plan(), daemon.builds) == (daemon.specs, 1)
+
+
+@pytest.mark.parametrize("quiet", [False, True])
+def test_a_failed_build_prints_the_end_of_its_step(daemon: Daemon, capsys, quiet: bool) -> None:
+    text = "".join(f"line {number}\n" for number in range(149)) + "1%\r\x1b[91mthe cause"
+    daemon.output += [{"stream": "Step 2/2 : RUN pip install\n"}]
+    daemon.output += [{"stream": text[at : at + 7]} for at in range(0, len(text), 7)]
+    daemon.output += [{"error": "code 1"}]
+    with pytest.raises(CliError, match="s_worker: code 1; the stack was not changed"):
+        daemon.deploy(quiet=quiet)
+    assert capsys.readouterr().err.splitlines() == [
+        "[2/2] RUN pip install",
+        "(50 earlier lines; --verbose shows them)",
+        *(f"line {number}" for number in range(50, 149)),
+        "the cause",
+    ]
+
+
+def test_a_terminal_has_one_line_that_is_replaced(daemon: Daemon, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "60")
+    daemon.output += [{"stream": "\x1b]0;title\a" + "x" * 200 + "\n"}]
+    daemon.deploy()
+    *live, last = capsys.readouterr().out.split("\r\x1b[K")
+    assert "s_migrate, s_web, s_worker: [1/1] RUN make" in live
+    assert all(line.isprintable() and len(line) < 60 for line in live)
+    assert "built in" in last
+
+
+def test_an_image_that_expires_during_a_later_build_stops_the_deployment(daemon: Daemon) -> None:
+    daemon.write("compose.yaml", "services: {web: {build: .}, slow: {build: {target: t}}}")
+    daemon.lost = {f"shoal.invalid/s_web@sha256:{1:064}"}
+    with pytest.raises(CliError, match=r"s_web: no node has .*; the stack was not changed"):
+        daemon.deploy()

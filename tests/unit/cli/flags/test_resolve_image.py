@@ -1,0 +1,148 @@
+"""Checks that the digest of an image's tag is stored when a service is created, as with docker."""
+
+from typing import Any
+
+import pytest
+
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError
+from cli.flags.resolve_image import pin_image_digest, pin_stack_images, short_image_name
+
+OLD, NEW = (f"sha256:{digit * 64}" for digit in "ab")
+PLATFORMS = [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux"}]
+AS_SPECS = [{"Architecture": "amd64", "OS": "linux"}, {"Architecture": "", "OS": "linux"}]
+
+
+class Daemon(Client):
+    """Plays a daemon with one image in a registry, and a stack."""
+
+    def __init__(self, *present: dict[str, Any]) -> None:
+        self._present = present
+        self.asked: list[str] = []
+
+    def call(self, method: str, path: str, **given: Any) -> Any:
+        if path == "/services":
+            return [{"Spec": each} for each in self._present]
+        self.asked.append(path)
+        if "none" in path:
+            raise ApiError(404, "manifest unknown")
+        if "gone" in path:
+            raise ApiError(503, "cannot reach the registry")
+        return {"Descriptor": {"digest": NEW}, "Platforms": PLATFORMS}
+
+
+def spec(image: str, name: str = "s_web", **placement: Any) -> dict[str, Any]:
+    template = {"ContainerSpec": {"Image": image}, "Placement": placement or None}
+    return {"Name": name, "TaskTemplate": template}
+
+
+def image(spec: dict[str, Any]) -> str:
+    return str(spec["TaskTemplate"]["ContainerSpec"]["Image"])
+
+
+@pytest.mark.parametrize(
+    ("given", "expect"),
+    [
+        ("web", f"web:latest@{NEW}"),
+        ("host:5000/web:2", f"host:5000/web:2@{NEW}"),
+        (f"web:1@{OLD}", f"web:1@{OLD}"),
+        ("Not An Image", "Not An Image"),
+    ],
+)
+def test_the_digest_is_added_to_the_image_of_a_service(given: str, expect: str) -> None:
+    made = spec(given, Constraints=["node.role==worker"])
+    pin_image_digest(Daemon(), made["TaskTemplate"])
+    assert image(made) == expect
+    placement = made["TaskTemplate"]["Placement"]
+    assert placement.get("Platforms", AS_SPECS) == AS_SPECS
+    assert placement["Constraints"] == ["node.role==worker"]
+
+
+def test_image_keeps_its_tag_if_the_registry_does_not_answer(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    made = spec("gone:1")
+    pin_image_digest(Daemon(), made["TaskTemplate"])
+    assert made == spec("gone:1")
+    assert (
+        "Warning: gone:1 was not looked up: cannot reach the registry. " in capsys.readouterr().err
+    )
+
+
+@pytest.mark.parametrize(
+    ("when", "now", "expect", "asked"),
+    [
+        ("always", "web:1", f"web:1@{NEW}", 1),
+        ("changed", "web:1", f"web:1@{OLD}", 0),
+        ("changed", "web:2", f"web:2@{NEW}", 1),
+        ("never", "web:1", "web:1", 0),
+    ],
+)
+def test_resolve_image_option_chooses_which_images_are_looked_up(
+    when: str, now: str, expect: str, asked: int
+) -> None:
+    daemon, made = Daemon(spec(f"web:1@{OLD}")), spec(now)
+    pin_stack_images(daemon, [made], "s", when)
+    assert (image(made), len(daemon.asked)) == (expect, asked)
+
+
+def test_a_stack_keeps_its_digests_if_the_registry_does_not_answer(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """Otherwise, the deployment would replace all tasks of the service."""
+    before = spec(f"gone:1@{OLD}", Platforms=AS_SPECS)
+    made = spec("gone:1")
+    pin_stack_images(Daemon(before), [made], "s", "always")
+    assert made == before
+    assert "s_web keeps its deployed image: cannot look up gone:1" in capsys.readouterr().err
+
+
+def test_an_image_of_several_services_is_looked_up_once(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    daemon = Daemon()
+    pin_stack_images(
+        daemon, [spec(image, name) for image in ("gone:1", "web:1") for name in "ab"], "s", "always"
+    )
+    assert sorted(daemon.asked) == ["/distribution/gone:1/json", "/distribution/web:1/json"]
+    assert capsys.readouterr().err.count("was not looked up") == 1
+
+
+def test_tables_show_the_tag_of_an_image_without_the_digest() -> None:
+    assert short_image_name(f"host:5000/web:1@{OLD}") == "host:5000/web:1"
+    assert short_image_name(f"host:5000/web@{OLD}") == f"host:5000/web@{OLD}"
+    assert short_image_name("web") == "web"
+
+
+@pytest.mark.parametrize(
+    ("given", "says"),
+    [
+        ("localhost:5000/team/none:9", "localhost:5000 shows no team/none:9: manifest unknown. "),
+        ("none", "Docker Hub shows no none:latest: manifest unknown. "),
+    ],
+)
+def test_warning_contains_the_registry_s_own_error(
+    given: str, says: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pin_image_digest(Daemon(), spec(given)["TaskTemplate"])
+    assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["none:1", "gone:1"])
+def test_a_required_lookup_fails_even_if_an_earlier_digest_is_known(name: str) -> None:
+    with pytest.raises(CliError, match=f"cannot look up {name}, so nothing was changed"):
+        pin_stack_images(Daemon(spec(f"{name}@{OLD}")), [spec(name)], "s", "require")
+
+
+def test_a_stack_warns_if_it_keeps_a_digest_because_the_registry_refuses() -> None:
+    warnings: list[str] = []
+    made = spec("none:1")
+    pin_stack_images(Daemon(spec(f"none:1@{OLD}")), [made], "s", "always", warnings.append)
+    assert image(made) == f"none:1@{OLD}"
+    assert warnings == ["s_web keeps its deployed image: cannot look up none:1: manifest unknown"]
+
+
+def test_an_image_with_tag_and_digest_keeps_its_platforms_without_the_registry() -> None:
+    before, made = spec(f"gone:1@{OLD}", Platforms=AS_SPECS), spec(f"gone:1@{OLD}")
+    pin_stack_images(Daemon(before), [made], "s", "always")
+    assert made == before

@@ -1,0 +1,1 @@
+"""Tests `cli.project_paths`."""

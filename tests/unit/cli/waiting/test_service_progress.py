@@ -1,0 +1,174 @@
+"""Tests how commands wait for the leader's verdict, and what they do with older leaders."""
+
+import io
+import itertools
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from cli.client.errors import ApiError, CliError, NoResponse
+from cli.commands.stacks import stack_deployments
+from cli.waiting import legacy_polling, manager_retry
+from cli.waiting.service_progress import wait_converged
+from cli.waiting.volume_move import OperationWatcher
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(manager_retry, "PAUSE_S", 0)
+    clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _: None)
+    monkeypatch.setattr(legacy_polling, "time", clock)
+
+
+class Stream(io.BytesIO):
+    status = 200
+
+    def disable_timeout(self):
+        pass
+
+
+class Daemon:
+    """Gives one of `answers` to each request for a stream: its objects, or an error."""
+
+    host = "ssh://m1"
+
+    def fail_over(self):
+        pass
+
+    def __init__(self, *answers, shown=None):
+        self.answers, self.shown = list(answers), shown or {}
+
+    def open(self, *_, **__):
+        if isinstance(answer := self.answers.pop(0), Exception):
+            raise answer
+        return Stream("".join(json.dumps(one) + "\n" for one in answer).encode())
+
+    def stream_json(self, *_):
+        yield from map(json.loads, self.open())
+
+    def get(self, path, **_):
+        return self.shown.get(path, [])
+
+    def delete(self, *_, **__):
+        pass
+
+
+def report(verdict):
+    service = {"Name": "web", "Verdict": "ready", "Status": "converged"}
+    return {"Verdict": verdict, "Reason": "its route", "Services": [service]}
+
+
+def exit_code(command, *arguments, **named):
+    code, text = 0, ""
+    try:
+        command(*arguments, **named)
+    except CliError as error:
+        code, text = error.exit_code, str(error)
+    assert text.startswith("unverified: ") == (code == 3)
+    return code
+
+
+BREAKS = ApiError(503, "no leader"), NoResponse("it restarts"), []
+verdicts = pytest.mark.parametrize(
+    ("verdict", "code"), [("ready", 0), ("failed", 1), ("unverified", 3)]
+)
+
+
+@verdicts
+def test_only_a_verdict_ends_the_wait(capsys, verdict, code):
+    daemon = Daemon([report("waiting")], *BREAKS, [report(verdict)])
+    assert exit_code(wait_converged, daemon, "web", quiet=False) == code
+    assert (daemon.answers, capsys.readouterr().out) == ([], "" if code else "converged\n")
+
+
+def test_a_daemon_that_stays_away_leaves_the_result_unknown(monkeypatch):
+    monkeypatch.setattr(manager_retry, "RESTART_S", -1)
+    with pytest.raises(CliError, match="result is not known"):
+        wait_converged(Daemon([report("waiting")], NoResponse("gone")), "web", quiet=True)
+
+
+@verdicts
+def test_a_move_is_followed_under_the_next_leader(capsys, verdict, code):
+    first, lost = {"ID": "1", "Step": "stopping"}, {"Error": "new leader", "Verdict": "waiting"}
+    last = {"Error": "done, but", "Verdict": verdict} if code else {"IsDone": True}
+    daemon = Daemon([first, lost], *BREAKS, [first, {"Step": "starting"}, last])
+    assert exit_code(OperationWatcher(daemon, "data").wait) == code
+    assert capsys.readouterr().out == "stopping\nstarting\n"
+
+
+def test_the_success_of_another_move_does_not_count():
+    daemon = Daemon([{"ID": "2"}], [{"ID": "1"}, {"IsDone": True}])
+    assert exit_code(OperationWatcher(daemon, "data").wait) == 1
+
+
+@verdicts
+def test_a_deployment_that_changes_nothing_asks_again(verdict, code):
+    daemon = Daemon([report(verdict)], shown={"/shoal/routes": [{"ServiceID": "web"}]})
+    started = {"Deployment": {"State": "succeeded", "Number": 1, "Services": []}, "Parts": []}
+    how = stack_deployments.WaitOptions(False, 0, quiet=True, verbose=False, as_json=False)
+    assert exit_code(stack_deployments.follow_deployment, daemon, "shop", started, how) == code
+
+
+def test_an_unverified_deployment_is_not_said_to_run(capsys):
+    ended = {"State": "succeeded", "Verdict": "unverified", "Error": "no proxy", "RolledBackBy": 0}
+    started = {"Deployment": ended | {"Number": 1, "Services": []}, "Parts": []}
+    how = stack_deployments.WaitOptions(False, 0, quiet=False, verbose=False, as_json=False)
+    assert exit_code(stack_deployments.follow_deployment, Daemon(), "shop", started, how) == 3
+    assert "runs" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("mode", "condition", "update", "states", "code"),
+    [
+        ("Replicated", "any", "", "running/running", 0),
+        ("Replicated", "any", "paused", "running/running", 1),
+        ("Replicated", "any", "rollback_completed", "running/running", 1),
+        ("Replicated", "any", "", "shutdown/failed ready/ready", 3),
+        ("Replicated", "none", "", "shutdown/failed", 1),
+        ("Replicated", "none", "", "shutdown/complete", 0),
+        ("Global", "any", "", "", 3),
+        ("ReplicatedJob", "none", "", "complete/complete", 0),
+        ("ReplicatedJob", "none", "", "shutdown/failed", 1),
+    ],
+)
+def test_the_wait_with_an_older_leader(mode, condition, update, states, code):
+    template = {"RestartPolicy": {"Condition": condition}}
+    run = {"JobIteration": {"Index": 1}} if "Job" in mode else {}
+    service = {
+        "Spec": {"Name": "web", "Mode": {mode: {"TotalCompletions": 1}}, "TaskTemplate": template},
+        "ServiceStatus": {"DesiredTasks": int(bool(states))},
+        "UpdateStatus": {"State": update},
+    } | ({"JobStatus": run} if run else {})
+    tasks = [
+        run
+        | {
+            "ID": state,
+            "DesiredState": desired,
+            "Status": {"State": state, "Err": "exit 1" * (state == "failed")},
+        }
+        for desired, state in (pair.split("/") for pair in states.split())
+    ]
+    daemon = Daemon(
+        ApiError(404, "page not found"), shown={"/services": [service], "/tasks": tasks}
+    )
+    assert exit_code(wait_converged, daemon, "web", quiet=True) == code
+
+
+@pytest.mark.parametrize(
+    ("differs", "code"),
+    [
+        ({}, 0),
+        ({"UpdateStatus": {"State": "completed", "Message": "rebalancing ended early due to"}}, 1),
+        ({"ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 0}}, 3),  # its node is down
+    ],
+)
+def test_an_older_leader_behind_an_upgraded_manager(differs, code):
+    service = {
+        "Spec": {"Name": "web", "Mode": {"Replicated": {}}, "TaskTemplate": {}},
+        "ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 1},
+    }
+    task = {"ID": "1", "DesiredState": "running", "Status": {"State": "running"}}
+    shown = {"/services": [service | differs], "/tasks": [task]}
+    daemon = Daemon(ApiError(409, "upgrade the leader", "unknown_route"), shown=shown)
+    assert exit_code(wait_converged, daemon, "web", quiet=True) == code

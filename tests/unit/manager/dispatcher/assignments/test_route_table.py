@@ -1,0 +1,144 @@
+"""Follows random changes of the store to the route tables of nodes."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.base import Annotations, Object
+from common.model.certificates import Certificate
+from common.model.routes import NETWORK_ID, PROXY
+from common.model.secret import Secret, SecretSpec
+from common.model.service import Service
+from common.model.task import NetworkAttachment, Task, TaskState
+from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
+from manager.dispatcher.assignments import route_table
+from manager.dispatcher.assignments.assignments import Assignments
+from manager.specs import revisions
+from tests.support import build
+from worker.proxy.route_table import RouteTable
+
+NODES = ("n1", "n2")
+
+
+def service(name: str, route: str = "") -> Service:
+    labels = {"shoal.route": route} if route else {}
+    return replace(build.service(name, networks=(NETWORK_ID,), labels=labels), id=name)
+
+
+def task(of: Service, number: int, node: str, desired: TaskState = TaskState.RUNNING) -> Task:
+    made = build.task(of, id=f"{of.id}-{number}", slot=number, node=node, desired=desired)
+    return replace(
+        made,
+        status=replace(made.status, state=TaskState.RUNNING),
+        service_annotations=Annotations(name=of.spec.name, labels=of.spec.labels),
+        networks_attachments=(
+            NetworkAttachment(network_id=NETWORK_ID, addresses=(f"10.0.0.{number}/24",)),
+        ),
+    )
+
+
+def change(rng: random.Random) -> Object:
+    name, number = rng.choice("ab"), rng.randint(1, 3)
+    desired = rng.choice((TaskState.RUNNING, TaskState.SHUTDOWN))
+    return rng.choice(
+        (
+            service(name, rng.choice(("", f"{name}.test:80"))),
+            task(service(name), number, "n2", desired),
+            task(service(PROXY), 9, "n1"),
+            Certificate(id=f"{name}.test", chain=rng.choice(("", "one", "two")), key="key"),
+        )
+    )
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: int) -> None:
+    rng, assignments, table = random.Random(seed), Assignments(), RouteTable()
+    store: dict[str, Object] = {}
+
+    def take(node: str, sent: EncodedAssign) -> None:
+        assign = decode_to_agent(encode(sent))
+        assert isinstance(assign, Assign)
+        if assign.routes is not None:
+            assert node == "n1"
+            table.apply(assign.routes)
+
+    for node in NODES:
+        assignments.observe(replace(build.node(node), id=node), removed=False)
+        take(node, assignments.subscribe_node(node))
+    for _ in range(150):
+        changed, removed = change(rng), rng.random() < 0.2
+        if not removed:
+            store[changed.id] = changed
+            assignments.observe(changed, removed=False)
+        elif changed.id in store:
+            assignments.observe(store.pop(changed.id), removed=True)
+        if rng.random() < 0.1:
+            take("n1", assignments.subscribe_node("n1"))
+        if rng.random() < 0.5:
+            continue
+        for node, sent in assignments.flush().increments.items():
+            take(node, sent)
+        if f"{PROXY}-9" in store:
+            routes = {route.host: set(route.servers) for route in table.desired_routes({}).routes}
+            assert routes == expected(store)
+            assert table.certificates == {
+                one.id: f"{one.chain}\nkey".encode()
+                for one in store.values()
+                if isinstance(one, Certificate) and one.chain and one.id in routes
+            }
+
+
+@pytest.mark.parametrize("label", ["password=login", "strip=on"])
+def test_a_node_that_knows_no_options_gets_no_servers(label: str) -> None:
+    name, value = label.split("=")
+    web = service("web", "a.test/api:80")
+    labels = {**web.spec.labels, f"shoal.route.{name}": value}
+    web = replace(web, spec=replace(web.spec, labels=labels))
+    leader, table = route_table.RouteTable(lambda _: [task(web, 1, "n1")]), RouteTable()
+    leader.observe(Secret(id="1", spec=SecretSpec(name="login", data=b"a:b")), removed=False)
+    leader.observe(web, removed=False)
+    sent = leader.pop_change()
+    assert sent is not None
+    table.apply(sent)
+    assert sent.routes["web"][0].servers == ()  # all that release 0.3.0 reads
+    assert table.desired_routes({}).routes[0].servers == ("10.0.0.1:80",)
+
+
+@pytest.mark.parametrize("leaving", [False, True])
+@pytest.mark.parametrize(
+    ("updates", "port"),
+    [
+        ([(8000, {})], 8000),
+        ([(8000, {"image": "web:2"})], 80),
+        ([(8000, {"image": "web:2"}), (9000, {"image": "web:3"})], 80),
+        ([(8000, {"image": f"web:2.{n}"}) for n in range(revisions.KEPT + 2)], 80),
+        ([(8000, {"constraints": ["node.role==worker"]})], 8000),
+        ([(8000, {}), (8000, {"image": "web:2"})], 8000),
+        ([(8000, {}), (9000, {"image": "web:2"})], 8000),
+    ],
+)
+def test_a_task_has_the_last_port_that_was_set_for_its_program(updates, port, leaving) -> None:
+    web = service("web", "a.test:80")
+    old = replace(task(web, 1, "n1"), leaving=leaving)
+    for version, (routed, template) in enumerate(updates, 2):
+        labels = {"shoal.route": f"a.test:{routed}"}
+        new = build.service(networks=(NETWORK_ID,), labels=labels, spec_version=version, **template)
+        web = revisions.with_revision(web, new.spec, "update", web.created_at)
+        web = replace(web, spec_version=new.spec_version)
+    leader = route_table.RouteTable(lambda _: [old])
+    leader.observe(web, removed=False)
+    leader.pop_change()
+    assert leader.snapshot.routes["web"][0].servers == (f"10.0.0.1:{port}",)
+
+
+def expected(store: dict[str, Object]) -> dict[str, set[str]]:
+    return {
+        f"{one.id}.test": {
+            f"10.0.0.{own.slot}:80"
+            for own in store.values()
+            if isinstance(own, Task) and own.service_id == one.id and own.desired_state.to_run
+        }
+        for one in store.values()
+        if isinstance(one, Service) and one.spec.labels
+    }

@@ -1,0 +1,68 @@
+"""Checks which nodes the leader admits, and the state of nodes that it refuses."""
+
+import asyncio
+import random
+
+from common.ids import IdGenerator
+from common.model.node import Node, NodeDescription, NodeState
+from common.protocol.dispatcher import Hello, Refused, Welcome
+from manager.allocator.allocator import Allocator
+from manager.control import loop as control
+from manager.dispatcher.liveness.liveness import Liveness
+from manager.dispatcher.node_admission import NodeAdmission
+from manager.dispatcher.node_registry import NodeRegistry
+from manager.dispatcher.requests.pending import PendingRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
+from manager.dispatcher.volume_reports import VolumeReports
+from manager.store.store import Store
+from tests.support import build
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
+
+HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
+
+
+def _admission(store: Store) -> NodeAdmission:
+    return NodeAdmission(
+        volume_reports=VolumeReports(
+            store, VolumeRequests(IdGenerator(random.Random(1)), PendingRequests(lambda *_: False))
+        ),
+        store=store,
+        ids=IdGenerator(random.Random(1)),
+        heard=lambda _: None,
+        nodes=NodeRegistry(store, LoopClock(), Liveness(1.0)),
+        now=LoopClock().now,
+    )
+
+
+async def test_a_new_node_gets_a_subnet_and_then_tasks() -> None:
+    store = memory_store()
+    await store.update(lambda tx: [tx.put(each) for each in (build.cluster(), Node(id="new"))])
+    async with asyncio.TaskGroup() as group:
+        allocating = group.create_task(control.run(Allocator(), store, LoopClock()))
+        answer = await _admission(store).admit("new", HELLO)
+        allocating.cancel()
+    assert isinstance(answer, Welcome)
+    assert answer.node_index == 1
+    node = store.view().get(Node, "new")
+    assert node is not None
+    assert node.status.state is NodeState.READY
+
+
+async def test_a_node_without_a_subnet_gets_no_tasks() -> None:
+    """The node has no session, so the scheduler must never see it as ready."""
+    store = memory_store()
+    nodes = Node(id="full"), Node(id="known", index=1)
+    await store.update(lambda tx: [tx.put(each) for each in (build.cluster(), *nodes)])
+    admission = _admission(store)
+    with store.watch() as watcher:
+        for _ in range(2):
+            answer = await admission.admit("full", HELLO)
+            assert isinstance(answer, Refused)
+        seen = [event.object for event in watcher.take_events()]
+    assert seen
+    assert not [each for each in seen if each.status.state is NodeState.READY]
+    refused = store.view().get(Node, "full")
+    assert refused is not None
+    assert refused.status.state is NodeState.DOWN
+    assert refused.status.message == answer.reason
+    assert isinstance(await admission.admit("known", HELLO), Welcome)

@@ -1,0 +1,209 @@
+"""Checks that a cluster works like the old release until all managers have the new one."""
+
+import datetime as dt
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.base import docker_field_name
+from common.model.cluster import Cluster, ClusterSpec
+from common.model.node import EngineDescription, Node, NodeDescription, Role
+from common.releases import FIRST
+from manager.cluster_upgrade import WAIT, ClusterUpgrader
+from manager.store import snapshot_codec
+from manager.store.change import decode_entry, encode_entry, encode_put
+from manager.store.new_fields import NEW_FIELDS, NEWEST, ClusterTooNew, newer_fields
+from manager.store.store import Store
+from manager.store.tables import KINDS
+from tests.support import build
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.formats.format_list import RELEASES
+from tests.support.formats.format_shapes import describe
+
+NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+MINUTE = dt.timedelta(minutes=1)
+
+
+def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
+    engine = EngineDescription(engine_version=release)
+    described = NodeDescription(hostname=name, engine=engine)
+    return replace(build.node(name), role=role, description=described)
+
+
+async def store_with(choice: str = "auto", *, release: str = FIRST, **managers: str) -> Store:
+    store = memory_store()
+    labels = {} if choice == "auto" else {"shoal.upgrade": choice}
+
+    def write(tx: Any) -> None:
+        tx.put(build.cluster(release=release, spec=ClusterSpec(name="default", labels=labels)))
+        for name, version in managers.items():
+            tx.put(manager(name, version))
+        tx.put(manager("worker", FIRST, Role.WORKER))
+
+    await store.update(write)
+    return store
+
+
+async def release_after(store: Store, loop: ClusterUpgrader, passed: dt.timedelta) -> str:
+    await store.update(lambda tx: loop.reconcile(tx, NOW + passed))
+    [cluster] = store.view().find(Cluster)
+    return cluster.release
+
+
+@pytest.mark.parametrize(
+    ("choice", "m3", "releases"),
+    [
+        ("auto", NEWEST, [FIRST, FIRST, NEWEST]),
+        ("finish", NEWEST, [NEWEST, NEWEST, NEWEST]),
+        ("hold", NEWEST, [FIRST, FIRST, FIRST]),
+        ("auto", FIRST, [FIRST, FIRST, FIRST]),
+        ("finish", FIRST, [FIRST, FIRST, FIRST]),
+    ],
+)
+async def test_the_cluster_is_upgraded_after_all_its_managers(
+    choice: str, m3: str, releases: list[str]
+) -> None:
+    store, loop = await store_with(choice, m1=NEWEST, m2=NEWEST, m3=m3), ClusterUpgrader()
+    moments = (0 * WAIT, WAIT - MINUTE, WAIT)
+    assert [await release_after(store, loop, passed) for passed in moments] == releases
+
+
+async def test_the_wait_for_the_upgrade_restarts_if_a_manager_is_downgraded() -> None:
+    store, loop = await store_with(m1=NEWEST, m2=NEWEST), ClusterUpgrader()
+    assert await release_after(store, loop, 0 * MINUTE) == FIRST
+    assert loop.wake_at == NOW + WAIT
+    await store.update(lambda tx: tx.put(manager("m2", FIRST)))
+    assert await release_after(store, loop, MINUTE) == FIRST
+    assert loop.wake_at is None
+    await store.update(lambda tx: tx.put(manager("m2", NEWEST)))
+    assert await release_after(store, loop, 2 * MINUTE) == FIRST
+    assert loop.wake_at == NOW + 2 * MINUTE + WAIT
+
+
+@pytest.mark.parametrize(
+    ("choice", "m2", "advice"),
+    [
+        ("auto", FIRST, f"install release {NEWEST} on m2"),
+        ("auto", NEWEST, "upgraded soon"),
+        ("hold", NEWEST, "swarm update --upgrade finish"),
+    ],
+)
+async def test_new_fields_are_refused_before_the_cluster_is_upgraded(
+    choice: str, m2: str, advice: str
+) -> None:
+    store = await store_with(choice, m1=NEWEST, m2=m2)
+    [cluster] = store.view().find(Cluster)
+    with pytest.raises(Conflict, match=advice):
+        await store.update(lambda tx: tx.put(replace(cluster, backup_key="key")))
+    [after] = store.view().find(Cluster)
+    assert after == cluster
+
+
+async def test_new_fields_are_stored_after_the_cluster_is_upgraded() -> None:
+    store = await store_with(release=NEWEST, m1=NEWEST)
+    [cluster] = store.view().find(Cluster)
+    await store.update(lambda tx: tx.put(replace(cluster, backup_key="key")))
+    assert store.view().find(Cluster)[0].backup_key == "key"
+
+
+async def test_a_daemon_refuses_a_cluster_of_a_later_release() -> None:
+    later = build.cluster(release="99.0.0")
+    with pytest.raises(ClusterTooNew, match=r"install release 99\.0\.0 or later"):
+        decode_entry(encode_entry([encode_put(later)]))
+    record = msgspec.msgpack.encode(("cluster", later))
+    decoder = snapshot_codec.SnapshotDecoder()
+    with pytest.raises(ClusterTooNew):
+        decoder.add_chunk(snapshot_codec.MAGIC + len(record).to_bytes(4, "big") + record)
+
+
+def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
+    """A snapshot begins with the cluster object, so that older daemons stop with a clear error.
+
+    Otherwise, they would report damage.
+    """
+    assert KINDS[0].type is Cluster
+
+
+# These fields are missing only for a moment. A node's next session writes `ClusterListener`,
+# `Volumes`, `Checks` and `Description` again. The cluster's next change to a new release
+# writes `Release` again. An agent reports `ImageVolumes` again when it gets its task without them.
+# `AwaitedUntil` and `ReachedBy` describe one absence of a node, which an older leader treats in its
+# own way. A missing reason code is decoded from its message.
+WRITTEN_AGAIN = {
+    ("cluster", "Release"),
+    ("node", "Listener"),
+    ("node", "Volumes"),
+    ("node", "Checks"),
+    ("node", "Status.AwaitedUntil"),
+    ("node", "Status.ReachedBy"),
+    ("node", "Description.Addresses4"),
+    ("task", "Status.ImageVolumes"),
+    ("task", "Status.ReasonCode"),
+    ("task", "Status.ReasonSubject"),
+    ("node", "Status.ReasonCode"),
+    ("service", "UpdateStatus.ReasonCode"),
+}
+
+
+def test_every_field_that_the_first_release_lacks_is_in_new_fields() -> None:
+    released = msgspec.json.decode((RELEASES / f"{FIRST}.json").read_bytes())
+    present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
+    new, listed = set(), set()
+    for kind in KINDS:
+        if f"{kind.name} in the store" not in released["formats"]:
+            # A new kind is refused as a whole, by a field that each of its objects has.
+            required = {field.name for field in msgspec.structs.fields(kind.type) if field.required}
+            assert required & {field.path for field in NEW_FIELDS[kind.type]}
+            continue
+        types = (
+            document["formats"][f"{kind.name} in the store"] for document in (released, present)
+        )
+        new |= {(kind.name, path) for path in added(released, present, *types)}
+        for field in NEW_FIELDS.get(kind.type, ()):
+            # The field is new with the first of its parents that is new.
+            parts = [docker_field_name(part) for part in field.path.split(".")]
+            paths = [".".join(parts[:count]) for count in range(1, len(parts) + 1)]
+            listed.add((kind.name, next((p for p in paths if (kind.name, p) in new), paths[-1])))
+    assert new == listed | WRITTEN_AGAIN
+
+
+def added(released: Any, present: Any, old: Any, new: Any, path: str = "") -> Iterator[str]:
+    """Return the paths of fields in the type `new` that `old` does not have.
+
+    Both are JSON descriptions.
+    """
+    if isinstance(old, list):
+        for one, other in zip(old, new, strict=False):
+            yield from added(released, present, one, other, path)
+    elif isinstance(old, dict) and "struct" in old:
+        fields = released["structs"][old["struct"]]["fields"]
+        for name, field in present["structs"][new["struct"]]["fields"].items():
+            if name in fields:
+                yield from added(
+                    released, present, fields[name]["type"], field["type"], f"{path}{name}."
+                )
+            else:
+                yield path + name
+    elif isinstance(old, dict):
+        for key in old.keys() & new.keys():
+            yield from added(released, present, old[key], new[key], path)
+
+
+def test_new_fields_of_nested_structs_are_found() -> None:
+    old = {
+        "structs": {
+            "A": {"fields": {"Is": {"type": {"list": {"struct": "B"}}}}},
+            "B": {"fields": {}},
+        }
+    }
+    new = describe({})
+    new["structs"] = {**old["structs"], "B": {"fields": {"New": {"type": "str"}}}}
+    assert list(added(old, new, {"struct": "A"}, {"struct": "A"})) == ["Is.New"]
+
+
+def test_unused_new_fields_need_no_upgrade() -> None:
+    assert not list(newer_fields(build.service("web"), FIRST))

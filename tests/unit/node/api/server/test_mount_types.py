@@ -1,0 +1,17 @@
+"""Checks the type of a mount that a client sends without one."""
+
+import pytest
+
+from common.model.task import ContainerSpec
+from node.api.server import params
+
+
+@pytest.mark.parametrize(("source", "kind"), [("/srv", "bind"), ("data", "volume"), ("", "volume")])
+@pytest.mark.parametrize("fields", [{}, {"Type": ""}])
+def test_a_path_is_bound_and_a_name_stays_a_volume(
+    source: str, kind: str, fields: dict[str, str]
+) -> None:
+    mount = {"Source": source, "Target": "/data", **fields}
+    assert (
+        params.convert_json({"Image": "a", "Mounts": [mount]}, ContainerSpec).mounts[0].type == kind
+    )

@@ -1,0 +1,48 @@
+"""Checks that tests are easy to find, and independent of each other."""
+
+import re
+from collections import Counter
+
+from tests.integration.conftest import LONG, SHARE_TMP_PATH, SHORT
+from tests.support.paths import DATA, ROOT
+from tests.support.product_source import PACKAGES
+from tests.unit.import_graph import import_statements, sources
+
+FILES_MAX = 40
+FILES = [
+    path.relative_to(ROOT)
+    for path in (ROOT / "tests").rglob("*")
+    if path.is_file() and "__pycache__" not in path.parts
+]
+
+
+def test_no_file_imports_a_test_file() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in sources("tests") + sources("bench")
+        if not path.is_relative_to(DATA)
+        for node in import_statements(path)
+        for alias in node.names
+        if re.match(r"\.?tests(\.\w+)*\.test_", f"{getattr(node, 'module', '')}.{alias.name}")
+    ]
+    assert not found, "move what these lines import into a helper module"
+
+
+def test_no_directory_has_too_many_files() -> None:
+    counts = Counter(str(path.parent) for path in FILES)
+    assert {directory: count for directory, count in counts.items() if count > FILES_MAX} == {}
+
+
+def test_the_directories_of_unit_tests_exist_in_the_product() -> None:
+    directories = {
+        path.parent.relative_to(ROOT / "tests/unit")
+        for package in PACKAGES
+        for path in sources(f"tests/unit/{package}")
+    }
+    assert [path for path in directories if not any((ROOT / path).glob("*.py"))] == []
+
+
+def test_the_lists_of_lab_tests_name_existing_files() -> None:
+    files = [path for path in FILES if path.parts[1] in ("compat", "integration", "migrate")]
+    patterns = (*LONG, *SHORT, *SHARE_TMP_PATH)
+    assert [one for one in patterns if not any(path.match(one) for path in files)] == []

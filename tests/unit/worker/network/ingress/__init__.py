@@ -1,0 +1,1 @@
+"""Tests `worker.network.ingress`."""

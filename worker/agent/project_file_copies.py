@@ -1,0 +1,71 @@
+"""Writes a task's own copies of project files. Its functions block: call them in a thread."""
+
+import contextlib
+import os
+from pathlib import Path
+
+from common.disk.files import sync_directory
+from common.errors import Invalid
+from common.model.project_mounts import ProjectFile
+from worker.engine.config.etc_files import FILES
+from worker.engine.filesystem.tar_extractor import resolve_owner
+from worker.engine.model.container import ContainerRecord
+from worker.runtime import secure_join
+from worker.volumes.populate_from_image import open_image_root
+from worker.volumes.project_file_sync import Tree, write_file
+
+
+def resolve_uid_gid(layers: tuple[Path, ...], user: str) -> tuple[int, int]:
+    """Return the uid and gid of `user` in an image."""
+    if not user:
+        return 0, 0
+    root = open_image_root(layers)
+    try:
+        return resolve_owner(root, user)
+    except Invalid:  # the start reports this, unless a mounted /etc/passwd has the user
+        return 0, 0
+    finally:
+        os.close(root)
+
+
+def write_entry(path: Path, entry: Tree | ProjectFile, owner: tuple[int, int]) -> None:
+    """Create a file or directory. It is synced, because a task starts again after a power cut."""
+    if isinstance(entry, ProjectFile):
+        with path.open("xb") as file:
+            write_file(file.fileno(), entry, owner)
+        return
+    path.mkdir()
+    for name, below in entry.items():
+        write_entry(path / name, below, owner)
+    os.chown(path, *owner)
+    path.chmod(0o755)
+    sync_directory(path)
+
+
+def make_mount_points(directory: Path, record: ContainerRecord) -> None:
+    """Create the mount points within the copies in `directory`, which may be mounted read-only."""
+    files = [*(file.destination for file in record.files), *(f"/etc/{name}" for name in FILES)]
+    for copy in record.mounts:
+        if Path(copy.source).parent != directory or not os.path.isdir(copy.source):
+            continue
+        prefix = f"{copy.destination}/"
+        inner = {path: False for path in files if path.startswith(prefix)}
+        for point in record.mounts:
+            if point.destination.startswith(prefix):
+                is_whole = point.type != "bind" and not point.subpath
+                inner[point.destination] = is_whole or Path(point.source, point.subpath).is_dir()
+        root = os.open(copy.source, secure_join.DIRECTORY)
+        try:
+            for path, is_directory in inner.items():
+                with contextlib.suppress(OSError):  # the start reports it, and names the mount
+                    os.close(secure_join.open_target(root, path[len(prefix) - 1 :], is_directory))
+        finally:
+            os.close(root)
+
+
+def make_host_directory(path: str, owner: tuple[int, int]) -> None:
+    """Create the source of a bind mount for `owner`, unless it exists."""
+    if not os.path.lexists(path):
+        with contextlib.suppress(FileExistsError):  # another task was faster
+            os.makedirs(path, 0o755)
+            os.chown(path, *owner, follow_symlinks=False)

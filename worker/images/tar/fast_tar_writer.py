@@ -1,0 +1,57 @@
+"""Writes a tar with the same bytes as tarfile, but several times faster for small files."""
+
+import struct
+import tarfile
+from typing import IO
+
+from worker.images.tar.gzip_codec import ByteReader
+
+_CHUNK = 256 * 1024
+_HEADER = struct.Struct("100s48s8sc100x8s247x")  # name, numbers, checksum, type, magic
+_FIXED_SUM = sum(b" " * 8 + tarfile.POSIX_MAGIC)
+
+
+class FastTarWriter:
+    """Writes members to `out`. Unlike tarfile, it does not remember them."""
+
+    def __init__(self, out: IO[bytes]) -> None:
+        self._out = out
+        self._waiting = bytearray()
+        self._size = 0
+
+    def addfile(self, member: tarfile.TarInfo, content: ByteReader | None = None) -> None:
+        """Raises OSError, also if `content` is too short."""
+        self._write(_header(member))
+        if content is None:
+            return
+        left = member.size
+        while left:
+            if not (data := content.read(min(left, _CHUNK))):
+                raise OSError("unexpected end of data")
+            self._write(data)
+            left -= len(data)
+        self._write(bytes(-member.size % tarfile.BLOCKSIZE))
+
+    def close(self) -> None:
+        """Write the end of the tar."""
+        self._write(bytes(2 * tarfile.BLOCKSIZE))
+        self._out.write(self._waiting + bytes(-self._size % tarfile.RECORDSIZE))
+
+    def _write(self, data: bytes) -> None:
+        self._size += len(data)
+        self._waiting += data
+        if len(self._waiting) >= _CHUNK:
+            self._out.write(self._waiting)
+            self._waiting = bytearray()
+
+
+def _header(member: tarfile.TarInfo) -> bytes:
+    name = member.name
+    if member.type == tarfile.REGTYPE and isinstance(member.mtime, int) and name.isascii():
+        values = member.mode & 0o7777, member.uid, member.gid, member.size, member.mtime
+        numbers, encoded = b"%07o\0%07o\0%07o\0%011o\0%011o\0" % values, name.encode()
+        has_more = member.pax_headers or member.linkname or member.uname or member.gname
+        if len(numbers) == 48 and min(values) >= 0 and len(name) <= 100 and not has_more:
+            checksum = b"%06o\0 " % (sum(encoded + numbers + member.type) + _FIXED_SUM)
+            return _HEADER.pack(encoded, numbers, checksum, member.type, tarfile.POSIX_MAGIC)
+    return member.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")

@@ -1,0 +1,292 @@
+"""Calculates the state that HAProxy should have, and the commands that lead to it. Does no I/O.
+
+HAProxy can change servers, maps and certificates while it runs, but cannot add backends. So its
+configuration has spare backends, and a map says which route has which. A backend is never given to
+a second route, because it may still have connections and always has counters of the first.
+
+Routes with options get backends of a second kind, so that all others pay nothing for their rules.
+The options of a backend never change: the route moves to a new one, with a single command. So no
+request meets the servers of one state with the password of another.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Set
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from common.model.routes import WILDCARD, wildcard_for_host
+from common.protocol.route_table import RouteEntry
+
+DIRECTORY = "/run/proxy"  # in the container
+CRT_LIST = f"{DIRECTORY}/files/crt-list"
+PLAIN, SPECIAL = "r", "s"  # the kinds of backends, and the first letters of their names
+SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
+# The maps from a special backend to its options
+OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret", "guard")
+PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it
+STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
+# Servers from the socket lack the defaults. Unused connections are closed soon, because a task that
+# is to stop takes each one for a request in flight (`worker/agent/connection_draining.py`).
+SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 100ms"
+
+
+class Pem(NamedTuple):
+    digest: str
+    data: bytes
+
+    def __repr__(self) -> str:
+        return f"Pem({self.digest})"
+
+
+class DesiredRoutes(msgspec.Struct, frozen=True, kw_only=True):
+    """The route table, with only those certificates that work."""
+
+    routes: tuple[RouteEntry, ...] = ()
+    certificates: Mapping[str, Pem] = {}  # by host
+    thumbprint: str = ""
+    trusted: tuple[str, ...] = ()
+
+    @property
+    def passwords(self) -> dict[str, str]:
+        found = (route.options for route in self.routes)
+        return {options.secret_id: options.digest for options in found if options.secret_id}
+
+
+class HAProxyState(msgspec.Struct, frozen=True, kw_only=True):
+    """What one process of HAProxy has loaded. It is saved, so it has no keys or passwords."""
+
+    size: dict[str, int]  # kind -> number of its backends, which are called r0, r1 and so on
+    used: dict[str, int]  # kind -> number of its backends that have or had a route
+    backends: dict[str, str]  # name of a route -> its backend
+    services: dict[str, str]  # name of a route -> name of its service
+    servers: dict[str, tuple[str, ...]]  # backend -> ADDRESS:PORT of its servers
+    maps: dict[str, dict[str, str]]  # by the names of their files
+    certificates: dict[str, str]  # host -> digest
+    avoided: dict[str, tuple[str, ...]] = {}  # unreachable servers, which `servers` leaves out
+
+
+class HAProxyCommand(NamedTuple):
+    """A command for HAProxy. It has worked if the answer has `success`, or both are empty."""
+
+    text: str
+    success: str = ""
+
+    def __repr__(self) -> str:
+        return self.text.partition("\n")[0]  # later lines hold private keys or password hashes
+
+
+def initial_state(wanted: DesiredRoutes) -> HAProxyState:
+    """Return the state for a new process."""
+    backends, used = _backends(None, wanted)
+    size = {kind: count + max(SPARE_MIN[kind], count // 2) for kind, count in used.items()}
+    return _state(wanted, backends, size, used)
+
+
+def next_state(old: HAProxyState, wanted: DesiredRoutes) -> HAProxyState | None:
+    """Return the state for the process that has `old`, or None if it needs a new configuration.
+
+    It does if it has too few backends, or if the first trusted address comes or the last goes.
+    """
+    if bool(wanted.trusted) != bool(old.maps["trusted"]):
+        return None
+    backends, used = _backends(old, wanted)
+    fits = all(used[kind] <= old.size[kind] for kind in used)
+    return _state(wanted, backends, old.size, used) if fits else None
+
+
+def exclude_unreachable(state: HAProxyState, unreachable: Set[str]) -> HAProxyState:
+    """Return `state` with no requests for the addresses in `unreachable`, and some for all others.
+
+    A backend without a reachable server keeps them all, so that requests wait instead of failing.
+    """
+    if not (unreachable or state.avoided):
+        return state
+    servers, avoided = {}, {}
+    for backend, used in state.servers.items():
+        every = tuple(sorted((*used, *state.avoided.get(backend, ()))))
+        servers[backend] = (
+            tuple(at for at in every if server_address(at) not in unreachable) or every
+        )
+        if servers[backend] != every:
+            avoided[backend] = tuple(at for at in every if server_address(at) in unreachable)
+    return replace(state, servers=servers, avoided=avoided)
+
+
+def server_address(server: str) -> str:
+    """Return the address in [BACKEND/]ADDRESS:PORT."""
+    return server.rpartition("/")[2].partition(":")[0]
+
+
+def _by_name(wanted: DesiredRoutes) -> dict[str, RouteEntry]:
+    return {route.host + route.path: route for route in wanted.routes}
+
+
+def _protected_paths(wanted: DesiredRoutes) -> dict[str, list[str]]:
+    """Return the routes that have a host in common with another route that has a password.
+
+    Each comes with [HOST]/PATH/ of those below it, in lower case. It gets a request for such a path
+    only if that is spelled oddly, as in //admin, and its program might serve it all the same.
+    """
+    locked: dict[str, list[RouteEntry]] = {}
+    for route in (one for one in wanted.routes if one.options.secret_id):
+        for host in {route.host, wildcard_for_host(route.host)}:
+            locked.setdefault(host, []).append(route)
+    return {
+        name: [
+            ("" if one.host == route.host else one.host) + f"{one.path.lower()}/"
+            for one in others
+            if one.host != route.host or len(one.path) > len(route.path)
+        ]
+        for name, route in _by_name(wanted).items()
+        if (others := [one for one in locked.get(route.host, ()) if one is not route])
+    }
+
+
+def _challenge_owners(wanted: DesiredRoutes) -> dict[str, str]:
+    """Return who answers each host's ACME challenges: "task" if the cluster orders nothing."""
+    own = (one for one in wanted.routes if one.has_own_certificate or one.host.startswith(WILDCARD))
+    return {one.host: "proxy" for one in wanted.routes} | {one.host: "task" for one in own}
+
+
+def _options(route: RouteEntry, *, guards: bool) -> dict[str, str]:
+    """Return the values that the backend of `route` needs, by the names of their maps."""
+    options = route.options
+    values = (
+        route.host if route.host.startswith(WILDCARD) else "",
+        options.redirect,
+        route.path if options.strips else "",
+        str(options.timeout_s * 1000 or ""),
+        options.secret_id,
+        route.host + route.path if guards else "",
+    )
+    return {name: value for name, value in zip(OPTION_MAPS, values, strict=True) if value}
+
+
+def _backends(
+    old: HAProxyState | None, wanted: DesiredRoutes
+) -> tuple[dict[str, str], dict[str, int]]:
+    """Return the backend of each route, and how many of each kind are used then."""
+    backends, used = {}, dict(old.used) if old else dict.fromkeys(SPARE_MIN, 0)
+    protected = _protected_paths(wanted)
+    for name, route in _by_name(wanted).items():
+        options = _options(route, guards=name in protected)
+        if old and (had := old.backends.get(name)) and options == _loaded_options(old, had):
+            backends[name] = had
+        else:
+            kind = SPECIAL if options else PLAIN
+            backends[name] = f"{kind}{used[kind]}"
+            used[kind] += 1
+    return backends, used
+
+
+def _loaded_options(state: HAProxyState, backend: str) -> dict[str, str]:
+    return {name: state.maps[name][backend] for name in OPTION_MAPS if backend in state.maps[name]}
+
+
+def _state(
+    wanted: DesiredRoutes, backends: dict[str, str], size: dict[str, int], used: dict[str, int]
+) -> HAProxyState:
+    routes, protected = _by_name(wanted), _protected_paths(wanted)
+    maps: dict[str, dict[str, str]] = {
+        **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes")},
+        "protected": {f"{name}={path}": "1" for name in protected for path in protected[name]},
+        "challenges": _challenge_owners(wanted) if wanted.thumbprint else {},
+        "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
+        "trusted": dict.fromkeys(wanted.trusted, "1"),
+        "acme": {"thumbprint": wanted.thumbprint} if wanted.thumbprint else {},
+    }
+    for name, route in routes.items():
+        table = "wildcard-routes" if name.startswith(WILDCARD) else "routes"
+        maps[table][f"{name.removeprefix(WILDCARD)}/"] = backends[name]
+        for option, value in _options(route, guards=name in protected).items():
+            maps[option][backends[name]] = value
+    return HAProxyState(
+        size=size,
+        used=used,
+        backends=backends,
+        services={name: route.service for name, route in routes.items()},
+        servers={backends[name]: route.servers for name, route in routes.items()},
+        maps=maps,
+        certificates={host: pem.digest for host, pem in wanted.certificates.items()},
+    )
+
+
+def map_file_path(name: str) -> str:
+    return f"{DIRECTORY}/files/{name}.map"
+
+
+def certificate_file_name(host: str) -> str:
+    """Return the name of a certificate's file. HAProxy gives endings such as .key a meaning."""
+    return f"certificates/{hashlib.sha256(host.encode()).hexdigest()[:32]}.pem"
+
+
+def added_servers(old: HAProxyState, new: HAProxyState) -> list[str]:
+    """Return BACKEND/SERVER of the servers that only `new` has."""
+    return [
+        f"{backend}/{server}"
+        for backend, servers in new.servers.items()
+        if servers != (had := old.servers.get(backend, ()))
+        for server in servers
+        if server not in had
+    ]
+
+
+def update_commands(
+    old: HAProxyState, new: HAProxyState, wanted: DesiredRoutes, draining: Iterable[str]
+) -> Iterator[HAProxyCommand]:
+    """Yield the commands that change `old` into `new`, in an order that loses no request.
+
+    `draining` are the servers that get no requests, but could not be deleted yet.
+    """
+    # A backend has its options from before its first request until after its last.
+    both = {name: old.maps[name] | new.maps[name] for name in OPTION_MAPS}
+    secrets = set(old.maps["secret"].values())
+    for id, digest in wanted.passwords.items():
+        if id not in secrets:
+            yield HAProxyCommand(f"add map {map_file_path(PASSWORDS)} <<\n{id} {digest}\n")
+    for name, entries in both.items():
+        yield from _change_map(map_file_path(name), old.maps[name], entries)
+    for server in added_servers(old, new):
+        if server not in draining:
+            address = server.partition("/")[2]
+            yield HAProxyCommand(f"add server {server} {address} {SERVER_OPTIONS}", "registered")
+        yield HAProxyCommand(f"enable server {server}")
+    for host, digest in new.certificates.items():
+        if old.certificates.get(host) != digest:
+            pem = wanted.certificates[host]
+            yield from _put_certificate(host, pem, is_new=host not in old.certificates)
+    for name, entries in new.maps.items():
+        if name not in both:
+            yield from _change_map(map_file_path(name), old.maps[name], entries)
+    for server in added_servers(new, old):
+        yield HAProxyCommand(f"disable server {server}")  # its connections continue
+    for name, entries in both.items():
+        yield from _change_map(map_file_path(name), entries, new.maps[name])
+    for id in secrets.difference(new.maps["secret"].values()):
+        yield HAProxyCommand(f"del map {map_file_path(PASSWORDS)} {id}")
+    for host in old.certificates.keys() - new.certificates.keys():
+        path = f"{DIRECTORY}/files/{certificate_file_name(host)}"
+        yield HAProxyCommand(f"del ssl crt-list {CRT_LIST} {path}", "deleted")
+        yield HAProxyCommand(f"del ssl cert {path}", "deleted")
+
+
+def _put_certificate(host: str, pem: Pem, *, is_new: bool) -> Iterator[HAProxyCommand]:
+    path = f"{DIRECTORY}/files/{certificate_file_name(host)}"
+    if is_new:
+        yield HAProxyCommand(f"new ssl cert {path}", "New empty")
+    yield HAProxyCommand(f"set ssl cert {path} <<\n{pem.data.decode()}", "Transaction")
+    yield HAProxyCommand(f"commit ssl cert {path}", "Success!")
+    if is_new:
+        yield HAProxyCommand(f"add ssl crt-list {CRT_LIST} <<\n{path} {host}\n", "Success!")
+
+
+def _change_map(path: str, old: dict[str, str], new: dict[str, str]) -> Iterator[HAProxyCommand]:
+    if old == new:
+        return
+    for key, value in new.items():
+        if old.get(key) != value:
+            yield HAProxyCommand(f"{'set' if key in old else 'add'} map {path} {key} {value}")
+    for key in old.keys() - new.keys():
+        yield HAProxyCommand(f"del map {path} {key}")

@@ -1,0 +1,124 @@
+"""Compares a new task's responses with those of the tasks that already serve its routes.
+
+The requests leave from the proxy's network namespace, because tasks accept no other sender.
+"""
+
+import asyncio
+import contextlib
+import random
+import socket
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.errors import Invalid
+from common.model import route_label, routes
+from common.model.extension_labels import ROUTE
+from common.probes import http_probe
+from common.probes.http_probe import ProbeResponse
+from common.protocol.route_table import RouteEntry
+from worker.network.netns import NetnsThread
+from worker.proxy.haproxy_config import CONNECT_S
+from worker.proxy.haproxy_state import server_address
+
+_COMPARISONS = 3  # a single error of an old task must not let a broken one in
+
+ProbeTask = Callable[[RouteEntry, str], Awaitable[ProbeResponse]]  # with the ADDRESS:PORT of a task
+
+
+class BadResponse(NamedTuple):
+    text: str
+    status: int
+    is_maintenance: bool = False
+
+
+async def find_regression(
+    entries: Iterable[RouteEntry],
+    address: str,
+    labels: Mapping[str, str],
+    ask: ProbeTask,
+    *,
+    has_failed: bool,
+) -> BadResponse | None:
+    """Return a bad response of the task at `address`, if another task gives a good one.
+
+    A task that `has_failed` this check has to answer well, whatever the others do. Otherwise, a
+    hiccup of theirs would complete a release that was given up.
+    """
+
+    async def check(route: RouteEntry, port: int) -> BadResponse | None:
+        if not (route.servers or has_failed):
+            return None
+        got = await ask(route, f"{address}:{port}")
+        if got.is_healthy or not (has_failed or await _is_served(route, ask)):
+            return None
+        page = route.host + routes.health_check_path(route.path, route.check)
+        text = http_probe.describe_status(page, got.status, is_loop=got.is_loop)
+        return BadResponse(text, got.status, got.is_maintenance)
+
+    found = await asyncio.gather(*(check(*one) for one in _targets(entries, address, labels)))
+    return min(filter(None, found), key=lambda one: one.is_maintenance, default=None)
+
+
+def _targets(
+    entries: Iterable[RouteEntry], address: str, labels: Mapping[str, str]
+) -> Iterator[tuple[RouteEntry, int]]:
+    """Yield the routes to try, each with the new task's port. Older tasks may have another."""
+    ports: dict[str, int] = {}
+    with contextlib.suppress(Invalid):
+        ports = {one.name: one.port for one in route_label.parse(ROUTE, labels.get(ROUTE, ""))}
+    used: list[int] = []
+    for route in sorted(entries, key=lambda route: (route.host, route.path)):
+        port = ports.get(route.host + route.path)
+        # After a restart without a leader, the task is among the servers anyway.
+        is_exempt = route.check == routes.CHECK_OFF or address in map(server_address, route.servers)
+        if port and not is_exempt and used.count(port) < http_probe.ROUTES_PER_PORT:
+            used.append(port)
+            yield route, port
+
+
+async def _is_served(route: RouteEntry, ask: ProbeTask) -> bool:
+    servers = random.sample(route.servers, len(route.servers)) * _COMPARISONS
+    silent = set()
+    for server in servers[:_COMPARISONS]:
+        if server not in silent:
+            if (got := await ask(route, server)).is_healthy:
+                return True
+            if not got.status:
+                silent.add(server)
+    return False
+
+
+async def probe_task(
+    proxy_pid: int, route: RouteEntry, server: str, *, secure: bool
+) -> ProbeResponse:
+    """Send `server` the request that the proxy would make of a visitor's."""
+
+    async def connect() -> http_probe.Connection:
+        address, _, port = server.partition(":")
+        with contextlib.ExitStack() as on_error:
+            own = await run_in_thread_shielded(lambda: on_error.enter_context(_socket(proxy_pid)))
+            async with asyncio.timeout(CONNECT_S):
+                await asyncio.get_running_loop().sock_connect(own, (address, int(port)))
+            on_error.pop_all()
+        return await asyncio.open_connection(sock=own, limit=http_probe.HEAD_MAX)
+
+    scheme, strips = "https" if secure else "http", route.options.strips
+    origin = f"{scheme}://{http_probe.hostname_to_probe(route.host)}"
+    headers = f"X-Forwarded-Proto: {scheme}\r\nX-Forwarded-For: {server_address(server)}\r\n"
+    headers += f"X-Forwarded-Prefix: {route.path}\r\n" * strips
+    try:
+        return await http_probe.get(
+            connect, origin, route.path, route.check, headers, strips=strips
+        )
+    except OSError:
+        return ProbeResponse()
+
+
+def _socket(pid: int) -> socket.socket:
+    with (
+        open(f"/proc/{pid}/ns/net", "rb") as namespace,
+        contextlib.closing(NetnsThread()) as helper,
+        helper.enter(namespace.fileno()),
+    ):
+        return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

@@ -1,0 +1,80 @@
+"""Replaces one file or directory of a volume by its restored version. The functions block.
+
+The restored files wait in the directory of another volume, which then gets the replaced ones:
+
+    OTHER/restored  the new files, while the old ones are moved away
+    OTHER/placing   the same, while they are moved in
+    OTHER/_data     the old files
+"""
+
+import os
+from pathlib import Path
+
+from common.disk import files
+from common.disk.remove_tree import remove_tree
+from common.errors import Conflict
+from worker.volumes.directories import DATA
+
+_RESTORED, _PLACING = "restored", "placing"
+
+SQLITE_HEADER = b"SQLite format 3\0"
+
+
+def with_sqlite_journals(path: str) -> list[str]:
+    """Return `path` and SQLite's files beside it. Those of another time corrupt a database."""
+    return [path + ending for ending in ("", "-wal", "-shm", "-journal")]
+
+
+def is_sqlite(path: Path) -> bool:
+    if path.is_symlink() or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+
+
+def check_parent_dirs(live: Path, path: str) -> None:
+    """Raise Conflict if the way to `path` has a file, or a link, which may leave the volume."""
+    for parent in reversed(Path(path).parents[:-1]):
+        at = live / parent
+        if at.is_symlink() or (at.exists() and not at.is_dir()):
+            raise Conflict(f"{parent} is no directory in the volume now; restore that path instead")
+
+
+def prepare(other: Path, path: str) -> None:
+    """Get the directory `other` ready for `replace`. Its data are the restored files."""
+    if not is_sqlite(other / DATA / path):
+        for unrelated in (other / DATA / one for one in with_sqlite_journals(path)[1:]):
+            if unrelated.is_dir() and not unrelated.is_symlink():
+                remove_tree(unrelated)
+            unrelated.unlink(missing_ok=True)
+    (other / DATA).rename(other / _RESTORED)
+    (other / DATA).mkdir()
+
+
+def replace(live: Path, other: Path, path: str) -> None:
+    """Exchange the files. A second call continues after a crash. An error changes nothing."""
+    restored, placing, done = other / _RESTORED, other / _PLACING, list[tuple[Path, Path]]()
+
+    def move(source: Path, target: Path) -> None:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        source.rename(target)
+        done.append((source, target))
+        files.sync_directory(target.parent)
+        files.sync_directory(source.parent)
+
+    check_parent_dirs(live, path)
+    try:
+        if restored.exists():
+            for one in with_sqlite_journals(path) if is_sqlite(restored / path) else [path]:
+                if os.path.lexists(live / one):
+                    move(live / one, other / DATA / one)
+            move(restored, placing)
+        for new in map(Path, with_sqlite_journals(path)):
+            if os.path.lexists(placing / new):
+                # Directories that are gone come back with their owners.
+                top = next((p for p in reversed(new.parents) if not (live / p).exists()), new)
+                move(placing / top, live / top)
+    except OSError:
+        for source, target in reversed(done):
+            target.rename(source)
+        raise
