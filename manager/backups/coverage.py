@@ -221,9 +221,10 @@ def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None
     services, where = consumers.services_mounting(view, record.id), format_copy_nodes(copies)
     # Without backups, `why` speaks only of what enabling them would cover, and of services' data.
     is_wanted = find_backup_plan(view) is None or _has_job(services)
+    replaced = (CopyState.OLD, CopyState.AWAY)
     if is_excluded(view, record.id):
         reason, is_wanted = "it has the label shoal.backup=off", True
-    elif original_volume_name(record.id) or all(copy.state is CopyState.OLD for copy in copies):
+    elif original_volume_name(record.id) or all(copy.state in replaced for copy in copies):
         reason, is_wanted = f"the files on {where} are an old copy", True
     elif saved:
         reason = f"only its home is backed up, not the files on {where}"

@@ -134,6 +134,7 @@ async def test_a_volume_of_a_lost_node_is_an_error_and_can_be_restored_elsewhere
     assert (disks.where(db), disks.stale) == ([other(home)], [])
     assert await nodes.run("data") == ""
     assert nodes.why() == set()
+    assert overview(nodes).note == ""
 
 
 async def test_empty_and_shrunk_volumes_are_noticed_and_replace_nothing(disks, nodes):
