@@ -233,9 +233,11 @@ def _evaluate_long_running(
     if status is not None and update.is_paused(service):
         since = status.started_at or service.updated_at
         task = _find_failing_task([task for task in tasks if task.created_at >= since])
-        why = task_status_reason(task) if task is not None and has_exited(task) else status.message
         what = "update" if status.state == "paused" else "rollback"
-        return ServiceProgress(text, failure=f"its {what} is paused: {why}", task=task)
+        failure = status.message or f"its {what} is paused"  # the message says so itself
+        if task is not None and has_exited(task):
+            failure = f"its {what} is paused: {task_status_reason(task)}"
+        return ServiceProgress(text, failure=failure, task=task)
     if status is not None and update.is_in_progress(service):
         if _is_making_room(tasks, everything):
             return ServiceProgress(text)

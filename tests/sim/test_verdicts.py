@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from common.ids import IdGenerator
 from common.model.node import Availability, Node, NodeState
-from common.model.service import GlobalJob, ServiceMode, UpdateConfig
+from common.model.service import GlobalJob, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
 from common.reasons import Reason
 from common.verdict import Verdict, VerdictState
@@ -123,6 +123,14 @@ async def test_a_failed_update_names_its_task(cluster, action):
     assert cluster.store.view().get(Task, report.failed_task).spec.container_spec.image == "crash"
     if action == "rollback":
         assert (await cluster.verdict(rollback=True)).verdict == "ready"
+
+
+async def test_a_paused_update_says_so_once(cluster):
+    await cluster.create()
+    await cluster.verdict()
+    status = UpdateStatus(state="paused", message="update paused due to task a")
+    await cluster.put(replace(cluster.services.get("web"), update_status=status))
+    assert (await cluster.verdict()).reason.count("paused") == 1
 
 
 @pytest.mark.parametrize(
