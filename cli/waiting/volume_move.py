@@ -20,8 +20,9 @@ _FAILURES = (CliError, OSError, ValueError, HttpError)
 class OperationWatcher:
     """Follows the move or restore of the volume or service `name`, which runs in the cluster."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, operation: str = "move or restore") -> None:
         self._client = client
+        self._operation = operation  # a noun, for the last line
         self._name = name
         self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
 
@@ -60,6 +61,8 @@ class OperationWatcher:
                 self._client.delete(operation_api_path(self._name), id=self._id)
         if error:
             raise NotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
+        if last.get("IsDone"):
+            click.echo(f"The {self._operation} of {self._name} is complete.")
         return True
 
     def _reports(self, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:

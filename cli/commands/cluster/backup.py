@@ -276,7 +276,7 @@ def restore(
     query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
     route, more = ("restore-path", {"path": path}) if path else ("restore", {})
     with _needs_release("0.5.0" if path else "0.4.0"):
-        OperationWatcher(client, name).start(
+        OperationWatcher(client, name, "restore").start(
             "POST", f"{_PATH}/{route}", {**_query([name]), **query, **more}, detach=detach
         )
 

@@ -54,7 +54,7 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
     The move goes on if the connection is lost. The same command then follows it again.
     """
     query: dict[str, object] = {"to": node, "from": source}
-    OperationWatcher(client, name).start(
+    OperationWatcher(client, name, "move").start(
         "POST", f"/shoal/volumes/{name}/move", query, detach=detach
     )
 
@@ -91,7 +91,7 @@ def restore(
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
     path = f"/shoal/services/{service}/restore"
-    OperationWatcher(client, service).start("POST", path, query, detach=detach)
+    OperationWatcher(client, service, "restore").start("POST", path, query, detach=detach)
 
 
 @click.command()
@@ -150,5 +150,5 @@ def set_home(client: Client, source: str, copies: tuple[str, ...], name: str, no
     method, last = ("POST", "return") if copies else ("PUT", "home")
     query: dict[str, object] = {"node": node, "from": source, "copy": list(copies)}
     path = f"/shoal/volumes/{name}/{last}"
-    if not OperationWatcher(client, name).start(method, path, query, detach=False):
+    if not OperationWatcher(client, name, "switch").start(method, path, query, detach=False):
         click.echo(name)

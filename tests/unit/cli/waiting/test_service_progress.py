@@ -94,7 +94,8 @@ def test_a_move_is_followed_under_the_next_leader(capsys, verdict, code):
     last = {"Error": "done, but", "Verdict": verdict} if code else {"IsDone": True}
     daemon = Daemon([first, lost], *BREAKS, [first, {"Step": "starting"}, last])
     assert exit_code(OperationWatcher(daemon, "data").wait) == code
-    assert capsys.readouterr().out == "stopping\nstarting\n"
+    end = "" if code else "The move or restore of data is complete.\n"
+    assert capsys.readouterr().out == f"stopping\nstarting\n{end}"
 
 
 def test_the_success_of_another_move_does_not_count():

@@ -78,7 +78,17 @@ def test_a_move_shows_its_steps_and_the_copied_size(daemon: Daemon) -> None:
         "copying data to m3",
         "copying data to m3: 1kB of 2kB",
         "starting service db on m3",
+        "The move of data is complete.",
     ]
+
+
+@pytest.mark.parametrize("group", ["backup", "volume"])
+def test_only_a_restore_that_has_worked_says_so(daemon: Daemon, group: str) -> None:
+    words = (group, "restore", "db")
+    done = daemon.answer(words, *STEPS, {"IsDone": True})
+    assert done.stdout.endswith("The restore of db is complete.\n")
+    assert "complete" not in daemon.answer(words, *STEPS, {"Error": "the disk is full"}).output
+    assert "complete" not in daemon.answer((*words, "--detach"), *STEPS).output
 
 
 def test_a_failure_that_the_user_has_seen_is_acknowledged(daemon: Daemon) -> None:
@@ -112,7 +122,7 @@ def test_detach_returns_only_if_the_daemon_goes_on_alone(daemon: Daemon) -> None
     result = daemon.answer((*MOVE, "--detach"), *STEPS)
     assert (result.exit_code, result.stdout.split(": ")[-1]) == (0, "shoal volume wait data\n")
     earlier_release = daemon.answer((*MOVE, "--detach"), *STEPS[2:], {"IsDone": True})
-    assert earlier_release.stdout.endswith("starting service db on m3\n")
+    assert earlier_release.stdout.endswith("The move of data is complete.\n")
 
 
 def test_ctrl_c_before_the_first_report_does_not_promise_a_stop(daemon: Daemon) -> None:
