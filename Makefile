@@ -10,7 +10,6 @@ MAKEFLAGS += --no-print-directory
 # After `su` without a dash, root lacks these directories.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-# `make test` runs the first two, and `make test-rest` the others.
 OTHER_TESTS := tests/kernel tests/sim tests/unit
 MAIN_TESTS := tests/integration/test_main_job.py
 LAB_TESTS := tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
@@ -61,19 +60,17 @@ check: lint ## lint, unit and simulation tests: no root needed
 packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/install/packages.sh
 
-# One part runs after the other, also after a failure. Lab machines have the timers of real ones, so on an overloaded
-# computer they would lose their leader, or take each other for lost.
+# Each part also runs after another has failed. Nothing else runs beside labs: their machines have the timers of real
+# ones, so on an overloaded computer they would lose their leader, or take each other for lost.
 .PHONY: test
-test: ## lint, unit, simulation and kernel tests, and the main job on a lab; says what cannot run here (root)
-	@./tests/support/install/packages.sh base
-	@$(MAKE) --jobs lint test-programs conda-programs
-	@$(MAKE) --jobs=1 --keep-going other-tests main-tests
+test: ## lint, unit tests, and the main job on a lab; says what cannot run here (root)
+	@./tests/support/install/packages.sh test
+	@$(MAKE) --jobs=1 --keep-going lint-and-unit-tests main-tests
 
 .PHONY: test-rest
-test-rest: ## the other tests that CI runs: containers, clusters, Docker's clients and an upgrade (root)
-	@./tests/support/install/packages.sh base
-	@$(MAKE) --jobs test-programs conda-programs
-	@$(MAKE) --jobs=1 --keep-going lab-tests upgrade-in-order
+test-rest: ## the other tests that CI runs: simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
+	@./tests/support/install/packages.sh test
+	@$(MAKE) --jobs=1 --keep-going sim-and-kernel-tests program-tests lab-tests upgrade-in-order
 
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
@@ -90,13 +87,30 @@ conda-programs: setup
 	@./tests/support/install/newest_restic.sh
 	@./tests/support/install/newest_docker.sh
 
-.PHONY: other-tests
-other-tests:
-	$(PYTEST) -n auto --dist worksteal $(OTHER_TESTS)
+.PHONY: lint-and-unit-tests unit-tests main-tests
+lint-and-unit-tests:
+	@$(MAKE) --jobs --keep-going lint unit-tests
 
-.PHONY: main-tests
-main-tests:
-	$(PYTEST) $(MAIN_TESTS)
+unit-tests: setup
+	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs' tests/unit
+
+main-tests: setup
+	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
+
+# Downloads and the kernel's tests mostly wait. The simulations run in virtual time, and take the CPU time that is left.
+.PHONY: sim-and-kernel-tests sim-tests kernel-tests program-tests
+sim-and-kernel-tests:
+	@$(MAKE) --jobs --keep-going --output-sync conda-programs sim-tests kernel-tests
+
+sim-tests: setup
+	nice -n 5 $(PYTEST) -n auto --dist worksteal tests/sim
+
+kernel-tests: setup test-programs
+	$(PYTEST) -n auto --dist worksteal tests/kernel
+
+# What `make test` has left out
+program-tests:
+	$(PYTEST) -m extra_programs tests/unit $(MAIN_TESTS)
 
 # A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
 # the order of xdist, one worker would still be busy long after the others.

@@ -179,6 +179,7 @@ def traefik(host: Machine, directory: Path) -> list[str]:
     ]
 
 
+@pytest.mark.extra_programs
 @pytest.mark.parametrize(
     ("command", "version"),
     [

@@ -24,8 +24,8 @@
 #   musl-tools                 the C library of Alpine, to test its resolver
 #   containerd, podman         engines that run containers with shoal-runtime
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
-# With the argument "base", only Python and what a lab needs. With "vm", also the packages for virtual machines
-# (`lab.vm`); with "vm arm64", also those that emulate a 64-bit Arm processor.
+# With the argument "base", only Python and what a lab needs. With "test", only what `make test` uses. With "vm", also
+# the packages for virtual machines (`lab.vm`); with "vm arm64", also those that emulate a 64-bit Arm processor.
 set -euo pipefail
 
 missing=()
@@ -41,12 +41,16 @@ need busybox busybox-static
 need nft nftables
 need ps procps
 if [ "${1:-}" != base ]; then
+    need git git
+    need haproxy haproxy
+    need openssl openssl
+    need ssh openssh-client
+fi
+if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need conntrack conntrack
     need iptables-nft iptables
     need firewalld firewalld
     need docker-registry docker-registry
-    need git git
-    need haproxy haproxy
     need nginx nginx-light
     need redis-server redis-server
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
@@ -64,7 +68,6 @@ if [ "${1:-}" != base ]; then
     need prometheus prometheus
     need chromium chromium
     need sshd openssh-server
-    need ssh openssh-client
     need restic restic
     need mariadbd mariadb-server-core
     need mariadb mariadb-client-core

@@ -37,6 +37,7 @@ def test_each_command_is_described_with_all_its_options() -> None:
         assert [name for name in options if name not in page or name not in section] == [], path
 
 
+@pytest.mark.extra_programs
 @pytest.mark.skipif(shutil.which("groff") is None, reason="Debian's groff-base is missing")
 def test_a_man_page_shows_text_as_it_is() -> None:
     lines = [".SH no heading", "'quoted' `code`", "a\\nb \\fB --flag ~/^", "and so on …"]

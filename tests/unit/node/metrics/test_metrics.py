@@ -111,6 +111,7 @@ async def test_the_metrics_address_serves_only_the_metrics(daemon):
             await writer.wait_closed()
 
 
+@pytest.mark.extra_programs
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
 async def test_promtool_finds_no_error_in_the_metrics(daemon):
     text = await MetricsCollector(daemon).prometheus_text()
@@ -125,6 +126,7 @@ async def test_promtool_finds_no_error_in_the_metrics(daemon):
     assert faults == []
 
 
+@pytest.mark.extra_programs
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
 @pytest.mark.parametrize(
     ("alert", "series", "cases"),

@@ -9,6 +9,8 @@ import pytest
 
 from worker.runtime.init import pid1
 
+pytestmark = pytest.mark.extra_programs
+
 CHILD, BUSY = 0x11223344, 0x55667788
 _LINE = re.compile(r"^    code\.\w+\(.*?\)  # (.+)$", re.MULTILINE)
 
