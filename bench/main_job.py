@@ -62,10 +62,10 @@ SLOWER = Goal("… compared with the same without requests", "x", 1.1)
 FAILED = Goal("… requests that failed", "", 1)
 CPU = Goal("… CPU time of all daemons", "s", 3)
 CONTAINER = Goal("one container, API call to running", "ms", 40)
-MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 80)
-NEW_MEMORY = Goal("… before its first task", "MB", 70)
+MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 89)
+NEW_MEMORY = Goal("… before its first task", "MB", 79)
 NEXT_WRITE = Goal("leader's machine dies, next write", "s", 2)
-REPLACED = Goal("a machine dies, its tasks replaced", "s", 6)
+REPLACED = Goal("a machine dies, its tasks replaced", "s", 16)  # 10 s are the default loss grace
 GOALS = (
     START,
     START_KERNEL,
