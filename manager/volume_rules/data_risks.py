@@ -66,7 +66,7 @@ def _check_copies(view: View, service: Service, record: VolumeRecord) -> Iterato
     own = [copy for copy in used if consumers.consumer_name(service) in copy.users] or used
     may_leave = sharing.service_policy(view, service) != HOME
     tasks = () if may_leave or is_each else consumers.tasks_mounting(view, service, volume)
-    is_told = any(  # by a task that waits
+    is_told = any(  # a pending task already reports that this volume blocks it
         task.desired_state.to_run and not task.node_id and task.status.blocking_resource == volume
         for task in tasks
     )

@@ -63,9 +63,9 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def as_cached_step(self) -> CachedStep:
-        """Return the image as a step for `BuildCache.pin_layers`.
+        """Return the image as a build cache entry, for `BuildCache.pin_layers`.
 
-        While the step is protected, the image store does not delete the image's layers.
+        While the entry is pinned, the image store does not delete the image's layers.
         """
         text = self.raw.decode()
         return CachedStep(

@@ -10,7 +10,7 @@ from common.model.base import to_json
 from node.api.server.api_versions import CONTAINER, Version
 from worker.engine.model.container import Container
 
-CACHED_MAX = 64  # highest number of cached responses; most take 3 kB
+CACHED_MAX = 64  # cache size in responses, which take about 3 kB each
 
 
 class InspectCache:

@@ -87,7 +87,8 @@ class PruneRoutes:
         for image in found:
             if image.repo_tags and not dangling and not self._is_used(image):
                 gone += await self._remove(image)
-        needed = await images.multi_platform_image_ids()  # of the tags that are left
+        # The remaining multi-platform tags still refer to these untagged images.
+        needed = await images.multi_platform_image_ids()
         for image in found:
             if not image.repo_tags and image.id not in needed and not self._is_used(image):
                 gone += await self._remove(image)

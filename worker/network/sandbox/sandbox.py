@@ -279,7 +279,7 @@ class SandboxNamespace:
         self._subnets: tuple[Range, ...] = ()  # of the overlays, at the last `load_rules`
         self._ways_back: list[ReturnPath] = []  # at the last `load_rules`
         self.earlier = PreexistingFlows()
-        # table of `isolation_rules.py` -> its number of rules; None if that is not known
+        # The rule count of each nftables table of `isolation_rules.py`; None if unknown
         self.isolating_rules: dict[str, int | None] = {}
         self.is_adopted = True  # whether an earlier daemon has created the namespace
         self.udp: socket.socket | None = None
