@@ -132,8 +132,8 @@ async def _send_request(
 ) -> aiohttp.ClientResponse:
     """Send the request to the leader, and return its answer as soon as the headers have arrived.
 
-    Raises _Lost if this leader stops leading, _Silent if there is no answer within `ANSWER_S`
-    seconds, _Refused if the manager does not lead, and ShoalError if the connection fails.
+    Raises _LeaderLost if this leader stops leading, _LeaderTimeout after `ANSWER_S` seconds,
+    _NotLeading if the manager does not lead, and ShoalError if the connection fails.
     """
     dropped = {*_HOP_BY_HOP, "content-encoding"}  # aiohttp has decompressed `body`
     headers = {

@@ -40,6 +40,15 @@ def test_links_lead_to_files_and_headings(name):
     assert broken == []
 
 
+def test_the_names_in_the_steps_for_contributors_are_defined_in_their_modules():
+    text = (ROOT / "CONTRIBUTING.md").read_text()
+    named = re.findall(r"`(\w+)`\s(?:in|of)\s+`([\w/]+\.py)`", text)
+    assert named
+    for name, path in named:
+        definition = rf"(def|class) {name}\b|(^|self\.){name}(:| =)"
+        assert re.search(definition, (ROOT / path).read_text(), re.MULTILINE), (name, path)
+
+
 def test_the_index_or_the_design_overview_links_each_page():
     text = (ROOT / "docs/README.md").read_text() + (ROOT / "docs/design.md").read_text()
     pages = {name.removeprefix("docs/") for name in PAGES if name.startswith("docs/")}

@@ -68,7 +68,7 @@ async def attach_websocket(
 async def _copy_in(
     connection: web.WebSocketResponse, duplex: ProcessStdio, escape: DetachKeyScanner | None
 ) -> None:
-    """Copy the client's messages to the process's stdin. At the end, always raises _Left."""
+    """Copy the client's messages to the process's stdin. Always raises _ClientDetached."""
     async for message in connection:
         if message.type not in (WSMsgType.BINARY, WSMsgType.TEXT):
             continue

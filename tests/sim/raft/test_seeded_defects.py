@@ -14,6 +14,7 @@ from collections.abc import Callable
 import pytest
 
 from manager.raft.core import Raft
+from manager.raft.errors import EncryptionKeyMissing, LogCorrupted
 from manager.raft.log import RaftLog
 from manager.raft.message import HardState, Vote, VoteReply
 from manager.raft.pending_work import Role
@@ -37,7 +38,7 @@ SAFETY = (
     "election safety|log matching|leader completeness|state machine|restored another|stale read"
     "|is lost|stores differ|no progress"
 )
-FILES = f"LogDamaged|KeyMissing|cannot be founded|{SAFETY}"
+FILES = f"{LogCorrupted.__name__}|{EncryptionKeyMissing.__name__}|cannot be founded|{SAFETY}"
 CLIENTS = "not linearizable"
 WATCHES = "^watch|^lost events|stores differ"
 RAFT: list[tuple[Defect, str]] = [

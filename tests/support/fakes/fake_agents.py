@@ -92,7 +92,7 @@ class FakeAgents:
             if task is None or self._next(tx, task)[0] is not state:
                 return
             node_id = self._place(tx, task) if state is TaskState.ASSIGNED else task.node_id
-            # As `status_intake.py` does, keep the reason for which a manager has stopped the task.
+            # Like `status_updates.py`, keep the reason for which a manager has stopped the task.
             err = task.status.err if state is TaskState.SHUTDOWN else ""
             status = TaskStatus(state=state, err=err, timestamp=LoopClock().now())
             tx.put(replace(task, node_id=node_id, status=status))

@@ -216,7 +216,7 @@ def _bound(is_udp: int) -> socket.socket:
 
 
 class FakeHelper(NetnsThread):
-    """A NamespaceHelper that runs each function at once, without a thread."""
+    """A NetnsThread that runs each function at once, without a thread."""
 
     def __init__(self, kernel: FakeKernel, machine: int | None) -> None:
         assert machine is not None
