@@ -30,7 +30,10 @@ def explain_paused_update(
     if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
         ways = failure_advice.failure_remedies(service, failed, _place(view, failed))
     elif not (found := task_advice.explain_missing_tasks(survey, service, new)).passes:
-        reasons, ways = (*reasons, *found.reasons), found.ways
+        errors = {task.status.err for task in new} - {""}
+        quoted = tuple(error for error in errors if any(error in text for text in reasons))
+        reasons += tuple(text for text in found.reasons if not text.startswith(quoted))
+        ways = found.ways
     again = "if the cause is gone, try again: " + service_update_command(service, "--force")
     return Advice(reasons, (*ways, again, *_rollback_remedies(service)))
 

@@ -31,9 +31,11 @@ class DiagnosisTarget:
             found += filter(self._is_of_node, client.get("/shoal/problems"))
         # A problem of the network comes with each service.
         unique = {(one["ID"], one["Name"], one["Text"]): one for one in found}
-        return sort_causes_first(
+        found = sort_causes_first(
             [*unique.values()], lambda one: (one["Severity"], one["Name"], one.get("WaitsFor", ()))
         )
+        # A deployment fails because of its services.
+        return sorted(found, key=lambda one: (one["Severity"], one["Kind"] == "stack"))
 
     def _is_of_node(self, problem: Problem) -> bool:
         named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")

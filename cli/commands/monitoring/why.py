@@ -13,6 +13,7 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
 from cli.commands.monitoring.incidents import fetch_recent_incidents, format_incident
+from cli.commands.monitoring.shown_reasons import ShownReasons
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.safe_terminal import print_unfiltered
@@ -63,7 +64,8 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
 def _show(
     client: Client, problems: list[Problem], name: str | None, subject: DiagnosisTarget | None
 ) -> None:
-    for problem in group_problems(problems):
+    shown = ShownReasons()
+    for problem in map(shown.add, group_problems(problems)):
         print_unfiltered("\n".join(format_problem(problem)) + "\n")
     if not problems and client.was_stale:
         what = name or "the cluster"
@@ -74,7 +76,9 @@ def _show(
     if incidents and subject:
         click.echo("Incidents in the last 24 hours:")
         for incident in incidents[-EVENTS:]:
-            click.echo("\n".join(wrap_text(format_incident(incident), _width(), "  ", " " * 19)))
+            text = shown.shorten(incident["Name"], incident["Text"])
+            line = format_incident(incident | {"Text": text})
+            click.echo("\n".join(wrap_text(line, _width(), "  ", " " * 19)))
     elif incidents:
         count = fmt.pluralize(len(incidents), "incident")
         click.echo(f"{count} in the last 24 hours; see `shoal incidents`.")
@@ -87,6 +91,7 @@ def _show(
     if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
+            event["Text"] = shown.shorten(event["Name"], event["Text"])
             line = format_event(event, named=bool(subject.stack) or event["Name"] != name)
             click.echo("\n".join(wrap_text(line, _width(), "  ", " " * 18)))
 

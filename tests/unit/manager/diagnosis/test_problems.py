@@ -12,6 +12,7 @@ from common.model.caller_context import acting_as
 from common.model.node import GONE, NodeState, Role
 from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
+from common.reasons import Reason
 from manager.access.scoped_view import ScopedView
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.checks import diagnose, run_checks
@@ -130,6 +131,16 @@ async def test_a_paused_update_is_reported():
     assert "shoal service rollback web" in problem.remedy
     [problem] = await problems(replace(web, update_status=replace(paused, state="rollback_paused")))
     assert "shoal service rollback" not in problem.remedy
+
+
+async def test_a_paused_update_has_the_error_of_a_held_task_once():
+    error = "GET a.test/ got status 500"
+    paused = UpdateStatus(state="paused", message=f"update paused due to task x: {error}")
+    web = replace(build.service("web", replicas=1), update_status=paused)
+    held = TaskStatus(state=TaskState.STARTING, err=error, reason_code=Reason.BAD_RESPONSE.value)
+    problem, *_ = await problems(build.node("m1"), web, build.task(web, node="m1", status=held))
+    assert problem.reasons == (paused.message,)
+    assert "shoal service logs web" in problem.remedy
 
 
 async def test_a_node_that_is_down_is_reported():

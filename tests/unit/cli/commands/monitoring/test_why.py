@@ -94,3 +94,29 @@ def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
     monkeypatch.setattr(Client, "get", lambda _, path, **__: events if "history" in path else [])
     said = CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "shop"])
     assert said.stdout.endswith("shop: created\n")
+
+
+@pytest.mark.parametrize("error", ["task: non-zero exit (1)", "GET a.test/ got status 500"])
+def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch, error):
+    at, paused = dt.datetime.now(dt.UTC).isoformat(), f"update paused due to task x: {error}"
+    web = DOWN | {"ID": "1", "Kind": "service", "Name": "s_web", "Remedy": ""}
+    answers = {
+        "/shoal/problems": [
+            web | {"Kind": "stack", "Name": "s", "Reasons": [f"s_web: {paused}"]},
+            web | {"Reasons": [paused]},
+            web | {"Name": "s_api", "Reasons": [error]},
+        ],
+        "/shoal/incidents": [web | {"SubjectID": "1", "Start": at, "Text": f"failed: {error}"}],
+        "/shoal/history": [
+            web | {"At": at, "Text": f"a task failed: {text}"}
+            for text in (error, "task: non-zero exit (2)")
+        ],
+    }
+    monkeypatch.setattr(
+        "cli.commands.monitoring.why.find_diagnosis_target", lambda *_: DiagnosisTarget(("1",), "s")
+    )
+    monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path])
+    said = " ".join(CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "s"]).stdout.split())
+    assert (said.count(error), said.count("see above")) == (2, 3)
+    assert said.startswith(f"error s_web: is down why: {paused}")
+    assert said.endswith("task: non-zero exit (2)")
