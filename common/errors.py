@@ -22,8 +22,8 @@ of Shoal use the same.
 
 import contextlib
 import errno
-from collections.abc import Iterator
-from typing import ClassVar
+from collections.abc import Callable, Iterator
+from typing import ClassVar, ParamSpec, cast
 
 from common.reasons import Reason
 from common.redaction import redact_credentials
@@ -32,6 +32,8 @@ from common.redaction import redact_credentials
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 # These, and the errors that mean that no descriptors or memory are left, are no faults of Shoal.
 MACHINE_ERRORS = (*DISK_ERRORS, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+
+P = ParamSpec("P")
 
 
 class ShoalError(Exception):
@@ -195,3 +197,16 @@ def describe_error(error: BaseException) -> str:
 
 class Unverified(Conflict):
     """A change is made, but it is not known whether its services work."""
+
+
+def suppressing_contextmanager(
+    function: Callable[P, Iterator[None]],
+) -> Callable[P, contextlib.AbstractContextManager[None, bool]]:
+    """Like `contextmanager`, for a generator that may swallow an exception.
+
+    Unless `__exit__` returns exactly `bool`, mypy skips the code after a block that returns.
+    """
+    return cast(
+        "Callable[P, contextlib.AbstractContextManager[None, bool]]",
+        contextlib.contextmanager(function),
+    )

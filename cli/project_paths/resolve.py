@@ -1,6 +1,5 @@
 """Replaces the relative bind mounts of a stack, and says what has become of each path."""
 
-import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,7 +26,7 @@ from common.compose.container_spec import Spec
 from common.compose.paths import normalize_relative_path
 from common.compose.project import Project
 from common.compose.stack_labels import PATHS, MountDecision, encode_mount_decisions
-from common.errors import Invalid
+from common.errors import Invalid, suppressing_contextmanager
 from common.model import project_mounts
 from common.model.project_mounts import FILES_MAX, RELEASE, ProjectFile
 
@@ -153,7 +152,7 @@ class _Paths:
                     with self._reporting(path):
                         self._decisions[path] = self._decide(path)
 
-    @contextlib.contextmanager
+    @suppressing_contextmanager
     def _reporting(self, path: str) -> Iterator[None]:
         try:
             yield

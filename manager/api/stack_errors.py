@@ -3,14 +3,13 @@
 It has no rules of its own: it rehearses each part of the stack alone, on a copy of the store.
 """
 
-import contextlib
 import datetime as dt
 import random
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.errors import NotFound, ShoalError
+from common.errors import NotFound, ShoalError, suppressing_contextmanager
 from common.ids import IdGenerator
 from common.model.access import ImageAccessUnverified
 from common.model.caller_context import acting_as, restricted_caller
@@ -164,7 +163,7 @@ def _with_one_port(spec: ServiceSpec) -> Iterator[ServiceSpec]:
             yield replace(spec, endpoint_spec=replace(endpoint, ports=(port,)))
 
 
-@contextlib.contextmanager
+@suppressing_contextmanager
 def _collect(errors: list[str], create: str = "") -> Iterator[None]:
     try:
         yield

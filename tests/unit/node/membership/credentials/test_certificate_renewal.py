@@ -6,13 +6,16 @@ import datetime as dt
 import itertools
 import random
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from common.crypto import der
 from common.crypto.tls import CertificateInfo, Identity
 from common.errors import Unavailable
+from common.protocol.dispatcher import TrustUpdate
+from manager.ca.certificates import new_root
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.credentials.security_config import RENEWAL_RETRY_S, SecurityConfig
 from tests.support.fakes.memory_proposer import LoopClock
@@ -126,3 +129,30 @@ async def test_the_end_of_the_root_certificate_is_reported_in_time(
     )
     await trust.close()
     assert any("shoal swarm ca --rotate" in text for text in trust.warnings) is is_reported
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+async def test_a_new_root_leads_to_a_delayed_renewal_unless_it_is_withdrawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_withdrawn: bool
+) -> None:
+    roots = new_root("c" * 25, dt.datetime.now(dt.UTC))[0] + HELD.root
+    trust = SecurityConfig(
+        credentials=replace(HELD, root=roots),
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=LoopClock(),
+        rng=Mock(uniform=lambda low, high: (low + high) / 2),
+    )
+    monkeypatch.setattr(trust, "renew_certificate", renew := AsyncMock())
+    monkeypatch.setattr(trust, "_save", AsyncMock())
+    async with asyncio.TaskGroup() as group:
+        applying = group.create_task(trust.apply_trust_updates())
+        trust.on_trust_update(TrustUpdate(roots=roots.decode(), renew_within_s=60))
+        await asyncio.sleep(29)
+        renew.assert_not_awaited()
+        if is_withdrawn:
+            trust.on_trust_update(TrustUpdate(roots=HELD.root.decode(), renew_within_s=60))
+        await asyncio.sleep(31)
+        applying.cancel()
+    await trust.close()
+    assert renew.await_count == (0 if is_withdrawn else 1)
