@@ -6,12 +6,14 @@ colon. The API keeps all of them, because an alert or a script may get only one.
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cli.client.api_types import Problem
 
 _WORDS_MIN = 3  # shorter endings, such as a node's name, can be equal by chance
+_COUNT = re.compile(r" \(\d+ \w+\)$")  # such as " (2 tasks)"
 
 
 class ShownReasons:
@@ -35,12 +37,12 @@ class ShownReasons:
         """Return `text`, with a reference in place of a reason that was shown for `service`."""
         for ending in _endings(text):
             if (service, ending) in self._shown:
-                return text.removesuffix(ending) + "see above"
+                return text.replace(ending, "see above")
         return text
 
 
 def _endings(text: str) -> list[str]:
-    """Return `text` and what follows each of its colons, the longest first."""
-    parts = text.split(": ")
+    """Return `text` and what follows each of its colons, without a count, the longest first."""
+    parts = _COUNT.sub("", text).split(": ")
     endings = (": ".join(parts[start:]) for start in range(len(parts)))
     return [ending for ending in endings if len(ending.split()) >= _WORDS_MIN]

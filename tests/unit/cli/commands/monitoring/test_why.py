@@ -104,6 +104,7 @@ def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch,
         "/shoal/problems": [
             web | {"Kind": "stack", "Name": "s", "Reasons": [f"s_web: {paused}"]},
             web | {"Reasons": [paused]},
+            web | {"Text": "1 of 2 tasks running", "Reasons": [f"{error} (1 task)"]},
             web | {"Name": "s_api", "Reasons": [error]},
         ],
         "/shoal/incidents": [web | {"SubjectID": "1", "Start": at, "Text": f"failed: {error}"}],
@@ -117,6 +118,6 @@ def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch,
     )
     monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path])
     said = " ".join(CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "s"]).stdout.split())
-    assert (said.count(error), said.count("see above")) == (2, 3)
+    assert (said.count(error), said.count("see above")) == (2, 4)
     assert said.startswith(f"error s_web: is down why: {paused}")
     assert said.endswith("task: non-zero exit (2)")
