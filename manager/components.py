@@ -146,6 +146,7 @@ class ManagerComponents:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
+            dispatcher.ports,
             AbandonedCopies(self._store, dispatcher.local_volumes),
             VolumeSizeRecorder(self._store, dispatcher.local_volumes),
             before,
@@ -169,6 +170,7 @@ class ManagerComponents:
             managers=lambda: list_managers(self._raft.status),
             call=partial(webhook.call, self._proxies),
             traffic=route_checks.traffic,
+            port_faults=dispatcher.ports.faults,
         )
         return LeaderComponents(
             dispatcher,

@@ -14,6 +14,7 @@ from common.errors import Conflict
 from common.model.alert import Alert, NotifiedError
 from common.model.caller_context import acting_as
 from common.model.node import Node
+from common.protocol.port_checks import PortFault
 from common.protocol.problem import Problem
 from manager.alerts import notifications
 from manager.alerts.webhook import DeliveryResult
@@ -56,8 +57,10 @@ class Notifier:
         managers: Managers,
         call: Call,
         traffic: TrafficHistory | None = None,
+        port_faults: Callable[[], Sequence[PortFault]] = tuple,
     ) -> None:
         self._traffic = traffic
+        self._port_faults = port_faults
         self._store = store
         self._clock = clock
         self._managers = managers
@@ -97,7 +100,7 @@ class Notifier:
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):
-                snapshot = ClusterSnapshot(view, now, managers, [*history()])
+                snapshot = ClusterSnapshot(view, now, managers, [*history()], self._port_faults())
                 return await diagnose(snapshot, view, self._own_id(), traffic=self._traffic)
         except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")

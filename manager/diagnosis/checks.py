@@ -21,6 +21,7 @@ from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.manager_problems import manager_problems
 from manager.diagnosis.node_problems import host_name_problems, node_problems
+from manager.diagnosis.port_problems import port_problems
 from manager.diagnosis.route_problems import probe_through_proxy, traffic_problems
 from manager.diagnosis.service_problems import service_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
@@ -38,6 +39,7 @@ CHECKS: Sequence[Check] = (
     node_problems,
     service_problems,
     crash_problems,
+    port_problems,
     certificate_problems,
     client_cert_problems,
     deployment_problems,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from common.model.node import Node
 from common.model.service import Service
+from common.protocol.port_checks import PortFault
 from manager.api.manager_status import ManagerInfo
 from manager.history.timeline import TimelineEntry
 from manager.store.view import View
@@ -20,6 +21,7 @@ class ClusterSnapshot:
     now: dt.datetime
     managers: Sequence[ManagerInfo] = ()
     history: Sequence[TimelineEntry] = ()  # of the last hour
+    port_faults: Sequence[PortFault] = ()  # also of tasks that `view` hides
     focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
 
     @functools.cached_property

@@ -27,7 +27,7 @@ from manager.diagnosis.advice import (
     start_node_remedy,
 )
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
-from manager.diagnosis.volume_move_advice import stalled_change_remedy
+from manager.diagnosis.volume_change_problems import stalled_change_remedy
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import (
     ServiceContext,

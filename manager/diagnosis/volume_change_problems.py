@@ -3,14 +3,15 @@
 import shlex
 from collections.abc import Iterator
 
-from common.model.remedy import OR, command, shell_command
+from common.model.node import Node, NodeState, Role
+from common.model.remedy import OR, Words, command, shell_command
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
 from common.reasons import Reason
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from manager.diagnosis.volume_move_advice import stalled_change_remedy
+from manager.queries.nodes import hostname_or_id, replacement_node
 from manager.store.view import View
 from manager.volume_operations import change_types, outcomes
 
@@ -25,6 +26,19 @@ def volume_change_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         tasks = view.find(Task, service_id=service.id)
         if not any(task.status.reason is Reason.VOLUME_MOVING for task in tasks):
             yield _running(view, service, change_types.from_stored(stored))
+
+
+def stalled_change_remedy(view: View, change: change_types.Change) -> Words:
+    """Say how to get past the error of a change that the cluster keeps trying to finish."""
+    id = change.source if change.state == change_types.SETTING_ASIDE else change.destination
+    node = view.get(Node, id)
+    if node is None or node.status.state is not NodeState.DOWN:
+        return f"correct the cause of this error; the {change.noun} then continues"
+    demote = command("node", "demote", id) + "; " if node.role is Role.MANAGER else ""
+    removal = demote + command("node", "rm", "--force", id)
+    if replacement_node(view, id, hostname_or_id(node)) is not None:
+        return f"remove the earlier entry of {hostname_or_id(node)}: " + removal
+    return f"start {hostname_or_id(node)}" + OR + "remove it, if it is lost for good: " + removal
 
 
 def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:

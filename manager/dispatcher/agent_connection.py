@@ -28,6 +28,7 @@ from common.protocol.exec import ToAgentExec
 from common.protocol.layer_peers import ImagePeers
 from common.protocol.local_volumes import VolumeRequest
 from common.protocol.network_attachments import AttachFailed
+from common.protocol.port_checks import PortCheck
 from common.protocol.task_usage import UsageRequest
 from common.protocol.timeouts import ANSWER_S
 from common.wire.message_stream import Stream, StreamClosed
@@ -46,6 +47,7 @@ QueuedMessage = (
     | NodeVolumes
     | VolumeRequest
     | PathCheck
+    | PortCheck
 )
 
 

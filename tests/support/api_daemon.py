@@ -113,6 +113,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),
         resource_usage=_no_usage,
+        port_faults=[],
         recent_traffic=TrafficHistory(),
         route_traffic=_no_usage,
         is_leader=True,

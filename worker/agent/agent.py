@@ -37,6 +37,7 @@ from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.network_attachments import AttachFailed, FromAgentAttach
+from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.timeouts import CONNECT_S, WORK_S, retry_backoff
 from common.waiting import wait_for_event
@@ -433,6 +434,9 @@ class Agent:
     async def usage_report(self, task_ids: tuple[str, ...]) -> UsageReport:
         tasks = await self._tasks.usage(task_ids)
         return UsageReport(at_ns=int(_now() * 1e9), tasks=tasks)
+
+    async def check_ports(self, check: PortCheck) -> PortReport:
+        return await self._executor.check_ports(check)
 
     async def check_connectivity(
         self, check: PathCheck, send: Callable[[PathReport], Awaitable[None]]

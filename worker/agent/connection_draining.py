@@ -16,9 +16,9 @@ from pathlib import Path
 from common.asyncio_tasks import read_in_thread
 from common.protocol.dispatcher import DRAIN_S
 from common.waiting import at_most
-from worker.agent import proc_net_sockets
 from worker.agent.polling import poll_until
-from worker.agent.proc_net_sockets import CLOSE, LISTEN, SocketEntry
+from worker.network import proc_net_sockets
+from worker.network.proc_net_sockets import CLOSE, LISTEN, SocketEntry
 
 _ANSWERED = (
     proc_net_sockets.FIN_WAIT2,

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 from common.asyncio_tasks import race
 from common.errors import Conflict, Invalid, NotFound, ShoalError, describe_error
 from common.protocol.exec import PIECE, Download, Transfer, Tunnel, Upload
-from worker.agent import proc_net_sockets
 from worker.agent.exec_runner import Process
 from worker.engine.filesystem import rootfs
 from worker.engine.filesystem.tar_pipe import run_in_thread
 from worker.engine.filesystem.tar_writer import PathStat, normalize_path
+from worker.network import proc_net_sockets
 from worker.network.netns_syscalls import setns_net
 from worker.network.sandbox.nft_rules import RESOLVER
 

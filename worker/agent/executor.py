@@ -20,7 +20,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
-from common.errors import Conflict, NotFound
+from common.errors import Conflict, NotFound, ShoalError
 from common.model import project_mounts, route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
@@ -28,12 +28,14 @@ from common.model.task_template import estimate_render_cost
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
+from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config, routed_ports
 from worker.agent.connection_draining import drain_connections
 from worker.agent.copy_and_port_forward import start_transfer
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.one_off_clients import OneOffRunClients
+from worker.agent.port_checker import PortChecker, RunningContainer
 from worker.agent.project_mounts import ProjectMounts
 from worker.agent.task_api_sockets import TARGET, TaskApiSockets
 from worker.agent.task_images import TaskImages
@@ -129,6 +131,10 @@ class Executor(Protocol):
         """Try the task's routes (`worker/proxy/http_status_check.py`). Raises Unavailable."""
         ...
 
+    async def check_ports(self, check: PortCheck) -> PortReport:
+        """Try the targets of published ports (`port_checker.py`)."""
+        ...
+
     async def stop(self, task: Task) -> None:
         """Stop the task's container: send the stop signal, and SIGKILL after the grace period.
 
@@ -220,6 +226,7 @@ class EngineExecutor:
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
         self._failed_stops = PersistentFailures()
+        self._ports = PortChecker(self._running_container)
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning if a container still runs after many attempts to stop it."""
@@ -388,8 +395,7 @@ class EngineExecutor:
         ports = route_label.target_ports(task.service_annotations.labels)
         if not (ports and own and container and container.sandbox):
             return ""
-        runtime = self._engine.runtimes.binary_path(container.host_config.runtime)
-        if os.path.basename(runtime) not in _KERNEL_SOCKETS:
+        if not self._has_kernel_sockets(container):
             return ""
         netns = container.sandbox.netns
         return await read_in_thread(
@@ -400,6 +406,22 @@ class EngineExecutor:
         if (own := routed_ports.proxy_network_address(task)) is None:
             return None
         return await self._proxy.check_http_status(task, str(own.ip), has_failed=has_failed)
+
+    async def check_ports(self, check: PortCheck) -> PortReport:
+        return await self._ports.check(check)
+
+    def _running_container(self, task_id: str) -> RunningContainer | None:
+        found = self._find(task_id)
+        if found is None or found.state != "running" or not found.bridge_address:
+            return None
+        return RunningContainer(found.pid, found.bridge_address, self._has_kernel_sockets(found))
+
+    def _has_kernel_sockets(self, container: "Container") -> bool:
+        try:
+            runtime = self._engine.runtimes.binary_path(container.host_config.runtime)
+        except ShoalError:  # the runtime was removed while its container runs
+            return False
+        return os.path.basename(runtime) in _KERNEL_SOCKETS
 
     async def stop(self, task: Task) -> None:
         container = self._find(task.id)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from common.model import routes
 from common.model.task import Task
-from worker.agent import proc_net_sockets
-from worker.agent.proc_net_sockets import SocketEntry
+from worker.network import proc_net_sockets
+from worker.network.proc_net_sockets import SocketEntry
 from worker.network.sandbox.nft_rules import RESOLVER
 from worker.network.sandbox.proxy_dnat import redirect_proxy_traffic
 from worker.proxy import not_listening_status

@@ -193,7 +193,9 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
     from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
     managers = list_managers(manager.raft.status)
-    return ClusterSnapshot(manager.store.view(), clock.now(), managers, _timeline(manager))
+    return ClusterSnapshot(
+        manager.store.view(), clock.now(), managers, _timeline(manager), manager.port_faults
+    )
 
 
 def _timeline(manager: "Manager") -> "list[TimelineEntry]":

@@ -20,6 +20,7 @@ from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key, table_digest
 from common.protocol.exec import ExecRequest
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
+from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from worker.agent.agent import AgentHandlers
 from worker.agent.exec_runner import ExecStartFailed, Process
@@ -151,6 +152,9 @@ class FakeEngine:
 
     async def open_routed_ports(self, task: Task) -> str:
         return self.closed_port
+
+    async def check_ports(self, check: PortCheck) -> PortReport:
+        return PortReport(faults=())
 
     async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
         if isinstance(self.bad_response, Unavailable):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 # States from the kernel's tcp_states.h. A UDP socket without a peer has the state CLOSE.
 ESTABLISHED, SYN_RECV, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE = "01", "03", "04", "05", "06", "07"
-LISTEN = "0A"
+CLOSE_WAIT, LISTEN = "08", "0A"
 _SHORT_READ = 4096 - 512  # bytes; the smallest page, less room for two lines
 
 
@@ -25,10 +25,20 @@ class SocketEntry(NamedTuple):
     local: str
     remote: str
     state: str
+    details: str = ""  # the other columns
 
     @classmethod
     def parse(cls, line: str) -> "SocketEntry":
-        return cls(*line.split(maxsplit=4)[1:4])
+        return cls(*line.split(maxsplit=4)[1:])
+
+    @property
+    def queued(self) -> int:
+        """For a listening socket, the number of connections that wait to be accepted."""
+        return int(self.details[9:17], 16)
+
+    @property
+    def inode(self) -> int:
+        return int(self.details.split()[5])
 
     @property
     def port(self) -> int:
@@ -57,6 +67,17 @@ def listening_sockets(directory: Path) -> list[SocketEntry]:
             map(SocketEntry.parse, read_table_lines(directory, [name])),
         )
     ]
+
+
+def unaccepted_connections(directory: Path) -> list[SocketEntry]:
+    """Return the connections in the backlogs of listening sockets. They have no file yet."""
+    found = map(SocketEntry.parse, read_table_lines(directory, tcp_table_names(directory)))
+    return [one for one in found if one.state in (ESTABLISHED, CLOSE_WAIT) and not one.inode]
+
+
+def udp_ports(directory: Path) -> set[int]:
+    names = socket_counts(directory).keys() & {"udp", "udp6"}
+    return {SocketEntry.parse(line).port for line in read_table_lines(directory, names)}
 
 
 def tcp_table_names(directory: Path) -> list[str]:

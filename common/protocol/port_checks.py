@@ -1,0 +1,43 @@
+"""Messages with which the leader learns whether tasks accept connections at published ports."""
+
+from typing import Annotated
+
+import msgspec
+
+FAULTS_MAX = 2000  # in one report
+LISTENERS_MAX = 5  # in one fault
+
+CLOSED = "closed"  # the program does not listen at the address to which the port leads
+STALLED = "stalled"  # it listens, but leaves connections in the backlog
+UNREACHABLE = "unreachable"  # connections do not get to it
+
+_Text = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class TargetPorts(msgspec.Struct, frozen=True):
+    """The ports of a container to which published ports lead."""
+
+    tcp: frozenset[int]
+    udp: frozenset[int] = frozenset()
+
+
+class PortCheck(msgspec.Struct, frozen=True, kw_only=True, tag="port-check"):
+    """Ask an agent to try ports. Each set of ports is sent once, with the ids of its tasks."""
+
+    targets: tuple[tuple[TargetPorts, tuple[str, ...]], ...]
+
+
+class PortFault(msgspec.Struct, frozen=True, kw_only=True):
+    """A TCP port of a task that has failed two checks in a row."""
+
+    task_id: _Text
+    port: int
+    kind: _Text
+    was_open: bool = False  # at an earlier check of the same process
+    is_optional: bool = False  # it has never been open, and another port works
+    # ADDRESS:PORT at which the program listens
+    listeners: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=LISTENERS_MAX)] = ()
+
+
+class PortReport(msgspec.Struct, frozen=True, kw_only=True, tag="port-report"):
+    faults: Annotated[tuple[PortFault, ...], msgspec.Meta(max_length=FAULTS_MAX)]

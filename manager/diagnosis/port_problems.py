@@ -1,0 +1,110 @@
+"""Finds published ports that do not answer, although their tasks run."""
+
+import datetime as dt
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from common.model import route_label, routes
+from common.model.node import Node, NodeState
+from common.model.remedy import Words, command
+from common.model.service import Service
+from common.model.task import Task
+from common.protocol.port_checks import CLOSED, STALLED, UNREACHABLE, PortFault
+from common.protocol.problem import Problem
+from manager.diagnosis.advice import Advice, format_count, format_names, service_update_command
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.dispatcher.requests.port_checks import published_ports
+from manager.queries.nodes import hostname_or_id
+
+START = dt.timedelta(minutes=2)  # so long may a program take to open its port
+START_IF_LISTENING = dt.timedelta(seconds=30)  # if it has opened any port
+
+
+class _Finding(NamedTuple):
+    published: int
+    node: str
+    fault: PortFault
+
+
+def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield at most an error and two warnings for each service."""
+    view = snapshot.view
+    alike: dict[tuple[str, bool, bool], tuple[Service, list[_Finding]]] = {}
+    for fault in sorted(snapshot.port_faults, key=lambda one: (one.port, one.task_id)):
+        task = view.get(Task, fault.task_id)
+        if task is None or (service := view.get(Service, task.service_id)) is None:
+            continue
+        node = view.get(Node, task.node_id)
+        if (
+            node is None
+            or node.status.state is NodeState.DOWN
+            or _is_left_to_routes(fault, service, task)
+        ):
+            continue
+        if published := published_ports(task, service).get(fault.port):
+            key = service.id, _is_starting(fault, snapshot.now - task.updated_at), fault.is_optional
+            finding = _Finding(published, hostname_or_id(node), fault)
+            alike.setdefault(key, (service, []))[1].append(finding)
+    for (_, is_starting, is_optional), (service, found) in alike.items():
+        ports = format_names(str(one.published) for one in found)
+        text = f"does not answer at published port {ports}" + " yet" * is_starting
+        ways = ("wait until its program has started",) * is_starting + _ways(
+            service, found[0].fault
+        )
+        yield Advice(_reasons(found), ways).to_problem(
+            service, text, severity="warning" if is_starting or is_optional else "error"
+        )
+
+
+def _is_left_to_routes(fault: PortFault, service: Service, task: Task) -> bool:
+    """Whether the probes of routes find this fault, or visitors use a route instead of the port."""
+    if fault.kind == UNREACHABLE:  # proxies reach tasks over another link
+        return False
+    routed = route_label.target_ports(service.spec.labels)
+    is_unused = bool(routed) and fault.kind == CLOSED and not fault.was_open
+    return routes.is_proxy_task(task) or fault.port in routed or is_unused
+
+
+def _is_starting(fault: PortFault, age: dt.timedelta) -> bool:
+    if fault.kind == UNREACHABLE or (fault.kind == CLOSED and fault.was_open):
+        return False
+    return age < (START_IF_LISTENING if fault.listeners else START)
+
+
+def _reasons(found: list[_Finding]) -> tuple[str, ...]:
+    nodes: dict[str, list[str]] = {}
+    for one in found:
+        nodes.setdefault(_cause(one.fault), []).append(one.node)
+    return tuple(
+        f"{cause} ({format_count(len(names), 'task')} on {format_names(sorted(names))})"
+        for cause, names in nodes.items()
+    )
+
+
+def _cause(fault: PortFault) -> str:
+    port, listeners = fault.port, ", ".join(fault.listeners)
+    if fault.kind == STALLED:
+        return f"its program accepts no connections at port {port}: it hangs or is overloaded"
+    if fault.kind != CLOSED:
+        although = f", although its program listens at {listeners}" if listeners else ""
+        return f"the node cannot connect to port {port} of the container{although}"
+    if fault.was_open:
+        return f"its program runs, but has stopped listening at port {port}"
+    only = f", only at {listeners}" if listeners else ""
+    return f"its program does not listen at 0.0.0.0:{port}{only}"
+
+
+def _ways(service: Service, fault: PortFault) -> tuple[Words, ...]:
+    logs = "see its log: " + command("service", "logs", service.spec.name)
+    restart = "replace its tasks: " + service_update_command(service, "--force")
+    listen = f"let the program listen at 0.0.0.0:{fault.port}"
+    if fault.kind == UNREACHABLE:
+        is_ipv6 = f"[::]:{fault.port}" in fault.listeners
+        return restart, *[f"if it serves only IPv6, {listen}"] * is_ipv6
+    if fault.kind != CLOSED or fault.was_open:
+        return logs, restart
+    return (
+        f"{listen}, or publish the port that it uses" if fault.listeners else logs,
+        "if the port is not needed, remove it: "
+        + service_update_command(service, "--publish-rm", fault.port),
+    )

@@ -1,0 +1,83 @@
+"""Lets nodes check the published ports of their tasks, and keeps the results in memory.
+
+The leader names the ports, because those in ingress mode can change while a task runs.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.protocol.port_checks import PortCheck, PortFault, PortReport, TargetPorts
+from common.releases import is_older
+from manager.dispatcher.assignments.endpoint_entries import previous_ports
+from manager.store.node_version_checks import PORT_CHECKS
+from manager.store.store import Store
+
+CHECK_S = 5.0
+# Large clusters are checked less often. A task costs its node about 5 ms.
+_TASKS_PER_S, _TASKS_PER_NODE_AND_S = 200, 5
+
+
+def published_ports(task: Task, service: Service, protocol: str = "tcp") -> dict[int, int]:
+    """Return target -> published port, for the ports at which `task` should answer now."""
+    if not task.status.is_up or task.desired_state is not TaskState.RUNNING:
+        return {}
+    old = {p.published: p.target for p in previous_ports(task, service) if p.protocol == protocol}
+    ingress = (one for one in service.endpoint.ports if one.publish_mode == "ingress")
+    return {
+        old.get(one.published_port, one.target_port): one.published_port
+        for one in (*task.status.port_status.ports, *ingress)
+        if one.protocol == protocol
+    }
+
+
+class PortChecks:
+    def __init__(self, store: Store, send: Callable[[str, PortCheck], bool]) -> None:
+        """`send` sends a message to a node, or returns False if it is not connected."""
+        self._store = store
+        self._send = send
+        self._faults: dict[str, list[PortFault]] = {}  # by the ids of the nodes that were asked
+
+    def faults(self) -> list[PortFault]:
+        return [fault for own in self._faults.values() for fault in own]
+
+    def on_report(self, node_id: str, report: PortReport) -> None:
+        """Keep what a node reports about its own tasks."""
+        view = self._store.view()
+        self._faults[node_id] = [
+            fault
+            for fault in report.faults
+            if (task := view.get(Task, fault.task_id)) and task.node_id == node_id
+        ]
+
+    async def run(self) -> None:
+        pause_s = CHECK_S
+        while True:
+            await asyncio.sleep(pause_s)
+            checks = await self._plan_checks()
+            asked = [id for id, check in checks.items() if self._send(id, check)]
+            self._faults = {id: self._faults.get(id, []) for id in asked}
+            counts = [sum(len(ids) for _, ids in one.targets) for one in checks.values()]
+            pause_s = max(
+                CHECK_S, sum(counts) / _TASKS_PER_S, max(counts, default=0) / _TASKS_PER_NODE_AND_S
+            )
+
+    async def _plan_checks(self) -> dict[str, PortCheck]:
+        view = self._store.view()
+        by_node: dict[str, dict[TargetPorts, list[str]]] = {}
+        for service in [one for one in view.all(Service) if one.endpoint.ports]:
+            if service.spec.mode.is_job or service.pending_delete:
+                continue
+            for task in view.find(Task, service_id=service.id):
+                if tcp := frozenset(published_ports(task, service)):
+                    ports = TargetPorts(tcp, frozenset(published_ports(task, service, "udp")))
+                    by_node.setdefault(task.node_id, {}).setdefault(ports, []).append(task.id)
+                    await asyncio.sleep(0)
+        return {
+            id: PortCheck(targets=tuple((ports, tuple(ids)) for ports, ids in targets.items()))
+            for id, targets in by_node.items()
+            if (node := view.get(Node, id))
+            and not is_older(node.description.engine.engine_version, PORT_CHECKS)
+        }
