@@ -11,18 +11,23 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.integration.volume_commands import shoal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
 
 BIG = 300_000
-SERVER = f"mkdir /www; head -c {BIG} /dev/zero > /www/big; exec httpd -f -h /www"
+SERVER = (
+    f"mkdir /www; head -c {BIG} /dev/zero > /www/big; httpd -f -h /www & echo $! >/pid; sleep 9999"
+)
 # The lab's machines share one clock and one copy of the code, so the daemon's program is changed.
 DAEMON = """
 import datetime as dt
 import common.clock, common.version
 import manager.dispatcher.requests.connectivity_checks as checks
+import manager.dispatcher.requests.port_checks as ports
 import worker.network.controller.peer_probes as probes
 checks.CHECK_S, probes._WAIT_S = 0.4, 0.1
+ports.CHECK_S = 0.4
 {change}
 from node.main import main
 main()
@@ -123,6 +128,30 @@ def test_a_closed_port_is_named_with_both_nodes(lab: Cluster) -> None:
     lab.switch.run(["nft", "delete table bridge provider"])
     assert said.count(f"between m1 ({first.ip}) and m2 ({second.ip})") == 1
     assert "open 4789/udp" in said
+    all_is_well(lab)
+
+
+def test_a_published_port_that_does_not_answer_is_an_error(lab: Cluster) -> None:
+    first = lab.machines[0]
+    [container] = first.api.get("/containers/json")
+    pid = first.api.get(f"/containers/{container['Id']}/json")["State"]["Pid"]
+    nft = "nsenter", f"--net=/proc/{pid}/ns/net", "nft"
+    shell = "container", "exec", container["Id"], "sh", "-c"
+
+    def is_explained(cause: str) -> bool:
+        found = first.api.get("/shoal/problems", service="web")
+        return any(one["Severity"] == "error" and cause in str(one["Reasons"]) for one in found)
+
+    rule = "type filter hook input priority 0; tcp dport 80 reject with tcp reset"
+    first.exec(*nft, f"table ip broken {{ chain c {{ {rule}; }}; }}")
+    wait_until(lambda: is_explained("cannot connect to port 80"), "the reset is found", 60, 0.1)
+    first.exec(*nft, "delete table ip broken")
+    all_is_well(lab)
+
+    shoal(first, *shell, "kill $(cat /pid)")
+    wait_until(lambda: is_explained("stopped listening at port 80"), "its end is found", 60, 0.1)
+    assert not downloads(lab)
+    shoal(first, *shell, "httpd -h /www")
     all_is_well(lab)
 
 

@@ -1,6 +1,5 @@
 """Tests which ports the leader has checked, and what it makes of their faults."""
 
-import asyncio
 import datetime as dt
 import random
 
@@ -25,6 +24,7 @@ from tests.support.fakes.memory_proposer import LoopClock, memory_store
 HTTP = PortConfig(target_port=80, published_port=8080)
 FAULT = PortFault(task_id="t", port=80, kind=CLOSED)
 LOOPBACK = {"listeners": ("127.0.0.1:80",)}
+OUTDATED = {"spec": build.task_spec(image="old"), "spec_version": None}
 
 
 async def cluster(port=HTTP, *, release="0.5.0", route="", is_job=False, **of_task):
@@ -48,7 +48,7 @@ async def cluster(port=HTTP, *, release="0.5.0", route="", is_job=False, **of_ta
         ({}, [{80}]),
         ({"port": replace(HTTP, publish_mode="host", host_ip="127.0.0.1")}, [{80}]),
         ({"ports": (replace(HTTP, target_port=81),)}, [{80}]),  # corrected since the task's start
-        ({"ports": (replace(HTTP, target_port=81),), "spec": build.task_spec(image="old")}, [{81}]),
+        ({"ports": (replace(HTTP, target_port=81),), **OUTDATED}, [{81}]),
         ({"port": replace(HTTP, protocol="udp")}, []),
         ({"release": "0.4.0"}, []),
         ({"is_job": True}, []),
@@ -108,7 +108,9 @@ async def test_a_lasting_fault_raises_an_alert():
         return DeliveryResult("", 0)
 
     await Alerts(store, IdGenerator(random.Random(1))).add(AlertCreate(url="http://chat.test/a"))
-    notifier = Notifier(store=store, clock=LoopClock(), managers=list, call=call, port_faults=lambda: [FAULT])
+    notifier = Notifier(
+        store=store, clock=LoopClock(), managers=list, call=call, port_faults=lambda: [FAULT]
+    )
     async with at_most(300):
         await notifier.run(list)
     assert "does not answer at published port 8080" in "".join(messages)

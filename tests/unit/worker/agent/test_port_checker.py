@@ -55,7 +55,12 @@ async def test_a_listener_that_dies_counts_although_another_port_works(server, p
         assert await faults(node, port, other) == ()
     assert await faults(node, port, other, checks=1) == ()
     [fault] = await faults(node, port, other, checks=1)
-    assert (fault.port, fault.kind, fault.was_open, fault.is_optional) == (other, CLOSED, True, False)
+    assert (fault.port, fault.kind, fault.was_open, fault.is_optional) == (
+        other,
+        CLOSED,
+        True,
+        False,
+    )
 
 
 async def test_a_listener_at_another_address_is_named(server, port):
