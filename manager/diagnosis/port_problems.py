@@ -17,7 +17,8 @@ from manager.dispatcher.requests.port_checks import published_ports
 from manager.queries.nodes import hostname_or_id
 
 START = dt.timedelta(minutes=2)  # so long may a program take to open its port
-START_IF_LISTENING = dt.timedelta(seconds=30)  # if it has opened any port
+START_IF_LISTENING = dt.timedelta(seconds=30)  # if it has opened this port, at any address
+_DEBUGGER_PORTS = (2345, 5005, 5678, 9003, 9229)  # Delve, JDWP, debugpy, Xdebug, Node.js
 
 
 class _Finding(NamedTuple):
@@ -27,7 +28,7 @@ class _Finding(NamedTuple):
 
 
 def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
-    """Yield at most an error and two warnings for each service."""
+    """Yield the problems that nodes have reported, with at most one error for each service."""
     view = snapshot.view
     alike: dict[tuple[str, bool, bool], tuple[Service, list[_Finding]]] = {}
     for fault in sorted(snapshot.port_faults, key=lambda one: (one.port, one.task_id)):
@@ -42,7 +43,8 @@ def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         ):
             continue
         if published := published_ports(task, service).get(fault.port):
-            key = service.id, _is_starting(fault, snapshot.now - task.updated_at), fault.is_optional
+            age = snapshot.now - task.updated_at
+            key = service.id, _is_starting(fault, age), _may_be_unused(fault, service)
             finding = _Finding(published, hostname_or_id(node), fault)
             alike.setdefault(key, (service, []))[1].append(finding)
     for (_, is_starting, is_optional), (service, found) in alike.items():
@@ -61,14 +63,28 @@ def _is_left_to_routes(fault: PortFault, service: Service, task: Task) -> bool:
     if fault.kind == UNREACHABLE:  # proxies reach tasks over another link
         return False
     routed = route_label.target_ports(service.spec.labels)
-    is_unused = bool(routed) and fault.kind == CLOSED and not fault.was_open
-    return routes.is_proxy_task(task) or fault.port in routed or is_unused
+    if routed and fault.kind == CLOSED and not fault.was_open:
+        return not _is_bound(fault)  # proxies reach addresses that published ports do not
+    return routes.is_proxy_task(task) or fault.port in routed
+
+
+def _is_bound(fault: PortFault) -> bool:
+    return str(fault.port) in (one.rpartition(":")[2] for one in fault.listeners)
+
+
+def _may_be_unused(fault: PortFault, service: Service) -> bool:
+    if fault.kind != CLOSED:
+        return False
+    is_debugger = fault.port in _DEBUGGER_PORTS
+    if fault.was_open:  # JDWP stops listening while a client is attached
+        return is_debugger and bool(fault.listeners)
+    return is_debugger or fault.is_optional or bool(route_label.target_ports(service.spec.labels))
 
 
 def _is_starting(fault: PortFault, age: dt.timedelta) -> bool:
     if fault.kind == UNREACHABLE or (fault.kind == CLOSED and fault.was_open):
         return False
-    return age < (START_IF_LISTENING if fault.listeners else START)
+    return age < (START_IF_LISTENING if _is_bound(fault) else START)
 
 
 def _reasons(found: list[_Finding]) -> tuple[str, ...]:

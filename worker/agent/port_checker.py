@@ -30,6 +30,7 @@ from worker.network.proc_net_sockets import SocketEntry
 from worker.network.sandbox.nft_rules import RESOLVER
 
 PORTS_MAX = 16  # of one task in one check
+_SERVICES_MAX = 1000  # whose open ports are remembered
 _AT_ONCE = 4  # tasks
 _RANGE_MIN = 5  # so many adjacent ports are a range, whose ports open and close on demand
 
@@ -38,6 +39,7 @@ class RunningContainer(NamedTuple):
     pid: int
     address: str  # on the node's bridge
     has_kernel_sockets: bool = True
+    service_id: str = ""
 
 
 class Sockets(NamedTuple):
@@ -76,6 +78,7 @@ class PortChecker:
         self._find = find
         self._connect = connect
         self._histories: dict[RunningContainer, _History] = {}
+        self._opened: dict[str, set[int]] = {}  # by service id, also by its earlier tasks
 
     async def check(self, request: PortCheck) -> PortReport:
         targets = {
@@ -122,6 +125,7 @@ class PortChecker:
         }
         is_server = served or sockets.serves_udp or history.opened & ports.tcp
         optional = set(chosen) - served - history.opened if is_server else set()
+        unused = optional - bound - self._remember_ports(container.service_id, history.opened)
         listeners = sorted(sockets.listening, key=lambda one: (one.port not in ports.tcp, one.port))
         return [
             PortFault(
@@ -133,8 +137,15 @@ class PortChecker:
                 listeners=tuple(dict.fromkeys(map(str, listeners)))[:LISTENERS_MAX],
             )
             for port, kind in history.faults.items()
-            if kind and kind == before.get(port) and (port in bound or port not in optional)
+            if kind and kind == before.get(port) and port not in unused
         ]
+
+    def _remember_ports(self, service_id: str, opened: set[int]) -> set[int]:
+        """Return all ports that the service's tasks have opened on this node."""
+        self._opened[service_id] = self._opened.pop(service_id, set()) | opened
+        if len(self._opened) > _SERVICES_MAX:
+            del self._opened[next(iter(self._opened))]
+        return self._opened[service_id]
 
     async def _try_port(self, container: RunningContainer, port: int, sockets: Sockets) -> str:
         """Return the kind of the port's fault, or ""."""

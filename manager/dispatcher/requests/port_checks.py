@@ -16,6 +16,7 @@ from manager.store.node_version_checks import PORT_CHECKS
 from manager.store.store import Store
 
 CHECK_S = 5.0
+FIRST_CHECK_S = 0.5  # a new leader knows no faults, so it asks often while the nodes reconnect
 # Large clusters are checked less often. A task costs its node about 5 ms.
 _TASKS_PER_S, _TASKS_PER_NODE_AND_S = 200, 5
 
@@ -53,7 +54,7 @@ class PortChecks:
         ]
 
     async def run(self) -> None:
-        pause_s = CHECK_S
+        pause_s = FIRST_CHECK_S
         while True:
             await asyncio.sleep(pause_s)
             checks = await self._plan_checks()
@@ -61,7 +62,9 @@ class PortChecks:
             self._faults = {id: self._faults.get(id, []) for id in asked}
             counts = [sum(len(ids) for _, ids in one.targets) for one in checks.values()]
             pause_s = max(
-                CHECK_S, sum(counts) / _TASKS_PER_S, max(counts, default=0) / _TASKS_PER_NODE_AND_S
+                min(2 * pause_s, CHECK_S),
+                sum(counts) / _TASKS_PER_S,
+                max(counts, default=0) / _TASKS_PER_NODE_AND_S,
             )
 
     async def _plan_checks(self) -> dict[str, PortCheck]:

@@ -17,7 +17,7 @@ from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import Alerts
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.port_problems import port_problems
-from manager.dispatcher.requests.port_checks import CHECK_S, PortChecks
+from manager.dispatcher.requests.port_checks import FIRST_CHECK_S, PortChecks
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
@@ -59,7 +59,7 @@ async def cluster(port=HTTP, *, release="0.5.0", route="", is_job=False, **of_ta
 async def test_nodes_check_the_tcp_ports_to_which_visitors_are_sent(given, asked):
     sent = []
     checks = PortChecks(await cluster(**given), lambda _, check: sent.extend(check.targets))
-    async with at_most(CHECK_S * 1.5):
+    async with at_most(FIRST_CHECK_S * 1.5):
         await checks.run()
     assert [ports.tcp for ports, _ in sent] == asked
 
@@ -69,7 +69,7 @@ async def test_only_the_connected_node_of_a_task_is_believed():
     for node_id, kept in (("m2", []), ("m1", [FAULT])):
         checks.on_report(node_id, PortReport(faults=(FAULT,)))
         assert checks.faults() == kept
-    async with at_most(CHECK_S * 1.5):
+    async with at_most(FIRST_CHECK_S * 1.5):
         await checks.run()
     assert checks.faults() == []
 
@@ -82,6 +82,9 @@ async def test_only_the_connected_node_of_a_task_is_believed():
         ({}, LOOPBACK, 40, "error", "only at 127.0.0.1:80 (1 task on m1)"),
         ({}, LOOPBACK | {"is_optional": True}, 999, "warning", "listen at 0.0.0.0:80"),
         ({}, {"was_open": True}, 10, "error", "has stopped listening"),
+        ({}, {"listeners": ("0.0.0.0:4369",)}, 100, "warning", "wait until"),
+        ({"port": replace(HTTP, target_port=9229)}, {"port": 9229}, 999, "warning", "remove it"),
+        ({"route": "a.test:80"}, {"listeners": ("10.0.1.5:80",)}, 999, "warning", "10.0.1.5"),
         ({}, {"kind": STALLED}, 999, "error", "hangs"),
         ({"route": "a.test:80"}, {"kind": UNREACHABLE}, 10, "error", "--force web"),
         ({"route": "a.test:81"}, {"was_open": True}, 999, "error", "published port 8080"),

@@ -71,6 +71,16 @@ async def test_a_listener_at_another_address_is_named(server, port):
     assert (alone.is_optional, beside.is_optional) == (False, True)
 
 
+async def test_a_port_that_an_earlier_task_has_opened_is_missed(server, port):
+    running = {"t": RunningContainer(0, OWN, has_kernel_sockets=False)}
+    node, other = PortChecker(running.get), free_port()
+    with socket.create_server((OWN, other)):
+        assert await faults(node, port, other) == ()
+    running["t"] = RunningContainer(os.getpid(), OWN)
+    [fault] = await faults(node, port, other)
+    assert (fault.port, fault.was_open, fault.is_optional) == (other, False, True)
+
+
 async def test_a_program_may_serve_only_udp(port):
     assert await faults(checker(), port, udp=[port])
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
