@@ -7,6 +7,7 @@ gateway converts each request to gRPC, so the rates are lower than those of a gR
 import asyncio
 import base64
 import json
+import os
 import subprocess
 import urllib.request
 from collections.abc import Callable
@@ -97,7 +98,7 @@ class Etcd:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
+                env={"PATH": os.environ["PATH"]},  # ETCD_* would conflict with the flags
             )
 
     def _find_leader(self) -> bool:
