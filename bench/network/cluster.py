@@ -132,7 +132,8 @@ def _askers(cluster: Cluster) -> list[str]:
         ]
         # The machine's first process is in the same mount namespace as the daemon.
         assert machine.init is not None
-        found.append(f"/proc/{machine.init.pid}/root{machine.run_dir}/netns/{container['Id']}")
+        pid = machine.api.get(f"/containers/{container['Id']}/json")["State"]["Pid"]
+        found.append(f"/proc/{machine.init.pid}/root/proc/{pid}/ns/net")
     return found
 
 

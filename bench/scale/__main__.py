@@ -3,7 +3,7 @@
     a  1 service x 100,000 tasks on 1,000 nodes
     b  100,000 services of one task on 1,000 nodes
     c  1 service x 100,000 tasks on 100,000 nodes
-    d  1 service x 1,000,000 tasks on 10,000 nodes
+    d  10 services x 100,000 tasks on 10,000 nodes
     e  single tasks on 5,000 nearly full nodes
     f  like a, but with a constraint, and spread over racks
     g  10,000 agents with heartbeats, 1 % of 100,000 tasks failing each minute
@@ -22,8 +22,7 @@ ways:
     create    from the API's "create service" to the last task ASSIGNED, by several control loops
 
 Each measurement runs in its own process, so that none is affected by the memory of another.
-`--quick` uses a tenth of most numbers. docs/performance.md has results, also of SwarmKit's own
-benchmark.
+`--quick` uses a tenth of most numbers. docs/performance.md has results.
 """
 
 import argparse
@@ -66,7 +65,7 @@ def cases(part: int) -> dict[str, dict[str, Measure]]:
         "a": placed("a", Load(1, many, nodes)),
         "b": placed("b", Load(many, 1, nodes)),
         "c": placed("c", Load(1, many, many)),
-        "d": placed("d", Load(1, 10 * many, 10_000 // part)),
+        "d": placed("d", Load(10, many, 10_000 // part)),
         "e": {"more": lambda: placing.one_more("e", 5_000 // part, 20, 1000)},
         "f": placed("f", choosy),
         "g": {"steady": lambda: living.steady("g", 10_000 // part, 1000 // part, 100, 30.0)},
@@ -126,7 +125,8 @@ def main() -> None:
         letter, _, only = name.partition(".")
         for kind in [only] if only else known[letter]:
             command = [sys.executable, "-m", "bench.scale", "--here", f"{letter}.{kind}"]
-            subprocess.run(command + ["--quick"] * args.quick, check=False)
+            if subprocess.run(command + ["--quick"] * args.quick, check=False).returncode:
+                sys.exit(f"measurement {letter}.{kind} failed")
 
 
 if __name__ == "__main__":
