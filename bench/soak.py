@@ -23,7 +23,7 @@ from bench.consensus.load import memory_mb
 from common.clock import SystemClock
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState, TaskStatus
-from manager.manager import TermProposer
+from manager.manager import SingleTermProposer
 from manager.raft.config import RaftConfig
 from manager.raft.membership import AddLearner
 from manager.raft.message import Member
@@ -119,7 +119,7 @@ class Soak:
         for member in self._members[1:]:
             await leader.change_members(AddLearner(member))
         await leader.read_barrier()
-        store.become_leader(TermProposer(leader, leader.status.term))
+        store.become_leader(SingleTermProposer(leader, leader.status.term))
         return store
 
     async def _update(self, store: Store, first: int, last: int, writers: int) -> None:

@@ -7,19 +7,19 @@ from typing import Any
 
 import click
 
-from cli.client.errors import CliError, ExitCodeUnknown, HttpError
+from cli.client.errors import CliError, ExitCodeUnknown, MalformedResponse
 from cli.command_table import COMMANDS, SHORT_FORMS
 from cli.commands.lazy_loading import load_command
-from cli.flags.docker_syntax import normalize_arguments
-from cli.flags.suggestions import (
-    containers_in_error,
+from cli.flags.command_suggestions import (
+    missing_container_names,
+    service_command_line,
     suggest_command,
     suggest_deploy_command,
-    suggest_for_service,
     suggest_option,
     suggest_service_command,
 )
-from cli.output import closed_streams, safe_terminal
+from cli.flags.docker_compat import normalize_arguments
+from cli.output import closed_stdio, sanitize_terminal
 from cli.output.help_formatter import HelpFormatter
 from common.version import VERSION
 
@@ -140,13 +140,13 @@ def _for_services(ctx: click.Context, message: str) -> str:
 
     The hint replaces "No such container", and contains the right command.
     """
-    for name in containers_in_error(message):
+    for name in missing_container_names(message):
         try:
             found = ctx.obj.get(f"/services/{name}")
         except CliError:
             continue
         if found["Spec"]["Name"] == name:  # otherwise, `name` is the beginning of an id
-            instead = f"{name} is a service; run: {suggest_for_service(ctx.meta['words'], name)}"
+            instead = f"{name} is a service; run: {service_command_line(ctx.meta['words'], name)}"
             message = message.replace(f"No such container: {name}", instead)
     return message
 
@@ -230,8 +230,8 @@ class _Unwritable(Exception):
 
 def main() -> None:
     """Run the command line. A failure prints an error to stderr, and sets the exit code."""
-    closed_streams.tolerate_closed_streams()
-    safe_terminal.install_output_filter()
+    closed_stdio.tolerate_closed_streams()
+    sanitize_terminal.install_output_filter()
     try:
         code = shoal.main(standalone_mode=False)
     except click.ClickException as error:
@@ -246,7 +246,7 @@ def main() -> None:
         sys.exit(130)
     except _Unwritable as error:
         # At exit, Python would try to write the rest of the output.
-        closed_streams.redirect_to_devnull(1)
+        closed_stdio.redirect_to_devnull(1)
         if isinstance(error.__cause__, ExitCodeUnknown):
             sys.exit(141)  # as after SIGPIPE
         if isinstance(error.__cause__, BrokenPipeError):  # normal for readers such as `head`
@@ -254,7 +254,7 @@ def main() -> None:
         click.echo(f"Error: cannot write the output: {error}", err=True)
         sys.exit(1)
     except Exception as error:
-        if isinstance(error, ConnectionError | TimeoutError | HttpError):
+        if isinstance(error, ConnectionError | TimeoutError | MalformedResponse):
             text = (
                 "the connection to the daemon ended before its answer was complete "
                 f"({str(error) or type(error).__name__}); before you repeat the command, see "

@@ -13,7 +13,7 @@ import msgspec
 from common import generic_resources
 from common.errors import Invalid
 from common.log import LEVELS
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 # Curly quotes, which word processors insert
 _CURLY = set("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b")
@@ -53,7 +53,7 @@ class GenericResourceConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_un
     env: tuple[str, ...] = ()  # environment variables: NAME=VALUE
 
 
-class ProxyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class HttpProxyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Proxies for requests to servers outside the cluster, such as registries.
 
     `http` is the proxy for http:// URLs, and `https` for https:// URLs. Both have the form
@@ -160,7 +160,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     # TLS files for registries, as in Docker. HOST[:PORT]/*.crt are authorities.
     # HOST[:PORT]/*.cert and *.key are the client certificate and its key.
     registry_certs: Path = Path("/etc/docker/certs.d")
-    proxies: ProxyConfig = ProxyConfig()  # proxies for servers outside the cluster
+    proxies: HttpProxyConfig = HttpProxyConfig()  # proxies for servers outside the cluster
     image_cleanup: ImageCleanupConfig = ImageCleanupConfig()
     # Directories with files that describe plugins (NAME.sock, NAME.spec, NAME.json), as in Docker
     plugin_dirs: tuple[Path, ...] = (

@@ -25,7 +25,7 @@ import errno
 from collections.abc import Callable, Iterator
 from typing import ClassVar, ParamSpec, cast
 
-from common.reasons import Reason
+from common.reason_codes import Reason
 from common.redaction import redact_credentials
 
 # Numbers of OSErrors that mean that a disk is full, read-only or corrupt.

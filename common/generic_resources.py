@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from common.errors import Invalid
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 # A resource as in Docker's API: {"NamedResourceSpec" or "DiscreteResourceSpec": {Kind, Value}}
 GenericResource = dict[str, object]

@@ -9,7 +9,7 @@ import functools
 import re
 from collections.abc import Mapping
 
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 UNKNOWN_ROUTE_BODY = b'{"message":"page not found"}'
 # In each table, the first pattern that matches at the start of the text counts.

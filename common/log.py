@@ -74,7 +74,7 @@ def _visible(char: str) -> str:
     return char if char.isprintable() else char.encode(_ESCAPES).decode()
 
 
-def shorten_http_error(record: logging.LogRecord) -> bool:
+def shorten_bad_http_log(record: logging.LogRecord) -> bool:
     """Shorten a log record about a client that sent data other than HTTP, and lower its level.
 
     This is a logging filter that drops no records.
@@ -85,7 +85,7 @@ def shorten_http_error(record: logging.LogRecord) -> bool:
     return True
 
 
-def shorten_disconnect(record: logging.LogRecord) -> bool:
+def shorten_disconnect_log(record: logging.LogRecord) -> bool:
     """Shorten a log record about a request whose connection broke, and lower its level.
 
     This is a logging filter that drops no records.
@@ -96,7 +96,7 @@ def shorten_disconnect(record: logging.LogRecord) -> bool:
     return True
 
 
-def shorten_cancelled_handshake(record: logging.LogRecord) -> bool:
+def shorten_handshake_log(record: logging.LogRecord) -> bool:
     """Shorten uvloop's record about a TLS connection that timed out in its handshake.
 
     If `create_connection` is cancelled just after it has sent the ClientHello, uvloop closes the
@@ -145,8 +145,8 @@ class RateLimitFilter(logging.Filter):
 def rate_limited_logger(name: str) -> logging.Logger:
     """Return a logger for lines that anybody on the network can cause. Call it once for a name."""
     logger = logging.getLogger(name)
-    logger.addFilter(shorten_http_error)
-    logger.addFilter(shorten_disconnect)
+    logger.addFilter(shorten_bad_http_log)
+    logger.addFilter(shorten_disconnect_log)
     logger.addFilter(RateLimitFilter())
     return logger
 
@@ -166,6 +166,6 @@ def setup(level: str, stream: TextIO = sys.stderr) -> None:
     root.setLevel(level.upper())
     for library in ("asyncio", "grpclib"):
         logging.getLogger(library).setLevel(logging.WARNING)
-    logging.getLogger("aiohttp.server").addFilter(shorten_http_error)
-    logging.getLogger("aiohttp.server").addFilter(shorten_disconnect)
-    logging.getLogger("asyncio").addFilter(shorten_cancelled_handshake)
+    logging.getLogger("aiohttp.server").addFilter(shorten_bad_http_log)
+    logging.getLogger("aiohttp.server").addFilter(shorten_disconnect_log)
+    logging.getLogger("asyncio").addFilter(shorten_handshake_log)

@@ -13,7 +13,7 @@ from typing import IO
 
 
 @contextlib.contextmanager
-def memory_file(data: bytes = b"") -> Iterator[IO[bytes]]:
+def open_memfd(data: bytes = b"") -> Iterator[IO[bytes]]:
     """Yield a file in memory that contains `data`, for a program's stdin or stderr."""
     with open(os.memfd_create("stdio"), "w+b") as file:
         file.write(data)
@@ -25,7 +25,7 @@ def run(
     command: Sequence[str], timeout_s: float, data: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a program with the input `data`. Raises OSError, and TimeoutExpired after killing it."""
-    with memory_file(data) as given, memory_file() as trouble:
+    with open_memfd(data) as given, open_memfd() as trouble:
         done = subprocess.run(
             command,
             stdin=given,

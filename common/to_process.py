@@ -20,7 +20,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_own_thread
 from common.errors import Invalid, Unavailable
-from common.subprocesses import memory_file
+from common.subprocesses import open_memfd
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -94,7 +94,7 @@ class _Child:
 
     def run(self, data: bytes) -> tuple[int, bytes, bytes]:
         """Run the process with the input `data`. Return its exit code, stdout and stderr."""
-        with memory_file(data) as given, memory_file() as trouble:
+        with open_memfd(data) as given, open_memfd() as trouble:
             self._process = subprocess.Popen(
                 # -P: do not import modules from the current directory
                 [sys.executable, "-P", "-m", __name__, self._what],

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from common.disk import files
+from common.disk import atomic_files
 from lab import cgroups
 from lab.api import wait_until
 from lab.machine import Machine
@@ -216,7 +216,7 @@ class Cluster:
             )
         self._found = Description(machines, managers, self.settings)
         self.directory.mkdir(parents=True, exist_ok=True)
-        files.replace(self._file, msgspec.json.encode(self._found))
+        atomic_files.replace(self._file, msgspec.json.encode(self._found))
         new = range(len(self.machines) + 1, machines + 1)
         self.machines += [self._machine(number) for number in new]
 

@@ -10,7 +10,7 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import cast
 
-from common.disk import files
+from common.disk import atomic_files
 from lab import cgroups, process
 from lab.api import Api, Unreachable, wait_until
 from lab.namespaces import LabError, Namespaces
@@ -220,7 +220,7 @@ class Machine(Namespaces):
         config = self.directory / "shoald.toml"
         settings = {"hostname": self.name, "cgroup_parent": self.cgroup_parent} | self.settings
         settings["hosts"] = [self.host, *cast(list[str], settings.get("hosts", []))]
-        files.replace(config, toml(settings).encode())
+        atomic_files.replace(config, toml(settings).encode())
         daemon = [sys.executable, "-m", "node.main", "--config", str(config)]
         return [*daemon, "--state-dir", str(self.state_dir), "--run-dir", str(self.run_dir)]
 

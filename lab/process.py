@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import files
+from common.disk import atomic_files
 
 
 class Process(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ def of(pid: int) -> Process | None:
 
 def record(path: Path, process: Process) -> None:
     """Write a process to a file, so that a later run of the lab finds it."""
-    files.replace(path, msgspec.json.encode(process))
+    atomic_files.replace(path, msgspec.json.encode(process))
 
 
 def recorded(path: Path) -> Process | None:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, outdated_managers
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds

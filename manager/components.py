@@ -40,9 +40,9 @@ from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.garbage_collector import GarbageCollector
-from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.rebalance import Rebalancer
-from manager.orchestrator.volume_enforcer import VolumeEnforcer
+from manager.orchestrator.task_reaper import Reaper
+from manager.orchestrator.volume_drain import VolumeEnforcer
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode

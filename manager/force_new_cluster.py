@@ -154,7 +154,7 @@ async def load_stored_state(disk: FileStorage, clock: Clock) -> View:
     return store.view()
 
 
-def lost_autolock_entry(view: View, keyring: Keyring) -> bytes:
+def autolock_repair_entry(view: View, keyring: Keyring) -> bytes:
     """Return a log entry that repeats a lost change of autolock, or b"" if none was lost.
 
     Otherwise, the keyring would return to an old unlock key, which the user has thrown away.

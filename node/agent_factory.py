@@ -21,19 +21,19 @@ from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.peer_api import layer_transfer, volume_transfer
 from node.worker import Worker
-from worker.agent.agent import Agent, AgentHandlers, AgentHost
+from worker.agent.agent import Agent, AgentComponents, AgentEnvironment
 from worker.agent.exec_runner import Process
 from worker.agent.executor import EngineExecutor, is_host_path_in_use
 from worker.agent.image_peers import ImagePeerLookup
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskSecrets
-from worker.engine.ended_task_cleanup import remove_ended_volume_users
+from worker.engine.ended_task_cleanup import remove_ended_tasks_on_volume
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.proxy.node_proxy import NodeProxy
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
-from worker.volumes.leader_requests import VolumeRequestHandler
+from worker.volumes.request_handler import VolumeRequestHandler
 
 if TYPE_CHECKING:
     from worker.backups.task_runner import BackupTaskRunner
@@ -81,7 +81,7 @@ def make_agent(
     )
     description.task_warnings = executor.warnings
     task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
-    host = AgentHost(
+    host = AgentEnvironment(
         describe=description.fresh, task_db=task_db, boot_id=boot_id, clock=clock, rng=rng
     )
     agent = Agent(membership, host, executor, handlers)
@@ -131,17 +131,17 @@ class _Description(msgspec.Struct):
 
 def _download_backup(worker: Worker, config: DaemonConfig, wanted: BackupDownload) -> Process:
     # Imported here, because only clusters with backups need it.
-    from worker.agent.copy_and_port_forward import TransferProcess
-    from worker.backups.downloads import download_from_snapshot
+    from worker.agent.copy_and_port_forward import CopyOrForwardProcess
     from worker.backups.restic_container import ResticRunner
+    from worker.backups.snapshot_download import download_from_snapshot
 
     host = ResticRunner(worker.engine, worker.images, config)
-    return TransferProcess(lambda _: download_from_snapshot(host, wanted))
+    return CopyOrForwardProcess(lambda _: download_from_snapshot(host, wanted))
 
 
 def _handlers(
     worker: Worker, config: DaemonConfig, clock: Clock, membership: ClusterMembership
-) -> AgentHandlers:
+) -> AgentComponents:
     @cache
     def backup_tasks() -> "BackupTaskRunner":
         # Imported here, because only clusters with backups need it.
@@ -160,7 +160,7 @@ def _handlers(
         await TaskImages(worker.images).ensure_pulled(image.name, image.auth, peers, image.stack)
 
     plugins = CSIPlugins(config.csi_directory)
-    return AgentHandlers(
+    return AgentComponents(
         networks=worker.networks,
         paths=worker.networks.check_paths,
         files=TaskSecrets(),
@@ -172,7 +172,7 @@ def _handlers(
             worker.engine.references.containers_with_volume,
             worker.volume_offers,
             partial(volume_transfer.download_volume, membership.trust.client),
-            partial(remove_ended_volume_users, worker.engine, lambda: worker.task_needs()),
+            partial(remove_ended_tasks_on_volume, worker.engine, lambda: worker.task_needs()),
             lambda task, progress: backup_tasks().run(task, progress),
             pull,
         ),

@@ -25,7 +25,7 @@ from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Forbidden, NotManager
 from common.host.memory_tuning import freeze_gc
 from common.ids import IdGenerator
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
@@ -36,7 +36,7 @@ from node.daemon_directories import (
     make_directories,
     pair_state_and_run_dirs,
 )
-from node.host.limits import HEAD_LIMIT
+from node.host.daemon_limits import HEAD_LIMIT
 from node.host.systemd import (
     add_to_fd_store,
     extend_timeout,
@@ -47,7 +47,7 @@ from node.host.systemd import (
 )
 from node.listeners.api_sockets import open_sockets
 from node.listeners.authenticated_connection import serve_authenticated
-from node.listeners.client_limits import client_for_task
+from node.listeners.client_limits import metered_task_client
 from node.listeners.http_connection import serve_http
 from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward_to_leader
 from node.listeners.persistent_sockets import (
@@ -60,7 +60,7 @@ from node.listeners.persistent_sockets import (
 from node.listeners.remote_access import RemoteAccessListener
 from node.listeners.tls_transport import server_ssl_context
 from node.membership.local_state import LocalNodeState
-from node.settings_check import check_new_settings
+from node.validate_new_settings import check_new_settings
 from node.worker import Worker
 from worker.builder.build_service import BuildService
 from worker.engine.engine import Engine
@@ -71,7 +71,7 @@ from worker.prune_protection import ResourcesUsedByTasks
 if TYPE_CHECKING:
     from manager.component_types import MakeComponents
     from manager.manager import Manager
-    from node.membership.swarm import Swarm
+    from node.membership.swarm_lifecycle import Swarm
     from worker.proxy.statistics import RouteCounters
 
 log = logging.getLogger(__name__)
@@ -169,7 +169,7 @@ class Daemon:
             from node.membership.cluster_membership import MembershipDeps
             from node.membership.credentials.identity import IdentityFiles
             from node.membership.peer_api.image_replication import ImageReplicator
-            from node.membership.swarm import Swarm
+            from node.membership.swarm_lifecycle import Swarm
             from worker.agent.usage_history import UsageHistory
 
             freeze_gc()
@@ -249,7 +249,7 @@ class Daemon:
         assert self._runner is not None
         assert self._runner.server is not None
         try:
-            client = client_for_task(identify())
+            client = metered_task_client(identify())
         except Forbidden:  # its rights have just changed
             connection.close()
             return

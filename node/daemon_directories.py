@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from common.config import DaemonConfig
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import Conflict, Invalid
 from node.listeners.api_sockets import UNIX
 from worker.volumes.mount import mounts_directory
@@ -122,8 +122,8 @@ def pair_state_and_run_dirs(config: DaemonConfig, patience_s: float = _SHIM_END_
         log.warning("%s names another run_dir, or is damaged; writing it again", state / _RUN_DIR)
     if (old_state, old_run) != (state, run):
         with contextlib.suppress(OSError):  # the daemon also starts on a full or read-only disk
-            files.replace(run / _STATE_DIR, bytes(state), sync=False, mode=0o600)
-            files.replace(state / _RUN_DIR, bytes(run), sync=False, mode=0o600)
+            atomic_files.replace(run / _STATE_DIR, bytes(state), sync=False, mode=0o600)
+            atomic_files.replace(state / _RUN_DIR, bytes(run), sync=False, mode=0o600)
 
 
 def _recorded(file: Path) -> Path | None:

@@ -25,7 +25,7 @@ from common.host.memory_tuning import configure_malloc, freeze_gc
 from common.ids import IdGenerator
 from common.version import VERSION
 from common.wire.http_proxies import effective_proxies
-from node.host.limits import raise_nofile_limit, restore_nofile_limit
+from node.host.daemon_limits import raise_nofile_limit, restore_nofile_limit
 from node.host.systemd import feed_watchdog
 from node.listeners.persistent_sockets import PersistentSocket, pass_sockets_on_exec
 from worker.background_tasks import BackgroundTasks

@@ -12,7 +12,7 @@ from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
 from node.host.disk_space_monitor import DiskSpaceMonitor
-from node.host.machine_watch import MachineFactKind, MachineWatch
+from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
 from node.host.node_description import boot_id
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import BuildService
@@ -48,7 +48,7 @@ class Worker:
             raise Invalid(f"runtime = {config.runtime!r}: {error}") from error
         self._config = config
         self._rng = rng
-        self.machine = MachineWatch()
+        self.machine = HostChangeWatcher()
         self.networks = NetworkController(
             config,
             clock,

@@ -3,7 +3,7 @@
 import signal
 
 from common.errors import Invalid
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 _FIRST, _LAST = signal.SIGRTMIN, signal.SIGRTMAX
 _NUMBERS = {

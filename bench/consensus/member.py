@@ -36,8 +36,8 @@ from common.model.service import Service, ServiceSpec
 from common.state_backups.backup_key import new_backup_key
 from common.version import VERSION
 from common.wire import rpc
-from common.wire.frames import accept_frames
-from manager.manager import TermProposer
+from common.wire.frames import receive_frames
+from manager.manager import SingleTermProposer
 from manager.raft.config import RaftConfig
 from manager.raft.membership import AddLearner, PromoteLearner
 from manager.raft.message import Member
@@ -302,7 +302,7 @@ class Process:
 
     async def _lead_in(self, term: int) -> None:
         await self._raft.read_barrier()
-        self._store.become_leader(TermProposer(self._raft, term))
+        self._store.become_leader(SingleTermProposer(self._raft, term))
         await self._write("first", f"of term {term}")
         self._say("leading")
         status = self._raft.status
@@ -314,7 +314,7 @@ class Process:
             transport = request.transport
             ssl_object = transport.get_extra_info("ssl_object") if transport else None
             require_role(peer_identity(ssl_object), self._settings.cluster_id, MANAGER)
-            return await accept_frames(request, self._raft.receive)
+            return await receive_frames(request, self._raft.receive)
 
         app = web.Application()
         app.add_routes([web.get(PATH, take_in)])

@@ -35,12 +35,12 @@ from common.model.task import (
 from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
-from manager.dispatcher.requests.task_usage import TaskUsageCache
+from manager.dispatcher.requests.task_stats import TaskUsageCache
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.rebalance import Rebalancer
+from manager.orchestrator.task_reaper import Reaper
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, Tx, View, WatchLagged
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from cli.client.errors import CliError
 from cli.flags import bounded_read
-from common.disk.files import sync_directory
+from common.disk.atomic_files import sync_directory
 from common.errors import Invalid
 from common.model.backups import RecoveryKit, Repository
 from common.state_backups.backup_key import parse_backup_key

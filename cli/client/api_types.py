@@ -163,7 +163,7 @@ class DeployedService(TypedDict):
     IsLive: NotRequired[bool]  # from release 0.5.0 on
 
 
-class ServiceReport(TypedDict):
+class ServiceVerdict(TypedDict):
     Name: str
     Verdict: str
     Status: str
@@ -174,7 +174,7 @@ class VerdictReport(TypedDict):
     Reason: str
     FailedTask: NotRequired[str]
     IsTroubled: NotRequired[bool]
-    Services: list[ServiceReport]
+    Services: list[ServiceVerdict]
 
 
 class Deployment(TypedDict):

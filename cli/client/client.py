@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.client.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
-from cli.client.errors import ApiError, CliError, ConnectionLost, HttpError, NoResponse
-from common import reasons
-from common.numbers import is_whole_number
+from cli.client.errors import ApiError, CliError, ConnectionLost, MalformedResponse, NoResponse
+from common import reason_codes
+from common.whole_numbers import is_whole_number
 
 if TYPE_CHECKING:
     import ssl
@@ -93,7 +93,7 @@ class Client:
         """Return the JSON or text at `path`.
 
         Raises ApiError if the daemon refuses, and another CliError if it does not answer. If the
-        connection ends before the whole response has arrived, raises OSError or HttpError.
+        connection ends before the whole response has arrived, raises OSError or MalformedResponse.
         """
         # For `size`, the daemon first walks through all files.
         return self.call("GET", path, query=query, patient=bool(query.get("size")))
@@ -187,10 +187,10 @@ class Client:
         kind = {"Content-Type": content_type} if body is not None else {}
         try:
             response = connection.request(method, url, {**kind, **(headers or {})}, body)
-        except (OSError, HttpError) as error:
+        except (OSError, MalformedResponse) as error:
             raise NoResponse(self._no_answer(connection, error, method)) from error
         if response.status >= 400:
-            code = response.headers.get(reasons.HEADER.lower(), "")
+            code = response.headers.get(reason_codes.HEADER.lower(), "")
             raise ApiError(response.status, _message(response), code)
         if self._refusal is None and response.headers.get("server") == "Shoal":
             self._refusal = ""  # spares the round trip of `require_shoal_daemon`
@@ -221,9 +221,9 @@ class Client:
                 raw.sendall(head.encode() + payload)
             while b"\r\n\r\n" not in data:
                 if not (piece := raw.recv(PIECE)):
-                    raise HttpError("connection closed")
+                    raise MalformedResponse("connection closed")
                 data += piece
-        except (OSError, HttpError) as error:
+        except (OSError, MalformedResponse) as error:
             raw.close()
             raise NoResponse(self._no_answer(connection, error, "POST")) from error
         start, _, rest = data.partition(b"\r\n\r\n")
@@ -420,4 +420,4 @@ def _refusal(status: int, raw: socket.socket, head: bytes, rest: bytes) -> ApiEr
     length = int(headers.get("content-length", 0))
     while len(rest) < length and (piece := raw.recv(PIECE)):
         rest += piece
-    return ApiError(status, _said(rest), headers.get(reasons.HEADER.lower(), ""))
+    return ApiError(status, _said(rest), headers.get(reason_codes.HEADER.lower(), ""))

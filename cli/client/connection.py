@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import IO, Any, TypeVar
 
-from cli.client.errors import CliError, ConnectionLost, HttpError
+from cli.client.errors import CliError, ConnectionLost, MalformedResponse
 
 T = TypeVar("T")
 Body = bytes | IO[bytes] | Iterable[bytes]
@@ -48,7 +48,7 @@ class Connection:
     ) -> "Response":
         """Send a request, and return the response with its body unread.
 
-        Raises OSError and HttpError, and CliError if a header is not valid.
+        Raises OSError and MalformedResponse, and CliError if a header is not valid.
         """
         fields = {"Host": self.host, "Connection": "close", **headers}
         if isinstance(body, bytes) or (body is None and method in ("POST", "PUT", "PATCH")):
@@ -68,7 +68,7 @@ class Connection:
                     sock.sendall(piece)
                 except ConnectionError:
                     # The daemon may have said why it takes no more, such as a full disk.
-                    with contextlib.suppress(OSError, HttpError):
+                    with contextlib.suppress(OSError, MalformedResponse):
                         return read_response(sock, method)
                     raise
             return read_response(sock, method)
@@ -161,7 +161,7 @@ def _framed(body: Body | None) -> Iterator[bytes]:
 class Response(io.BufferedReader):
     """A response, as a file with its body. The names in `headers` are in lower case.
 
-    Reading raises OSError, or HttpError if the connection ends before the body is complete.
+    Reading raises OSError, or MalformedResponse if the connection ends before the body is complete.
     """
 
     def __init__(
@@ -177,7 +177,9 @@ class Response(io.BufferedReader):
 
 
 def read_response(sock: socket.socket, method: str) -> Response:
-    """Read the head of the response to a request with `method`. Raises OSError and HttpError.
+    """Read the head of the response to a request with `method`.
+
+    Raises OSError and MalformedResponse.
 
     The response closes `sock`. Only after the status 101, the caller may use it, and closes it.
     """
@@ -221,7 +223,7 @@ class _Body(io.RawIOBase):
             return self._read_into(buffer)
         except ConnectionLost as error:
             # Commands that save a response would take an OSError for a fault of their file.
-            raise HttpError(str(error)) from error
+            raise MalformedResponse(str(error)) from error
 
     def _read_into(self, buffer: Any) -> int:
         if self._left == 0 and self._has_chunks:
@@ -235,7 +237,7 @@ class _Body(io.RawIOBase):
         data = self._stream.read1(min(len(buffer), self._left or PIECE))
         if self._left is not None:
             if not data:
-                raise HttpError(f"at least {self._left} bytes are missing")
+                raise MalformedResponse(f"at least {self._left} bytes are missing")
             self._left -= len(data)
         buffer[: len(data)] = data
         return len(data)
@@ -249,24 +251,24 @@ def _head(stream: io.BufferedReader) -> tuple[int, str, dict[str, str]]:
     """Read the status, its reason, and the headers."""
     first = _line(stream)
     if not (found := re.fullmatch(r"HTTP/1\.\d (\d{3}) ?(.*)", first)):
-        raise HttpError(f"the answer is not HTTP: {first[:60]!r}")
+        raise MalformedResponse(f"the answer is not HTTP: {first[:60]!r}")
     headers: dict[str, str] = {}
     for _ in range(_HEADERS_MAX):
         if not (line := _line(stream)):
             return int(found[1]), found[2], headers
         name, _colon, value = line.partition(":")
         headers[name.lower()] = value.strip()
-    raise HttpError("the answer has too many headers")
+    raise MalformedResponse("the answer has too many headers")
 
 
 def _line(stream: io.BufferedReader) -> str:
     line = stream.readline(PIECE)
     if not line.endswith(b"\n"):
-        raise HttpError("connection closed" if len(line) < PIECE else "a line is too long")
+        raise MalformedResponse("connection closed" if len(line) < PIECE else "a line is too long")
     return line.rstrip(b"\r\n").decode("latin-1")
 
 
 def _number(text: str, base: int) -> int:
     if not 0 < len(text) <= 20 or text.lower().strip("0123456789abcdef"[:base]):
-        raise HttpError(f"the answer has the size {text[:60]!r}, which is not a number")
+        raise MalformedResponse(f"the answer has the size {text[:60]!r}, which is not a number")
     return int(text, base)

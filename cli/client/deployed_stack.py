@@ -8,11 +8,11 @@ import msgspec
 from cli.client.client import Client
 from cli.client.errors import CliError, ignore_not_found
 from common.compose import docker_socket, merging, yaml_document
-from common.compose.compose_only_keys import DeployedStack, apply_compose_semantics
 from common.compose.container_spec import Spec
-from common.compose.problems import ComposeProblems
+from common.compose.error_collector import ComposeProblems
 from common.compose.project import Project
 from common.compose.stack_labels import ON_ONE_NODE
+from common.compose.swarm_ignored_keys import DeployedStack, apply_compose_semantics
 from common.errors import Invalid
 from common.model.extension_labels import STACK
 from common.model.stack_inputs import StackInputs
@@ -41,7 +41,7 @@ def translate_compose_keys(
 ) -> None:
     """Translate the keys of Compose in `stack`, and Docker's socket. Raises CliError."""
     apply_compose_semantics(stack, project, deployed)
-    users = docker_socket.mount_node_socket(stack, deployed, socket_node)
+    users = docker_socket.replace_docker_socket(stack, deployed, socket_node)
     if socket_node and not users:
         raise CliError("--docker-socket: no service mounts /var/run/docker.sock; leave it out")
     if users:

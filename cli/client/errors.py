@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import TypeVar
 
-from common import legacy_messages, reasons
-from common.reasons import Reason
-from common.verdict import EXIT_CODES, VerdictState
+from common import legacy_messages, reason_codes
+from common.readiness_verdict import EXIT_CODES, VerdictState
+from common.reason_codes import Reason
 
 T = TypeVar("T")
 
@@ -16,7 +16,7 @@ class CliError(Exception):
     exit_code = 1
 
 
-class NotReady(CliError):
+class ServicesNotReady(CliError):
     """The leader's verdict on a change is not READY."""
 
     def __init__(self, message: str, state: VerdictState) -> None:
@@ -34,18 +34,20 @@ class ApiError(CliError):
 
     @property
     def reason(self) -> Reason:
-        return reasons.parse(self._code) or legacy_messages.error_reason(self.status, str(self))
+        return reason_codes.parse(self._code) or legacy_messages.error_reason(
+            self.status, str(self)
+        )
 
 
 class NoResponse(CliError):
     """A request has got no response."""
 
 
-class HttpError(Exception):
+class MalformedResponse(Exception):
     """The daemon's response is not complete, or not valid HTTP."""
 
 
-class ConnectionLost(ConnectionAbortedError, HttpError):
+class ConnectionLost(ConnectionAbortedError, MalformedResponse):
     """The connection has died, so its end does not mean that the daemon has finished."""
 
 

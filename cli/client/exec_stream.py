@@ -7,7 +7,7 @@ import struct
 import sys
 
 from cli.client.client import Client
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from cli.client.terminal import exec_exit_code
 
 _FRAME = struct.Struct(">BxxxL")  # the stream, and the size of the data
@@ -72,7 +72,7 @@ class ExecStream:
     def _check_end(self) -> None:
         try:
             found = self._client.get(f"/shoal/exec/{self._id}/json")
-        except (CliError, OSError, HttpError) as error:
+        except (CliError, OSError, MalformedResponse) as error:
             raise CliError(f"the connection was lost: {error}") from error
         if found["Error"]:
             raise CliError(found["Error"])

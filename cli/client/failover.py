@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from cli.client.client import TIMEOUT_S, Client
 from cli.client.connection import Connection
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 
 if TYPE_CHECKING:
     import ssl
@@ -126,6 +126,6 @@ def _ping(client: Client) -> str:
             state = answer.headers.get("swarm", "")
             if answer.headers.get("shoal-leader") == "none":
                 return _NO_LEADER
-    except (CliError, OSError, HttpError) as error:
+    except (CliError, OSError, MalformedResponse) as error:
         return " ".join(str(error).replace(f" at {client.host}", "").split()) or "no answer"
     return "" if state == "active/manager" else _NO_MANAGER.get(state, "it is not a manager")

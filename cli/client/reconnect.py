@@ -7,7 +7,7 @@ from typing import TypeVar
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ def stream_with_reconnect(
         try:
             yield from stream
             return
-        except (CliError, OSError, HttpError):
+        except (CliError, OSError, MalformedResponse):
             click.echo(f"Warning: {what} broke off; reconnecting", err=True)
         stream = _reconnect(client, connect)
 
@@ -40,7 +40,7 @@ def _reconnect(client: Client, connect: Callable[[], T]) -> T:
         client.fail_over()
         try:
             return connect()
-        except (CliError, OSError, HttpError) as error:
+        except (CliError, OSError, MalformedResponse) as error:
             is_refused = isinstance(error, ApiError) and error.status != 503
             if is_refused or time.monotonic() > deadline:
                 raise

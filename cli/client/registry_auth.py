@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from cli.client.errors import CliError
-from common.disk import files
+from common.disk import atomic_files
 from common.docker.image_reference import auth_config_key, matching_auth_keys, parse, registry_host
 from common.errors import Invalid
 
@@ -216,4 +216,4 @@ def _write(config: dict[str, Any]) -> None:
     path = _file().resolve()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     data = json.dumps(config, indent="\t").encode()
-    files.replace(path, data, mode=0o600, concurrent=True)
+    atomic_files.replace(path, data, mode=0o600, concurrent=True)

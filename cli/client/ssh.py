@@ -28,7 +28,7 @@ _FAILED = 255  # exit code of ssh if it cannot connect
 _QUESTIONS = ("Permission denied", "Host key verification failed")
 
 
-class SshDestination(NamedTuple):
+class SshUrl(NamedTuple):
     """The parts of an address such as ssh://USER@HOST:PORT/SOCKET."""
 
     host: str
@@ -50,7 +50,7 @@ class SshDestination(NamedTuple):
         return [*user, *port, "--", self.host]
 
 
-def parse_ssh_url(address: str) -> SshDestination:
+def parse_ssh_url(address: str) -> SshUrl:
     """Parse an address that begins with ssh://. Raises CliError."""
     try:
         url = urllib.parse.urlsplit(address)
@@ -66,7 +66,7 @@ def parse_ssh_url(address: str) -> SshDestination:
     host = url.netloc[begins : begins + len(host)]
     user = urllib.parse.unquote(url.username or "")
     path = urllib.parse.unquote(url.path) if url.path != "/" else ""
-    return SshDestination(host, user, port, path)
+    return SshUrl(host, user, port, path)
 
 
 class SshTarget(Protocol):
@@ -104,7 +104,7 @@ class SharedSshSession:
     ssh ends when its input does, so it ends with this process, however that ends.
     """
 
-    def __init__(self, destination: SshDestination) -> None:
+    def __init__(self, destination: SshUrl) -> None:
         self._destination = destination
         self._lock = threading.Lock()
         self._link: _Link | None = None
@@ -136,7 +136,7 @@ class SharedSshSession:
 class _Link:
     """An `ssh` that carries many connections."""
 
-    def __init__(self, destination: SshDestination) -> None:
+    def __init__(self, destination: SshUrl) -> None:
         self._host = destination.host
         self._sock, self._process = _run(destination)
         self._is_silent = False

@@ -3,25 +3,25 @@
 from collections.abc import Mapping
 from typing import Any
 
-from common import legacy_messages, reasons
-from common.reasons import Reason
+from common import legacy_messages, reason_codes
+from common.reason_codes import Reason
 
 
-def task_reason(task: Mapping[str, Any]) -> Reason:
+def task_reason_code(task: Mapping[str, Any]) -> Reason:
     status = task["Status"]
     texts = status.get("Message", ""), status.get("Err", "")
     return _code(status) or legacy_messages.task_reason(*texts)
 
 
-def update_reason(service: Mapping[str, Any]) -> Reason:
+def rollout_reason_code(service: Mapping[str, Any]) -> Reason:
     status = service.get("UpdateStatus") or {}
     return _code(status) or legacy_messages.update_reason(status.get("Message", ""))
 
 
-def node_reason(node: Mapping[str, Any]) -> Reason:
+def node_reason_code(node: Mapping[str, Any]) -> Reason:
     status = node["Status"]
     return _code(status) or legacy_messages.node_reason(status.get("Message", ""))
 
 
 def _code(status: Mapping[str, Any]) -> Reason:
-    return reasons.parse(status.get("ReasonCode", ""))
+    return reason_codes.parse(status.get("ReasonCode", ""))

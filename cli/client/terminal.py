@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError, ExitCodeUnknown, HttpError
+from cli.client.errors import CliError, ExitCodeUnknown, MalformedResponse
 from common.docker import detach_keys
 from common.errors import Invalid
 
@@ -97,7 +97,7 @@ def forward_signals(send: Callable[[str], None]) -> None:
         signal.signal(number, tell)
 
 
-def detach_option(command: F) -> F:
+def detach_keys_option(command: F) -> F:
     """Add the option --detach-keys, which replaces the keys Ctrl-P Ctrl-Q."""
 
     def check(_: click.Context, __: click.Parameter, text: str) -> str:
@@ -139,7 +139,7 @@ def relay_terminal(
     """Print the output that arrives on the connection until its end. With `stdin`, also send input.
 
     Returns True if the user detached by typing `keys` (default: Ctrl-P Ctrl-Q) on a terminal. In
-    this case, the process continues to run. Raises HttpError if the output is cut off, and
+    this case, the process continues to run. Raises MalformedResponse if the output is cut off, and
     ExitCodeUnknown if its reader has gone.
     """
     output, has_left = output or OutputPrinter(is_tty), False
@@ -281,9 +281,9 @@ class OutputPrinter:
         self._rest = data[begin:]
 
     def raise_if_truncated(self) -> None:
-        """Raise HttpError if the output has ended within a frame, or before its last mark."""
+        """Raise MalformedResponse if the output ended within a frame, or before its last mark."""
         if self._rest or self._marks == 1:
-            raise HttpError("the output was cut off")
+            raise MalformedResponse("the output was cut off")
 
 
 def _write(stream: int, pieces: list[bytes]) -> None:

@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 from cli.client.connection import RelayedSocket, TcpConnection
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from common.crypto.tls_stream import TlsStream
 
 _CHUNK = 65536
@@ -134,7 +134,7 @@ class TlsConnection(TcpConnection):
         ping._is_ping = True
         try:
             ping.request("GET", "/_ping", {}).close()
-        except (OSError, HttpError) as error:
+        except (OSError, MalformedResponse) as error:
             # A refused connection or a TLS error shows that the host is still reachable.
             return isinstance(error, ConnectionRefusedError | ssl.SSLError) or bool(ping._refusal)
         return True

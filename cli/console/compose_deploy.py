@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from cli.client.client import Client
 from cli.client.deployed_stack import fetch_deployed_stack, translate_compose_keys
-from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.console.deployed_files import stack_with_deployed_files
 from cli.flags.resolve_image import pin_stack_images, reuse_deployed_image
-from cli.project_paths.resolve import resolve_relative_mounts
+from cli.project_paths.resolve_mounts import resolve_relative_mounts
 from common.asyncio_tasks import read_in_thread
 from common.compose import project, stack_spec
-from common.compose.builds import placeholder_image
-from common.compose.compose_only_keys import DeployedStack
+from common.compose.build_config import placeholder_image
+from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import collect_stack_inputs
 from common.errors import Invalid
 from common.model.base import to_builtins
@@ -57,7 +57,7 @@ async def deploy(
 async def _in_thread(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     try:
         return await read_in_thread(work)
-    except (OSError, HttpError) as error:
+    except (OSError, MalformedResponse) as error:
         raise CliError(
             "the connection to the daemon ended before its answer was complete; before you repeat "
             "this, see whether the stack has changed"

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from common.compose import stack_spec
 from common.compose.container_spec import Spec
+from common.compose.error_collector import ComposeProblems
 from common.compose.merging import Tree
-from common.compose.problems import ComposeProblems
 from common.compose.project import Project
-from common.compose.section import Section
+from common.compose.section_reader import Section
 from common.compose.spec_diff import changed_variables
 from common.errors import Invalid
 
@@ -86,7 +86,7 @@ def stack_with_deployed_files(
         for key, entry in _entries(tree, "services").items()
         if entry.get("image") == _entries(before, "services").get(key, {}).get("image")
     ]
-    spec, builds = stack_spec.convert_with_builds(
+    spec, builds = stack_spec.convert_stack_and_builds(
         replace(found, tree=tree, read_file=read), name, found.profiles, built={*same} & {*built}
     )
     for key, entry in _entries(tree, "services").items():

@@ -1,4 +1,4 @@
 """Defines flags as the docker command has them, and turns their values into fields of the API.
 
-Start with `types.py` for single values, and `container_create.py` for a whole request.
+Start with `flag_types.py` for single values, and `container_create.py` for a whole request.
 """

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.option_groups import combine_options
 
 AVAILABILITIES = ("active", "pause", "drain")
@@ -47,13 +47,13 @@ cluster_options = combine_options(
     ),
     click.option(
         "--required-bytes",
-        type=types.SIZE,
+        type=flag_types.SIZE,
         metavar="SIZE",
         help="Smallest size of the volume, such as 10g.",
     ),
     click.option(
         "--limit-bytes",
-        type=types.SIZE,
+        type=flag_types.SIZE,
         metavar="SIZE",
         help="Largest size of the volume, such as 20g.",
     ),
@@ -85,7 +85,7 @@ def build_spec(given: dict[str, Any]) -> dict[str, Any] | None:
     """
     if not any(given.values()):
         return None
-    secrets = types.parse_key_values(given["secret"], "--secret")
+    secrets = flag_types.parse_key_values(given["secret"], "--secret")
     kind = "BlockVolume" if given["type_"] == "block" else "MountVolume"
     return {
         "Group": given["group"] or "",
@@ -108,7 +108,9 @@ def build_spec(given: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _places(values: tuple[str, ...], flag: str) -> list[dict[str, Any]]:
-    return [{"Segments": types.parse_key_values(tuple(text.split(",")), flag)} for text in values]
+    return [
+        {"Segments": flag_types.parse_key_values(tuple(text.split(",")), flag)} for text in values
+    ]
 
 
 def table_row(volume: dict[str, Any]) -> tuple[str, ...]:

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
+from cli.flags.flag_types import SIZE
 from cli.flags.network import build_endpoint_configs, parse_network, parse_port_bindings
 from cli.flags.resource_limits import parse_limits
-from cli.flags.types import SIZE
 
 
 def build_create_request(
@@ -28,10 +28,12 @@ def build_create_request(
         "AttachStdin": "stdin" in streams,
         "AttachStdout": "stdout" in streams,
         "AttachStderr": "stderr" in streams,
-        "Env": types.parse_environment(flags.get("env", ()), flags.get("env_file", ()), present),
-        "Labels": types.parse_key_values(
+        "Env": flag_types.parse_environment(
+            flags.get("env", ()), flags.get("env_file", ()), present
+        ),
+        "Labels": flag_types.parse_key_values(
             (
-                *types.read_key_value_files(flags.get("label_file", ()), "--label-file"),
+                *flag_types.read_key_value_files(flags.get("label_file", ()), "--label-file"),
                 *flags.get("label", ()),
             ),
             "--label",
@@ -67,7 +69,7 @@ def build_create_request(
 
 
 def _health(flags: dict[str, Any]) -> dict[str, Any]:
-    if types.is_healthcheck_disabled(flags):
+    if flag_types.is_healthcheck_disabled(flags):
         return {"Test": ["NONE"]}
     check = {field: flags[flag] for flag, field in _HEALTH.items() if flag in flags}
     return check | ({"Test": ["CMD-SHELL", flags["health_cmd"]]} if flags.get("health_cmd") else {})
@@ -137,37 +139,37 @@ def _host(flags: dict[str, Any]) -> dict[str, Any]:
     host |= {field: list(flags[flag]) for flag, field in _LISTS.items() if flag in flags}
     for flag, field in _PAIRS.items():
         if flag in flags:
-            host[field] = types.parse_key_values(flags[flag], _option(flag))
+            host[field] = flag_types.parse_key_values(flags[flag], _option(flag))
     for flag, (field, value, kind) in _DISKS.items():
         if flag in flags:
             host[field] = [
-                types.parse_device_limit(t, _option(flag), value, kind) for t in flags[flag]
+                flag_types.parse_device_limit(t, _option(flag), value, kind) for t in flags[flag]
             ]
     if "ulimit" in flags:
-        host["Ulimits"] = [types.parse_ulimit(text) for text in flags["ulimit"]]
+        host["Ulimits"] = [flag_types.parse_ulimit(text) for text in flags["ulimit"]]
     if "volume" in flags:
         host["Binds"] = [
-            types.make_source_absolute(text) for text in flags["volume"] if ":" in text
+            flag_types.make_source_absolute(text) for text in flags["volume"] if ":" in text
         ]
     if "add_host" in flags:
         host["ExtraHosts"] = [re.sub("^([^:=]*)=", r"\1:", text) for text in flags["add_host"]]
     if "mount" in flags:
-        host["Mounts"] = [types.parse_mount(text) for text in flags["mount"]]
+        host["Mounts"] = [flag_types.parse_mount(text) for text in flags["mount"]]
     if "tmpfs" in flags:
         host["Tmpfs"] = dict(text.partition(":")[::2] for text in flags["tmpfs"])
     if "log_driver" in flags or "log_opt" in flags:
         host["LogConfig"] = {
             "Type": flags.get("log_driver", ""),
-            "Config": types.parse_key_values(flags.get("log_opt", ()), "--log-opt"),
+            "Config": flag_types.parse_key_values(flags.get("log_opt", ()), "--log-opt"),
         }
     if "device" in flags:
         host["Devices"] = [parse_device(text) for text in flags["device"]]
     if "gpus" in flags:
-        host["DeviceRequests"] = [types.parse_gpus(flags["gpus"])]
+        host["DeviceRequests"] = [flag_types.parse_gpus(flags["gpus"])]
     if "security_opt" in flags:
         given, open_paths = flags["security_opt"], "systempaths=unconfined"
         host["SecurityOpt"] = [
-            types.parse_security_opt(text) for text in given if text != open_paths
+            flag_types.parse_security_opt(text) for text in given if text != open_paths
         ]
         if open_paths in given:  # the API has two lists for this
             host |= {"MaskedPaths": [], "ReadonlyPaths": []}

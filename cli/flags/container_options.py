@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
+from cli.flags.flag_types import DURATION, SIZE
 from cli.flags.option_groups import combine_options, option_group
 from cli.flags.resource_limits import limit_options
-from cli.flags.types import DURATION, SIZE
 
 STREAMS = ("stdin", "stdout", "stderr")
 _PAIR, _DISK = "NAME=VALUE", "PATH:RATE"

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
 
 
 def build_endpoint_configs(
@@ -58,7 +58,7 @@ def parse_network(text: str) -> tuple[str, dict[str, Any]]:
     if "mac-address" in given:
         point["MacAddress"] = given["mac-address"][-1]
     if "driver-opt" in given:
-        point["DriverOpts"] = types.parse_key_values(tuple(given["driver-opt"]), "--network")
+        point["DriverOpts"] = flag_types.parse_key_values(tuple(given["driver-opt"]), "--network")
     return given["name"][-1], {name: value for name, value in point.items() if value}
 
 

@@ -123,7 +123,7 @@ def _resolve_digest(client: Client, image: str) -> Pinned | CliError:
     return image if name.digest else f"{name.familiar_name}@{digest}", platforms
 
 
-def share_with_cluster(client: Client, images: list[str], name: str | None) -> Spec:
+def push_to_managers(client: Client, images: list[str], name: str | None) -> Spec:
     """Bring images of the daemon's node to the managers, and return the daemon's answer."""
     query: dict[str, object] = {"image": images, "name": name}
     return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))

@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
+from cli.flags.flag_types import CPUS, SIZE, SWAP, parse_restart_policy
 from cli.flags.option_groups import combine_options
-from cli.flags.types import CPUS, SIZE, SWAP, parse_restart_policy
 
 _MEMORY: tuple[Callable[..., Any], ...] = (
     click.option(

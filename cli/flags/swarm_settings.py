@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
+from cli.flags.flag_types import Duration, DurationText, read_pem
 from cli.flags.option_groups import combine_options
-from cli.flags.types import Duration, DurationText, read_pem
 from common.model import extension_labels
 
 # Parameter of the commands -> the path of its value in the cluster's spec.

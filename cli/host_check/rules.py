@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from cli.host_check import firewall_chains
 from cli.host_check.facts import DiskFacts, FirewallFacts, HostFacts, UsedPort
 from common.disk import usage_breakdown
-from common.host import forwarding_rules, haproxy
+from common.host import firewall_forwarding, haproxy
 from common.model import routes
 
 Level = Literal["error", "warning", "ok"]
@@ -323,7 +323,7 @@ def _dropping(firewall: FirewallFacts) -> Iterator[Problem]:
         if family != "inet" and (table, name) == ("filter", "FORWARD"):
             continue
         place = f"{family} {table} {name}"
-        if commands := forwarding_rules.nft_commands(place, rules):
+        if commands := firewall_forwarding.nft_commands(place, rules):
             yield (
                 "error",
                 f"the chain {place} drops what is forwarded: containers reach nothing outside, and "

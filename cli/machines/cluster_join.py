@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 T = TypeVar("T")
 

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError, NotReady
+from cli.client.errors import ApiError, CliError, MalformedResponse, ServicesNotReady
 from cli.machines import cluster_join
 from common.model.backups import RecoveryKit
 from common.model.base import to_builtins
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 
 _STATE, _NODES = "/shoal/swarm/recover", "/shoal/nodes/recover"
 
@@ -52,13 +52,13 @@ class ClusterRestore(NamedTuple):
         try:
             for report in daemon.stream_json("POST", path, body=body, query=query):
                 if "Error" in report:
-                    raise NotReady(
+                    raise ServicesNotReady(
                         report["Error"], VerdictState(report.get("Verdict", VerdictState.FAILED))
                     )
                 if report.get("IsDone"):
                     return
                 say(report["Step"])
-        except (OSError, HttpError, ValueError):
+        except (OSError, MalformedResponse, ValueError):
             pass
         raise CliError("the connection to the daemon was lost")
 

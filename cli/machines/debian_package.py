@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cli.client.errors import CliError
-from common.releases import is_older
+from common.release_versions import is_older
 from common.version import VERSION
 
 _CODE = Path(__file__).resolve().parents[2]
@@ -65,7 +65,9 @@ def read(files: Sequence[Path]) -> dict[str, DebianPackage]:
     return found
 
 
-def check_available(given: dict[str, DebianPackage], needed: Collection[str], release: str) -> None:
+def check_architectures(
+    given: dict[str, DebianPackage], needed: Collection[str], release: str
+) -> None:
     """Raise CliError unless each architecture in `needed` can get a package of `release`."""
     for arch in needed:
         can_build = not given and release == VERSION and (_CODE / "package/control").exists()

@@ -157,7 +157,7 @@ def firewall_commands(programs: Collection[str], peers: Sequence[str], data_port
     return [*commands, "firewall-cmd --reload"] if "firewalld" in programs and peers else commands
 
 
-def input_chain_commands(
+def allow_peers_commands(
     login: SshSession, peers: Sequence[str], data_port: int
 ) -> tuple[list[str], bool]:
     """Return the commands with which hand-written chains admit `peers`, and whether that lasts.

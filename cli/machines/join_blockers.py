@@ -6,7 +6,7 @@ from typing import Any
 
 from cli.machines.machine_facts import MachineFacts
 from common.host.supported_platforms import GLIBC, PYTHONS
-from common.releases import is_older, release_from_engine
+from common.release_versions import is_older, release_in_engine_version
 
 ARCHITECTURES = ("amd64", "arm64")
 _BY_HAND = "install Shoal there with pip, start shoald, and repeat this command"
@@ -71,7 +71,8 @@ def cluster_blockers(
         ]
     ready = (node["Description"] for node in real.values() if node["Status"]["State"] == "ready")
     releases = (
-        (one["Hostname"], release_from_engine(one["Engine"]["EngineVersion"])) for one in ready
+        (one["Hostname"], release_in_engine_version(one["Engine"]["EngineVersion"]))
+        for one in ready
     )
     return [
         f"the node {name} has Shoal {release}, which cannot test the network; upgrade it, or join "

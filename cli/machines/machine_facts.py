@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from cli.client.errors import CliError
 from cli.machines.cluster_join import RetryableError, retry_until_deadline
 from cli.machines.ssh_session import SshSession
-from common.releases import release_from_engine
+from common.release_versions import release_in_engine_version
 
 _JOIN_S = 30.0
 # Prints lines of the form NAME=VALUE. A value is empty if the machine lacks the thing.
@@ -114,7 +114,7 @@ def gather_facts(login: SshSession) -> MachineFacts:
             info = _settled(login)
             swarm = info["Swarm"]
             found = found._replace(
-                release=release_from_engine(info["ServerVersion"]),
+                release=release_in_engine_version(info["ServerVersion"]),
                 hostname=info["Name"],
                 state=swarm["LocalNodeState"],
                 node_id=swarm["NodeID"],

@@ -26,7 +26,7 @@ from cli.machines.network_probe import SshNetworkProbe
 from cli.machines.setup_advice import next_steps
 from cli.machines.ssh_session import SshSession
 from cli.output.views.backup_lists import try_fetch_overview
-from common.releases import is_older, release_from_engine
+from common.release_versions import is_older, release_in_engine_version
 from common.version import VERSION
 
 S = TypeVar("S")
@@ -104,7 +104,8 @@ class NodeProvisioner:
         own = self._without_restored_nodes(surveys)
         leaders = [n for n in self._nodes.values() if (n.get("ManagerStatus") or {}).get("Leader")]
         releases = [
-            release_from_engine(node["Description"]["Engine"]["EngineVersion"]) for node in leaders
+            release_in_engine_version(node["Description"]["Engine"]["EngineVersion"])
+            for node in leaders
         ]
         releases += (one.release for one in self._packages.values())
         release = releases[0] if releases else VERSION
@@ -125,7 +126,7 @@ class NodeProvisioner:
             reasons = missing_program_errors(surveys, self._needed)
         if reasons:
             raise CliError("\n".join(reasons))
-        debian_package.check_available(
+        debian_package.check_architectures(
             self._packages, {s.arch for s in surveys if not s.release}, release
         )
         chosen = self._addresses(surveys)
@@ -331,7 +332,7 @@ class NodeProvisioner:
         port: int,
     ) -> bool:
         """If the user agrees, admit `peers` in `programs` and in chains. Return whether it did."""
-        own, lasts = host_setup.input_chain_commands(login, peers, port)
+        own, lasts = host_setup.allow_peers_commands(login, peers, port)
         rules = [*host_setup.firewall_commands(programs, peers, port), *own]
         question = "\n    # ".join([f"{login.name}: its firewall {why}", *rules])
         if not rules or not self._confirm(f"{question}\nRun these commands there?"):

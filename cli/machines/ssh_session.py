@@ -12,7 +12,7 @@ from pathlib import Path
 from cli.client.client import TIMEOUT_S, Client
 from cli.client.connection import Connection
 from cli.client.errors import CliError
-from cli.client.ssh import SshConnection, SshDestination
+from cli.client.ssh import SshConnection, SshUrl
 
 _LOGIN_S = 600.0  # the user may have to confirm a key, or to type a password
 _IDLE_S = 900  # an unused connection ends by itself after this time, as after `kill -9`
@@ -22,7 +22,7 @@ _ERROR_LINES = 15
 class SshSession:
     """The connection to one machine. After `open`, several threads may use it."""
 
-    def __init__(self, *, name: str, destination: SshDestination, control: Path) -> None:
+    def __init__(self, *, name: str, destination: SshUrl, control: Path) -> None:
         """`name` is the machine as the user wrote it. `control` is a free path for ssh's socket."""
         self.name = name
         self.destination = destination

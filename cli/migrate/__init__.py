@@ -2,6 +2,6 @@
 
 Nothing is stored locally: `state_reader.py` reads both clusters into a `state.MigrationState`,
 `prechecks.py` and `steps.py` decide from it without I/O, and `runner.py` does a step and reads
-again. So a command that was killed goes on when it is repeated. `node_import.py` takes over a
-machine's images and volumes.
+again. So a command that was killed goes on when it is repeated. `import_from_docker.py` takes over
+a machine's images and volumes.
 """

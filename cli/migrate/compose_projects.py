@@ -17,11 +17,11 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, ignore_not_found
 from cli.migrate import specs
 from cli.migrate.state import (
-    Cluster,
+    ClusterInventory,
     DockerService,
     Json,
     MigrationState,
-    PlacementRecord,
+    OriginalPlacement,
     StackObject,
     Task,
     TaskLocation,
@@ -135,7 +135,7 @@ class ComposeProjects:
                 mine.append(f"{service}: is not in the compose file: remove its container")
         return replace(
             world,
-            docker=Cluster(world.docker.nodes, (*world.docker.tasks, *tasks)),
+            docker=ClusterInventory(world.docker.nodes, (*world.docker.tasks, *tasks)),
             old=olds,
             old_parts=parts,
             problems=problems,
@@ -192,7 +192,7 @@ class ComposeProjects:
             word = "failed" if state["ExitCode"] else "complete"
         else:
             word = "running" if health == "healthy" and not state["Restarting"] else "starting"
-        files = specs.writable_sources(_mounts(container))
+        files = specs.writable_mount_sources(_mounts(container))
         return Task(
             service, slot, self._node, word, state["Running"], error=state["Error"], files=files
         )
@@ -213,7 +213,7 @@ class ComposeProjects:
             name=given["Name"],
             stack=name,
             spec=specs.convert_for_shoal(spec, {}, []),
-            record=PlacementRecord(places) if any(marked) else None,
+            record=OriginalPlacement(places) if any(marked) else None,
             is_stopped=all(marked) and all(map(_is_stopped, containers)),
             containers=tuple(containers),
         )
@@ -296,7 +296,7 @@ def _changed_mounts(spec: Json, container: Json) -> Iterator[str]:
         if source not in specs.DOCKER_SOCKETS and wanted.get(target, source) != source:
             yield f"has {source} at {target}, unlike its compose file: write that there"
     present = {os.path.normpath(mount["Target"]) for mount in _mounts(container)}
-    for mount in specs.data_mounts(spec):
+    for mount in specs.persistent_mounts(spec):
         if (target := os.path.normpath(mount["Target"])) not in present:
             yield (
                 f"Docker's container lacks {mount['Source']} at {target}, unlike its compose file: "

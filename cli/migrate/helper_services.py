@@ -58,11 +58,11 @@ def create_helper_image(client: Client, variables: Mapping[str, str]) -> str:
             tar.addfile(link)
     changes = [f'ENV {name}="{value}"' for name, value in variables.items()]
     query: dict[str, object] = {"fromSrc": "-", "repo": IMAGE, "changes": changes}
-    send_tar(client, "/images/create", data.getvalue(), query)
+    upload_tar(client, "/images/create", data.getvalue(), query)
     return str(client.get(f"/images/{IMAGE}/json")["Id"])
 
 
-def send_tar(
+def upload_tar(
     client: Client, path: str, body: bytes | Iterator[bytes], query: dict[str, object]
 ) -> None:
     """Send an archive, and wait for the result. Raises CliError."""
@@ -84,14 +84,14 @@ def _bind(source: str, target: str) -> Json:
     return {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
 
 
-def remove_orphans(client: Client) -> None:
+def remove_stale_helpers(client: Client) -> None:
     """Remove the helpers that a command left when it was killed."""
     for service in client.get("/services"):
         if HELPER in spec_labels(service["Spec"]):
             client.delete(f"/services/{service['ID']}")
 
 
-def check_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> str:
+def volume_mismatch_reason(shoal: Client, volume: str, node: str, timeout_s: float) -> str:
     """Return "" if Shoal and Docker have the same files as `volume` on `node`, or else a reason."""
     is_same = _script(shoal, SAME, [volume], node, timeout_s, f"check volume {volume}")
     if is_same is None:
@@ -100,11 +100,16 @@ def check_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> str
 
 
 def unlink_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> None:
-    """Give Shoal's `volume` an empty directory, if it has a link. `check_volume` undoes that."""
+    """Give Shoal's `volume` an empty directory, if it has a link.
+
+    `volume_mismatch_reason` undoes that.
+    """
     _script(shoal, UNLINK, [volume], node, timeout_s, f"unlink Shoal's volume {volume}")
 
 
-def has_anonymous_data(shoal: Client, containers: list[str], node: str, timeout_s: float) -> bool:
+def has_anonymous_volume_data(
+    shoal: Client, containers: list[str], node: str, timeout_s: float
+) -> bool:
     """Whether these containers of Docker have files in anonymous volumes. Raises CliError."""
     has_none = _script(shoal, NO_ANONYMOUS, containers, node, timeout_s, "check Docker's tasks")
     if has_none is None:
@@ -167,7 +172,7 @@ def read_docker_secrets(
         for name, id in ids.items()
     ]
     box = {
-        "Image": ensure_docker_image(docker),
+        "Image": ensure_helper_image(docker),
         "Command": ["sleep", "600"],
         "StopSignal": "SIGKILL",
         "Mounts": host_program_mounts(),
@@ -189,7 +194,7 @@ def read_secret(pid: int, name: str) -> bytes:
     return Path(f"/proc/{pid}/root/run/secrets/{name}").read_bytes()
 
 
-def ensure_docker_image(docker: Client) -> str:
+def ensure_helper_image(docker: Client) -> str:
     """Return the id of the helpers' image in Docker, which pulls no ids. Create it if needed."""
     found = docker.get("/images/json", filters={"reference": [IMAGE]})
     return str(found[0]["Id"]) if found else create_helper_image(docker, {})

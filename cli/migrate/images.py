@@ -12,7 +12,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.migrate import helper_services
 from cli.migrate.state import Json
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 
 def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> Iterator[str]:
@@ -36,7 +36,7 @@ def copy_images(docker: Client, shoal: Client, say: Callable[[str], object]) -> 
             continue
         query: dict[str, object] = {"alias": [image["Id"], *digests]}
         try:
-            helper_services.send_tar(shoal, "/images/load", _saved(docker, name), query)
+            helper_services.upload_tar(shoal, "/images/load", _saved(docker, name), query)
             now = shoal.get(f"/images/{name}/json")
         except CliError as error:
             # The containerd store can run an image without the files from which it was unpacked.

@@ -40,7 +40,7 @@ def _side(world: MigrationState, old: DockerService) -> str:
 
 
 def _downtime(old: DockerService) -> str:
-    if specs.is_job(old.spec) or not (why := specs.cannot_overlap_reason(old.spec)):
+    if specs.is_job(old.spec) or not (why := specs.parallel_run_blocker(old.spec)):
         return "none"
     grace_s = (specs.container_spec(old.spec).get("StopGracePeriod") or 10**10) / 1e9
     return f"up to {grace_s:g} s to stop, plus its start: has {why}"
@@ -58,7 +58,7 @@ def _missing(shoal: Client, world: MigrationState, olds: list[DockerService]) ->
             continue
         plain = set(specs.auto_created_volumes(old.spec)) - mounted
         found = {
-            (at.node, specs.expand_volume_name(v, old.spec, at))
+            (at.node, specs.expand_volume_template(v, old.spec, at))
             for at in record.places
             for v in plain
         }

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from cli.migrate import specs, steps
 from cli.migrate.state import (
     SOURCE,
-    Cluster,
+    ClusterInventory,
     DockerService,
     MigrationState,
-    PlacementRecord,
+    OriginalPlacement,
     TaskLocation,
-    read_placement_record,
+    read_original_placement,
     spec_labels,
 )
 from common.model.extension_labels import BACKUP_OF, STACK
@@ -82,7 +82,7 @@ def _of_service(
         new
         and old.record is None
         and not new.is_stopped
-        and read_placement_record(new.spec) is None
+        and read_original_placement(new.spec) is None
     ):
         yield "Shoal has another service of this name: remove that one"
     if specs.is_job(old.spec):
@@ -108,26 +108,28 @@ def _list_tasks(old: DockerService) -> str:
     return "ps --all" if old.containers else f"service ps {old.name}"
 
 
-def _of_volumes(old: DockerService, record: PlacementRecord) -> Iterator[str]:
+def _of_volumes(old: DockerService, record: OriginalPlacement) -> Iterator[str]:
     by_hand = "scale it to 0 in Docker, move it, and scale it up in Shoal"
     names = {name for _, name in specs.volumes_on_nodes(old.spec, record)}
     for name in sorted(name for name in names if "{{" in name):
         yield f"volume {name} would get another name in Shoal: give it a name without ids"
-    has_slots = any(".Task.Slot" in mount["Source"] for mount in specs.data_mounts(old.spec))
+    has_slots = any(".Task.Slot" in mount["Source"] for mount in specs.persistent_mounts(old.spec))
     if has_slots and len(record.nodes) > 1 and specs.pinning_constraints(old.spec, record, ("",)):
         yield f"Docker cannot bring each replica back to the node with its files: {by_hand}"
-    if any(mount.get("Type") == "cluster" for mount in specs.data_mounts(old.spec)):
+    if any(mount.get("Type") == "cluster" for mount in specs.persistent_mounts(old.spec)):
         yield f"has a cluster volume: create it with the label shoal.volume_id; then {by_hand}"
 
 
 def _of_others(
-    cluster: Cluster, side: str, old: DockerService, olds: list[DockerService]
+    cluster: ClusterInventory, side: str, old: DockerService, olds: list[DockerService]
 ) -> Iterator[str]:
     """Yield why `cluster` would never report that the files of `old` are free."""
     moving = {each.name for each in olds}
     # Directories of the machine, such as /var/log, are often shared on purpose.
     volumes = {
-        name for name in specs.writable_sources(specs.data_mounts(old.spec)) if name[0] != "/"
+        name
+        for name in specs.writable_mount_sources(specs.persistent_mounts(old.spec))
+        if name[0] != "/"
     }
     for task in (task for task in cluster.tasks if task.may_run):
         if task.service == old.name and not task.is_reachable:
@@ -151,7 +153,12 @@ def move_back_blockers(world: MigrationState, stacks: Sequence[str]) -> Iterator
     has_moved = any(old.record is not None for old in olds)
     for old in olds:
         new = world.new.get(old.name)
-        if new and not has_moved and not new.is_stopped and read_placement_record(new.spec) is None:
+        if (
+            new
+            and not has_moved
+            and not new.is_stopped
+            and read_original_placement(new.spec) is None
+        ):
             yield f"{old.name}: runs in Docker, and Shoal's service is not from a move: remove one"
         if old.record is not None and steps.needs_exclusive_run(world, old):
             found = (
@@ -161,7 +168,9 @@ def move_back_blockers(world: MigrationState, stacks: Sequence[str]) -> Iterator
             yield from (f"{old.name}: {text}" for text in found)
 
 
-def _of_files(world: MigrationState, old: DockerService, record: PlacementRecord) -> Iterator[str]:
+def _of_files(
+    world: MigrationState, old: DockerService, record: OriginalPlacement
+) -> Iterator[str]:
     """Yield why Docker would not find the files that the service has now."""
     for node in record.nodes:
         if node not in world.docker.nodes or not world.docker.nodes[node].is_ready:
@@ -171,7 +180,9 @@ def _of_files(world: MigrationState, old: DockerService, record: PlacementRecord
         if home not in record.nodes:
             yield f"volume {volume} is on {home} now, and Docker has only the older files on {node}"
     if new := world.new.get(old.name):
-        here, there = ({m["Source"] for m in specs.data_mounts(s)} for s in (new.spec, old.spec))
+        here, there = (
+            {m["Source"] for m in specs.persistent_mounts(s)} for s in (new.spec, old.spec)
+        )
         for source in sorted(here - there):
             yield f"has files in {source}, which Docker's service does not mount: remove the mount"
     tasks = world.shoal.service_tasks(old.name)
@@ -199,7 +210,7 @@ def _in_either_direction(
         yield from world.problems.get(stack, ())
     for old in olds:
         new = world.new.get(old.name)
-        if specs.is_job(old.spec) or not specs.data_mounts(old.spec) or old.is_stopped:
+        if specs.is_job(old.spec) or not specs.persistent_mounts(old.spec) or old.is_stopped:
             continue
         if new is not None and not new.is_stopped:
             yield (
@@ -214,7 +225,7 @@ def _astray(world: MigrationState, old: DockerService) -> Iterator[str]:
     tasks = [
         task for task in world.docker.service_tasks(old.name) if task.is_wanted and task.may_run
     ]
-    record = PlacementRecord(tuple(TaskLocation(task.slot, task.node) for task in tasks))
+    record = OriginalPlacement(tuple(TaskLocation(task.slot, task.node) for task in tasks))
     for node, volume in sorted(specs.volumes_on_nodes(old.spec, record)):
         if (home := world.homes.get((old.name, volume), node)) not in record.nodes:
             yield (

@@ -14,12 +14,12 @@ from cli.migrate.state import (
     DockerService,
     Json,
     MigrationState,
-    PlacementRecord,
+    OriginalPlacement,
     spec_labels,
 )
 from cli.migrate.state_reader import StateReader
 from cli.migrate.steps import Done, MigrationStep, StepKind
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 SETTLE_S = 3.0  # no API tells when all nodes have changed their rules for a port
 WARM_UP_S = 30.0
@@ -37,7 +37,8 @@ def migration_blockers(
     yield from prechecks.move_blockers(world, stacks)
     olds = steps.services_to_move(world, stacks)
     records = {
-        old.name: steps.find_task_placement(world, old, olds) or PlacementRecord(()) for old in olds
+        old.name: steps.find_task_placement(world, old, olds) or OriginalPlacement(())
+        for old in olds
     }
     for stack in stacks:
         coming = [old for old in olds if old.stack == stack and old.name not in world.new]
@@ -46,7 +47,7 @@ def migration_blockers(
             specs.running_shoal_spec(old.spec, records[old.name], world.shoal.nodes, is_open=False)
             for old in coming
         ]
-        for kind, name in steps.missing_objects(world, coming):
+        for kind, name in steps.objects_missing_in_shoal(world, coming):
             spec = world.old_parts[kind, name].spec
             body[f"{kind.capitalize()}s"].append(_with_data(kind, spec, b"unknown"))
         try:
@@ -101,7 +102,7 @@ class MigrationRunner:
 
     def _run(self, stacks: Sequence[str], against: BlockerCheck, decide: Decide) -> None:
         for client in (self._shoal, *[self._docker] * self._reader.is_manager):
-            helper_services.remove_orphans(client)
+            helper_services.remove_stale_helpers(client)
         since = time.monotonic()
         while True:
             world = self._reader.read_state()
@@ -195,7 +196,9 @@ class MigrationRunner:
                 self._change_old(world, world.old[name], step)
 
     def _check_volume(self, volume: str, node: str) -> None:
-        if reason := helper_services.check_volume(self._shoal, volume, node, self._timeout_s):
+        if reason := helper_services.volume_mismatch_reason(
+            self._shoal, volume, node, self._timeout_s
+        ):
             remedy = "run `shoal migrate node` there"
             if self._is_back:
                 remedy = "Docker would start without the present files"
@@ -207,7 +210,7 @@ class MigrationRunner:
         def have_files(*names: str) -> bool:
             tasks = (task for name in names for task in steps.running_docker_tasks(world, name))
             ids = [task.container for task in tasks if task.node == node]
-            return bool(ids) and helper_services.has_anonymous_data(
+            return bool(ids) and helper_services.has_anonymous_volume_data(
                 self._shoal, ids, node, self._timeout_s
             )
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from cli.client.client import DEFAULT_HOST
-from cli.migrate.state import RECORD, STOPPED, Json, PlacementRecord, TaskLocation, spec_labels
+from cli.migrate.state import RECORD, STOPPED, Json, OriginalPlacement, TaskLocation, spec_labels
 from common.model.extension_labels import (
     AUTOSCALE,
     BACKUP,
@@ -62,7 +62,7 @@ def ports(spec: Json, mode: str = "ingress") -> list[Json]:
     return [port for port in found if (port.get("PublishMode") or "ingress") == mode]
 
 
-def data_mounts(spec: Json) -> list[Json]:
+def persistent_mounts(spec: Json) -> list[Json]:
     """Return the mounts with files that outlive a task: named volumes, and writable binds."""
 
     def has_data(mount: Json) -> bool:
@@ -77,7 +77,7 @@ def data_mounts(spec: Json) -> list[Json]:
     return list(filter(has_data, container_spec(spec).get("Mounts") or ()))
 
 
-def writable_sources(mounts: Iterable[Json]) -> frozenset[str]:
+def writable_mount_sources(mounts: Iterable[Json]) -> frozenset[str]:
     """Return the sources of the writable mounts."""
     return frozenset(m["Source"] for m in mounts if m.get("Source") and not m.get("ReadOnly"))
 
@@ -96,39 +96,41 @@ def auto_created_volumes(spec: Json) -> list[str]:
     """Return the volumes that a node creates empty if it lacks them. Names may be templates."""
     return [
         mount["Source"]
-        for mount in data_mounts(spec)
+        for mount in persistent_mounts(spec)
         if mount.get("Type") != "bind" and _driver(mount) == ("local", {})
     ]
 
 
-def expand_volume_name(source: str, spec: Json, place: TaskLocation) -> str:
+def expand_volume_template(source: str, spec: Json, place: TaskLocation) -> str:
     """Fill in the template in a volume's name. Ids stay, as they differ between the clusters."""
     known = {"Service.Name": spec["Name"], "Node.Hostname": place.node}
     known["Task.Slot"] = str(place.slot or "{{.Task.Slot}}")
     return _TEMPLATE.sub(lambda found: known.get(found[1], found[0]), source)
 
 
-def volumes_on_nodes(spec: Json, record: PlacementRecord) -> set[tuple[str, str]]:
+def volumes_on_nodes(spec: Json, record: OriginalPlacement) -> set[tuple[str, str]]:
     """Return node and name of the volumes that the tasks in `record` had."""
-    sources = [mount["Source"] for mount in data_mounts(spec) if mount.get("Type") != "bind"]
+    sources = [mount["Source"] for mount in persistent_mounts(spec) if mount.get("Type") != "bind"]
     return {
-        (at.node, expand_volume_name(name, spec, at)) for at in record.places for name in sources
+        (at.node, expand_volume_template(name, spec, at))
+        for at in record.places
+        for name in sources
     }
 
 
 def data_locations(spec: Json, places: Iterable[TaskLocation]) -> set[str]:
     """Name the volumes and directories of tasks at `places`, so that equal files get one name."""
     return {
-        expand_volume_name(mount["Source"], spec, at)
+        expand_volume_template(mount["Source"], spec, at)
         + ("" if _is_remote(mount) else f" on {at.node}")
         for at in places
-        for mount in data_mounts(spec)
+        for mount in persistent_mounts(spec)
     }
 
 
-def cannot_overlap_reason(spec: Json) -> str:
+def parallel_run_blocker(spec: Json) -> str:
     """Return what keeps a service from running in both clusters at once, or ""."""
-    for mount in data_mounts(spec):
+    for mount in persistent_mounts(spec):
         return f"{'directory' if mount.get('Type') == 'bind' else 'volume'} {mount['Source']}"
     if any(port.get("PublishedPort") for port in ports(spec, "host")):
         return "a port with mode=host"
@@ -164,16 +166,16 @@ def convert_for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]
     return spec
 
 
-def pinning_constraints(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> list[str]:
+def pinning_constraints(spec: Json, record: OriginalPlacement, nodes: Iterable[str]) -> list[str]:
     """Return constraints that keep a service on those of `nodes` that have its files."""
-    if not replicas(spec) or all(map(_is_remote, data_mounts(spec))):
+    if not replicas(spec) or all(map(_is_remote, persistent_mounts(spec))):
         return []
     if len(record.nodes) == 1:
         return [f"node.hostname=={record.nodes[0]}"]
     return [f"node.hostname!={node}" for node in sorted(nodes) if node not in record.nodes]
 
 
-def pin_to_nodes(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> Json:
+def pin_to_nodes(spec: Json, record: OriginalPlacement, nodes: Iterable[str]) -> Json:
     """Return `spec` with its `pinning_constraints`.
 
     No node gets more tasks than one of them had.
@@ -182,7 +184,7 @@ def pin_to_nodes(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> J
         text for text in pinning_constraints(spec, record, nodes) if text not in constraints(spec)
     ]
     spec = _constrained(spec, [*constraints(spec), *new])
-    if len(record.nodes) > 1 and replicas(spec) and data_mounts(spec):
+    if len(record.nodes) > 1 and replicas(spec) and persistent_mounts(spec):
         most = max(Counter(place.node for place in record.places).values())
         placement = spec["TaskTemplate"].setdefault("Placement", {})
         placement["MaxReplicas"] = min(placement.get("MaxReplicas") or most, most)
@@ -190,7 +192,7 @@ def pin_to_nodes(spec: Json, record: PlacementRecord, nodes: Iterable[str]) -> J
 
 
 def running_shoal_spec(
-    spec: Json, record: PlacementRecord, nodes: Iterable[str], *, is_open: bool
+    spec: Json, record: OriginalPlacement, nodes: Iterable[str], *, is_open: bool
 ) -> Json:
     """Return the spec with which a service runs in Shoal. Docker keeps ports until `is_open`."""
     added = {RECORD: record.to_label()}
@@ -225,7 +227,7 @@ def stopped_shoal_spec(spec: Json) -> Json:
     return _scaled(spec, 0)
 
 
-def stopped_docker_spec(spec: Json, record: PlacementRecord) -> Json:
+def stopped_docker_spec(spec: Json, record: OriginalPlacement) -> Json:
     """Return `spec` without tasks. `spec_before_stop` undoes that."""
     spec = spec_before_stop(spec)
     added = {STOPPED: str(replicas(spec) or 0), RECORD: record.to_label()}

@@ -29,7 +29,7 @@ class TaskLocation(NamedTuple):
     node: str  # hostname, which is the same in both clusters
 
 
-class PlacementRecord(NamedTuple):
+class OriginalPlacement(NamedTuple):
     """How a service ran in Docker. Docker forgets it when the service is stopped."""
 
     places: tuple[TaskLocation, ...]
@@ -42,13 +42,13 @@ class PlacementRecord(NamedTuple):
         return json.dumps(self.places, separators=(",", ":"))
 
 
-def read_placement_record(spec: Json) -> PlacementRecord | None:
+def read_original_placement(spec: Json) -> OriginalPlacement | None:
     """Return the record in the labels of a service. Raises CliError if somebody has changed it."""
     text = spec_labels(spec).get(RECORD)
     if text is None:
         return None
     try:
-        return PlacementRecord(
+        return OriginalPlacement(
             tuple(TaskLocation(int(slot), str(node)) for slot, node in json.loads(text))
         )
     except (ValueError, TypeError):
@@ -89,7 +89,7 @@ class DockerService:
     stack: str
     spec: Json  # for Shoal: with its replicas, and with names instead of Docker's ids
     # None: it runs. A record without `is_stopped` means that stopping or starting was cut off.
-    record: PlacementRecord | None = None
+    record: OriginalPlacement | None = None
     is_stopped: bool = False
     service: Json | None = None  # as Docker's API shows it
     containers: tuple[Json, ...] = ()
@@ -130,7 +130,7 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Cluster:
+class ClusterInventory:
     nodes: Mapping[str, Node]  # by hostname
     tasks: tuple[Task, ...]  # oldest first
 
@@ -142,8 +142,8 @@ class Cluster:
 class MigrationState:
     """The state of both clusters. Services are by name, parts by kind and name."""
 
-    docker: Cluster
-    shoal: Cluster
+    docker: ClusterInventory
+    shoal: ClusterInventory
     old: Mapping[str, DockerService]
     new: Mapping[str, ShoalService]
     old_parts: Mapping[tuple[str, str], StackObject] = field(default_factory=dict)

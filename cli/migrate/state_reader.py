@@ -10,7 +10,7 @@ from cli.migrate import specs
 from cli.migrate.compose_projects import ComposeProjects
 from cli.migrate.state import (
     HELPER,
-    Cluster,
+    ClusterInventory,
     DockerService,
     Json,
     MigrationState,
@@ -18,7 +18,7 @@ from cli.migrate.state import (
     ShoalService,
     StackObject,
     Task,
-    read_placement_record,
+    read_original_placement,
     spec_labels,
 )
 from common.model.extension_labels import STACK
@@ -61,7 +61,7 @@ class StateReader:
             },
             new_parts=new_parts,
             homes={(home["Service"], home["Volume"]): home["Node"] for home in homes},
-            docker=Cluster({self._here: Node("", True, {})}, ()),
+            docker=ClusterInventory({self._here: Node("", True, {})}, ()),
             old={},
             is_on_worker=self._is_in_swarm and not self.is_manager,
         )
@@ -82,7 +82,9 @@ class StateReader:
                     name=given["Name"],
                     stack=spec_labels(given).get(STACK) or given["Name"],
                     spec=specs.convert_for_shoal(specs.spec_before_stop(given), names, ports),
-                    record=read_placement_record(given) if specs.is_marked_stopped(given) else None,
+                    record=read_original_placement(given)
+                    if specs.is_marked_stopped(given)
+                    else None,
                     is_stopped=specs.is_marked_stopped(given)
                     and specs.NOWHERE in specs.constraints(given),
                     service=service,
@@ -147,7 +149,7 @@ def _with_free_subnets(part: StackObject, taken: list[str]) -> StackObject:
     return part
 
 
-def _cluster(client: Client, services: list[Json]) -> Cluster:
+def _cluster(client: Client, services: list[Json]) -> ClusterInventory:
     tasks = sorted(client.get("/tasks"), key=lambda task: task["CreatedAt"])
     nodes: dict[str, Node] = {}
     names: dict[str, str] = {}
@@ -163,7 +165,7 @@ def _cluster(client: Client, services: list[Json]) -> Cluster:
             availability = node["Spec"].get("Availability", "active")
             nodes[name] = Node(node["ID"], is_ready, spec_labels(node["Spec"]), availability)
     owners = {service["ID"]: service["Spec"]["Name"] for service in services}
-    return Cluster(nodes, tuple(_task(task, owners, names, ready) for task in tasks))
+    return ClusterInventory(nodes, tuple(_task(task, owners, names, ready) for task in tasks))
 
 
 def _task(task: Json, owners: Mapping[str, str], nodes: Mapping[str, str], ready: set[str]) -> Task:
@@ -177,6 +179,6 @@ def _task(task: Json, owners: Mapping[str, str], nodes: Mapping[str, str], ready
         is_wanted=task["DesiredState"] in ("ready", "running"),
         is_reachable=node in ready,
         error=task["Status"].get("Err") or "",
-        files=specs.writable_sources(mounts),
+        files=specs.writable_mount_sources(mounts),
         container=(task["Status"].get("ContainerStatus") or {}).get("ContainerID") or "",
     )

@@ -16,14 +16,14 @@ from dataclasses import dataclass, field
 from cli.migrate import specs
 from cli.migrate.state import (
     SOURCE,
-    Cluster,
+    ClusterInventory,
     DockerService,
     Json,
     MigrationState,
-    PlacementRecord,
+    OriginalPlacement,
     Task,
     TaskLocation,
-    read_placement_record,
+    read_original_placement,
     spec_labels,
 )
 from common.model.extension_labels import DEPENDS_ON, PUBLISH_OVER
@@ -57,7 +57,7 @@ class MigrationStep:
     where: str = ""  # a node, the kind of a part, or the ids of watched containers
     text: str = field(default="", compare=False)  # for the user
     spec: Json = field(default_factory=dict, compare=False)
-    record: PlacementRecord = field(default=PlacementRecord(()), compare=False)
+    record: OriginalPlacement = field(default=OriginalPlacement(()), compare=False)
     services: tuple[str, ...] = field(default=(), compare=False)
 
 
@@ -70,11 +70,11 @@ def services_to_move(world: MigrationState, stacks: Iterable[str]) -> list[Docke
     return [
         old
         for old in world.services_in_stacks(stacks)
-        if old.name in world.new or not has_ended(world, old)
+        if old.name in world.new or not has_run_to_completion(world, old)
     ]
 
 
-def has_ended(world: MigrationState, old: DockerService) -> bool:
+def has_run_to_completion(world: MigrationState, old: DockerService) -> bool:
     """Whether a job, or a service that is not restarted, has run and is over."""
     tasks = world.docker.service_tasks(old.name)
     if old.record is not None or any(task.may_run or task.state == "pending" for task in tasks):
@@ -94,22 +94,22 @@ def _is_over(world: MigrationState, old: DockerService) -> bool:
 def needs_exclusive_run(world: MigrationState, old: DockerService) -> bool:
     new = world.new.get(old.name)
     return bool(
-        specs.cannot_overlap_reason(old.spec) or (new and specs.cannot_overlap_reason(new.spec))
+        specs.parallel_run_blocker(old.spec) or (new and specs.parallel_run_blocker(new.spec))
     )
 
 
 def find_task_placement(
     world: MigrationState, old: DockerService, others: Sequence[DockerService]
-) -> PlacementRecord | None:
+) -> OriginalPlacement | None:
     """Return where the tasks of `old` belong, or None if that is not known."""
     if old.record is not None:
         return old.record
     wanted = [task for task in world.docker.service_tasks(old.name) if task.is_wanted]
     running = [task for task in wanted if task.state == "running"]
-    now = PlacementRecord(tuple(sorted(TaskLocation(task.slot, task.node) for task in running)))
+    now = OriginalPlacement(tuple(sorted(TaskLocation(task.slot, task.node) for task in running)))
     count = specs.replicas(old.spec)
     is_whole = len(running) == (len(wanted) if count is None else count)
-    noted = read_placement_record(world.new[old.name].spec) if old.name in world.new else None
+    noted = read_original_placement(world.new[old.name].spec) if old.name in world.new else None
     # Without its database, a service may fail in Docker, and get to a node without its files.
     has_begun = any(other.record is not None for other in others)
     if noted is not None and (has_begun or not is_whole):
@@ -124,7 +124,7 @@ def next_steps_to_shoal(
     everything = services_to_move(world, stacks)
     olds = [old for old in everything if not specs.is_job(old.spec)]
     records = {
-        old.name: find_task_placement(world, old, olds) or PlacementRecord(()) for old in olds
+        old.name: find_task_placement(world, old, olds) or OriginalPlacement(()) for old in olds
     }
     if steps := _prepare(world, everything, records, done):
         return steps
@@ -185,7 +185,7 @@ def next_steps_to_shoal(
 def _prepare(
     world: MigrationState,
     olds: list[DockerService],
-    records: dict[str, PlacementRecord],
+    records: dict[str, OriginalPlacement],
     done: Done,
 ) -> list[MigrationStep]:
     """Return the steps that come before any task starts or stops."""
@@ -219,15 +219,15 @@ def _prepare(
     ]
     if steps := [step for step in images if step not in done]:
         return steps
-    if missing := missing_objects(world, coming):
+    if missing := objects_missing_in_shoal(world, coming):
         return [
             MigrationStep(StepKind.CREATE_PART, name, kind, f"{kind} is created")
             for kind, name in missing
         ]
     steps = []
     for old in sorted(coming, key=lambda old: old.name in records):  # labels may name jobs
-        new, record = news[old.name], records.get(old.name, PlacementRecord(()))
-        if new is None or read_placement_record(new.spec) != record:
+        new, record = news[old.name], records.get(old.name, OriginalPlacement(()))
+        if new is None or read_original_placement(new.spec) != record:
             spec = specs.running_shoal_spec(old.spec, record, world.shoal.nodes, is_open=False)
             spec = specs.stopped_shoal_spec(spec) if old.name in records else spec
             steps.append(
@@ -242,7 +242,9 @@ def running_docker_tasks(world: MigrationState, service: str) -> list[Task]:
     return [task for task in tasks if task.container and task.may_run and task.is_reachable]
 
 
-def missing_objects(world: MigrationState, olds: Iterable[DockerService]) -> list[tuple[str, str]]:
+def objects_missing_in_shoal(
+    world: MigrationState, olds: Iterable[DockerService]
+) -> list[tuple[str, str]]:
     """Return kind and name of the networks, configs and secrets that Shoal lacks for `olds`."""
     used = {key for old in olds for key in specs.referenced_objects(old.spec)}
     missing = used & (world.old_parts.keys() - world.new_parts.keys())
@@ -341,7 +343,11 @@ def next_steps_to_docker(
 def _was_skipped(world: MigrationState, old: DockerService) -> bool:
     """Whether a service that has done its work in Docker came to Shoal only by a deployment."""
     new = world.new.get(old.name)
-    if new is None or read_placement_record(new.spec) is not None or not has_ended(world, old):
+    if (
+        new is None
+        or read_original_placement(new.spec) is not None
+        or not has_run_to_completion(world, old)
+    ):
         return False
     return specs.is_job(new.spec) or _is_over(world, old)
 
@@ -363,7 +369,9 @@ def _clean_up(world: MigrationState, olds: list[DockerService]) -> list[Migratio
 
 def _unlink(world: MigrationState, olds: list[DockerService], done: Done) -> list[MigrationStep]:
     """Return the steps after which a deployment to Shoal starts no database on Docker's files."""
-    used = {mount["Source"] for new in world.new.values() for mount in specs.data_mounts(new.spec)}
+    used = {
+        mount["Source"] for new in world.new.values() for mount in specs.persistent_mounts(new.spec)
+    }
     steps = {
         MigrationStep(StepKind.UNLINK, volume, task.node)
         for old in olds
@@ -371,28 +379,28 @@ def _unlink(world: MigrationState, olds: list[DockerService], done: Done) -> lis
         if task.is_wanted and task.node in world.shoal.nodes
         for source in set(specs.auto_created_volumes(old.spec)) - used
         for volume in [
-            specs.expand_volume_name(source, old.spec, TaskLocation(task.slot, task.node))
+            specs.expand_volume_template(source, old.spec, TaskLocation(task.slot, task.node))
         ]
     }
     return sorted((step for step in steps if step not in done), key=repr)
 
 
 def _check_volumes(
-    olds: Iterable[DockerService], records: dict[str, PlacementRecord], done: Done
+    olds: Iterable[DockerService], records: dict[str, OriginalPlacement], done: Done
 ) -> list[MigrationStep]:
     found = {pair for old in olds for pair in specs.volumes_on_nodes(old.spec, records[old.name])}
     steps = (MigrationStep(StepKind.CHECK_VOLUME, volume, node) for node, volume in sorted(found))
     return [step for step in steps if step not in done]
 
 
-def _wanted(spec: Json, record: PlacementRecord | None) -> int:
+def _wanted(spec: Json, record: OriginalPlacement | None) -> int:
     count = specs.replicas(spec)
     return len(record.places if record else ()) if count is None else count
 
 
-def _users(cluster: Cluster, old: DockerService) -> list[str]:
+def _users(cluster: ClusterInventory, old: DockerService) -> list[str]:
     """Return the nodes on which `cluster` may still run the service, or write to its volumes."""
-    files = specs.writable_sources(specs.data_mounts(old.spec))
+    files = specs.writable_mount_sources(specs.persistent_mounts(old.spec))
 
     def uses(task: Task) -> bool:
         if task.service == old.name:
@@ -404,7 +412,9 @@ def _users(cluster: Cluster, old: DockerService) -> list[str]:
     return [task.node for task in cluster.tasks if uses(task)]
 
 
-def _ending(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[MigrationStep]:
+def _ending(
+    cluster: ClusterInventory, side: str, olds: Iterable[DockerService]
+) -> list[MigrationStep]:
     return [
         MigrationStep(
             StepKind.WAIT, old.name, text=f"has not ended in {side} on {_users(cluster, old)[0]}"
@@ -413,7 +423,9 @@ def _ending(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[
     ]
 
 
-def _gone(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[MigrationStep]:
+def _gone(
+    cluster: ClusterInventory, side: str, olds: Iterable[DockerService]
+) -> list[MigrationStep]:
     return [
         MigrationStep(StepKind.WAIT, old.name, text=f"has not ended in {side}")
         for old in olds
@@ -421,7 +433,7 @@ def _gone(cluster: Cluster, side: str, olds: Iterable[DockerService]) -> list[Mi
     ]
 
 
-def _lack(cluster: Cluster, side: str, name: str, count: int) -> str:
+def _lack(cluster: ClusterInventory, side: str, name: str, count: int) -> str:
     """Return why a service does not run `count` tasks, or "" if it does."""
     tasks = cluster.service_tasks(name)
     running = sum(t.is_wanted and t.is_reachable and t.state == "running" for t in tasks)
@@ -432,7 +444,9 @@ def _error(tasks: list[Task]) -> str:
     return next((f": {task.error}" for task in reversed(tasks) if task.error), "")
 
 
-def _watch(cluster: Cluster, side: str, names: Iterable[str], done: Done) -> list[MigrationStep]:
+def _watch(
+    cluster: ClusterInventory, side: str, names: Iterable[str], done: Done
+) -> list[MigrationStep]:
     """Wait until the same containers have run for a while. One that crashes runs at first, too."""
     steps = []
     for name in sorted(names):
@@ -444,7 +458,11 @@ def _watch(cluster: Cluster, side: str, names: Iterable[str], done: Done) -> lis
 
 
 def _warm_up(
-    cluster: Cluster, side: str, olds: list[DockerService], counts: dict[str, int], done: Done
+    cluster: ClusterInventory,
+    side: str,
+    olds: list[DockerService],
+    counts: dict[str, int],
+    done: Done,
 ) -> list[MigrationStep]:
     """Wait for services before their database stops. Some cannot become healthy without it.
 
@@ -464,7 +482,7 @@ def _warm_up(
 
 
 def _running(
-    cluster: Cluster, side: str, counts: dict[str, int], retry: StepKind, done: Done
+    cluster: ClusterInventory, side: str, counts: dict[str, int], retry: StepKind, done: Done
 ) -> list[MigrationStep]:
     """Wait until all services run. Those that have given up without their database start again."""
     waits, retries = [], []

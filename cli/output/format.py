@@ -12,8 +12,8 @@ from typing import Any
 import click
 
 from cli.output.fit_table import CELL_MIN, GAP, fit_columns, strip_internal_registry, table_width
-from cli.output.safe_terminal import print_unfiltered
-from cli.output.safe_terminal import replace_control_chars as replace_control_chars
+from cli.output.sanitize_terminal import print_unfiltered
+from cli.output.sanitize_terminal import replace_control_chars as replace_control_chars
 from cli.output.timestamps import parse_api_time
 from cli.output.word_wrap import wrap_text
 

@@ -10,7 +10,7 @@ import termios
 import tty
 from collections.abc import Iterator
 
-from cli.output.safe_terminal import print_unfiltered
+from cli.output.sanitize_terminal import print_unfiltered
 
 # Switch to the terminal's second screen, hide the cursor, and cut long lines. `_END` undoes this.
 _BEGIN = "\033[?1049h\033[?25l\033[?7l"

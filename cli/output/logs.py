@@ -10,8 +10,8 @@ from cli.client.client import Client
 from cli.client.connection import Response
 from cli.client.errors import CliError
 from cli.client.terminal import CHUNK, OutputPrinter
+from cli.flags.flag_types import DURATION
 from cli.flags.option_groups import combine_options
-from cli.flags.types import DURATION
 
 # The options of every command that prints logs.
 log_options = combine_options(

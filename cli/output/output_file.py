@@ -70,7 +70,7 @@ def write_archive(response: Response, output: str | None) -> None:
     """Write a response's body to the file `output`, or to standard output.
 
     A regular file is only replaced when the whole response has arrived. Raises CliError,
-    UsageError, OSError and HttpError.
+    UsageError, OSError and MalformedResponse.
     """
     import shutil  # imported here, because the import is slow
 

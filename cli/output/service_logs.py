@@ -22,12 +22,12 @@ import click
 
 from cli.client.client import Client
 from cli.client.connection import Response
-from cli.client.errors import ApiError, CliError, HttpError, ignore_not_found
+from cli.client.errors import ApiError, CliError, MalformedResponse, ignore_not_found
 from cli.client.reconnect import stream_with_reconnect
-from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.closed_stdio import exit_on_broken_pipe
 from cli.output.format import pluralize, replace_control_chars, truncated_list
 from cli.output.logs import parse_timestamp, read_log_frames
-from cli.output.safe_terminal import print_unfiltered
+from cli.output.sanitize_terminal import print_unfiltered
 
 if TYPE_CHECKING:
     from cli.client.api_types import Service, Task
@@ -127,7 +127,7 @@ class TaskNameCache:
             if task is None or not task.get("NodeID"):
                 task = self._client.get(f"/tasks/{task_id}")
             host = self._hostname(task["NodeID"]) if self._resolves else task["NodeID"]
-        except (CliError, OSError, HttpError):
+        except (CliError, OSError, MalformedResponse):
             return task_id[:12]
         place = task.get("Name", task_id).rsplit(".", 1)[0]
         if self._resolves:
@@ -207,7 +207,7 @@ def show_logs(
                     starts[ref] = min(starts.get(ref, time), time)
                 if task_id not in hidden or log.kind == "tasks":
                     yield LogLine(time, next(numbers), stream, task_id, text)
-        except (CliError, OSError, HttpError) as error:
+        except (CliError, OSError, MalformedResponse) as error:
             why = str(error) or type(error).__name__
             errors.append(message := f"the log of {ref} is not complete: {why}")
             if query.follow and len(refs) > 1:  # the other logs may never end
@@ -286,7 +286,7 @@ def tail_task_log(client: Client, task: Task, count: int) -> list[str]:
     try:
         for *_, text in _Reader(client, log, query).connect(patient=False):
             found.append(text.rstrip())
-    except (CliError, OSError, HttpError) as error:
+    except (CliError, OSError, MalformedResponse) as error:
         found.append(f"(the log cannot be read: {error})")
     cut = [line if len(line) <= _SHORT else f"{line[:_SHORT]}…" for line in found[-count:]]
     return [replace_control_chars(_COLOUR.sub("", line)) for line in cut]
@@ -343,7 +343,7 @@ class _Reader:
     def connect(self, *, patient: bool = True) -> Iterator[tuple[str, int, str, str]]:
         """Return time, stream, task id and text of each line.
 
-        With `patient`, there is no time limit. Raises CliError, OSError and HttpError.
+        With `patient`, there is no time limit. Raises CliError, OSError and MalformedResponse.
         """
         query = self._query
         parameters: dict[str, Any] = {

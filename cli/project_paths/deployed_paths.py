@@ -14,7 +14,7 @@ from cli.project_paths.rewrite_mounts import looks_like_data_directory
 from common.compose.container_spec import Spec
 from common.compose.stack_labels import decode_mount_decisions
 from common.model.extension_labels import STACK
-from common.model.host_paths import PATHS_MAX, NodePaths
+from common.model.host_paths import PATHS_MAX, PathsFoundOnNode
 
 
 def fetch_deployed_paths(
@@ -48,8 +48,8 @@ def fetch_deployed_paths(
     return deployed._replace(asked=asked, nodes=_query_nodes(client, asked))
 
 
-def _query_nodes(client: Client, sources: list[str]) -> list[NodePaths]:
-    nodes: dict[str, NodePaths] = {}
+def _query_nodes(client: Client, sources: list[str]) -> list[PathsFoundOnNode]:
+    nodes: dict[str, PathsFoundOnNode] = {}
     for start in range(0, len(sources), PATHS_MAX):
         try:
             rows = client.post("/shoal/nodes/paths", {"Paths": sources[start : start + PATHS_MAX]})
@@ -57,7 +57,7 @@ def _query_nodes(client: Client, sources: list[str]) -> list[NodePaths]:
             if error.status == 403:  # this role may not use bind mounts either
                 return []
             raise
-        for row in msgspec.convert(rows, list[NodePaths]):
+        for row in msgspec.convert(rows, list[PathsFoundOnNode]):
             known = nodes.get(row.node_id, row)
             nodes[row.node_id] = msgspec.structs.replace(
                 row, found=known.found | row.found, unknown=known.unknown or row.unknown

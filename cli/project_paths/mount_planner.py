@@ -19,11 +19,11 @@ from cli.project_paths.relative_mounts import (
     is_named_like_file,
     parent_directories,
 )
-from common.compose.compose_only_keys import container_spec
 from common.compose.container_spec import Spec
 from common.compose.stack_labels import MountDecision
+from common.compose.swarm_ignored_keys import container_spec
 from common.errors import Invalid
-from common.model.host_paths import NodePaths
+from common.model.host_paths import PathsFoundOnNode
 
 _NAME_MAX = 63
 # With other characters, two paths could get one name, or that of a copy which a move sets aside.
@@ -39,7 +39,7 @@ class DeployedPaths(NamedTuple):
     decisions: Mapping[str, MountDecision] = {}
     services: Sequence[Spec] = ()
     homes: Collection[str] = ()  # names of volumes, and STACK:PATH for bind mounts
-    nodes: Sequence[NodePaths] = ()  # empty if they cannot be asked
+    nodes: Sequence[PathsFoundOnNode] = ()  # empty if they cannot be asked
     asked: Collection[str] = ()  # the paths that the nodes were asked for
     is_old: bool = False  # the cluster's release takes no project files
 

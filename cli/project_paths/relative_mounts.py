@@ -7,15 +7,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from common.compose.compose_only_keys import container_spec
 from common.compose.container_spec import Spec
+from common.compose.error_collector import Keys
 from common.compose.paths import RelativeBindSource
-from common.compose.problems import Keys
 from common.compose.project import Project
 from common.compose.stack_labels import MountDecision
+from common.compose.swarm_ignored_keys import container_spec
 from common.model.extension_labels import AUTOSCALE, VOLUMES
 from common.model.task import ContainerSpec
-from common.volumes import databases
+from common.volumes import db_detection
 
 
 class RelativeMount(NamedTuple):
@@ -65,7 +65,7 @@ def database_directories(stack: Spec) -> Iterator[Path]:
         container = msgspec.convert(
             msgspec.to_builtins(container_spec(service), enc_hook=str), ContainerSpec
         )
-        data = databases.find_data_directory(container, databases.detect_database(container))
+        data = db_detection.find_data_directory(container, db_detection.detect_database(container))
         if data is not None and data.mount.type == "bind":
             yield Path(data.mount.source, data.path)
 
@@ -83,7 +83,7 @@ def has_state_suffix(path: str) -> bool:
     return path.endswith(tuple(_STATE.split()))
 
 
-def has_handwritten_suffix(path: str) -> bool:
+def has_source_extension(path: str) -> bool:
     return path.endswith(tuple(_HANDWRITTEN.split()))
 
 

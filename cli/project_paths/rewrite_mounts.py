@@ -11,9 +11,9 @@ from cli.project_paths.relative_mounts import (
     is_named_like_file,
     parent_directories,
 )
-from common.compose.compose_only_keys import container_spec
 from common.compose.container_spec import Spec, drop_empty_values
 from common.compose.stack_labels import MountDecision
+from common.compose.swarm_ignored_keys import container_spec
 from common.model import project_mounts
 from common.model.extension_labels import STACK
 from common.model.project_mounts import ProjectMount, normalize_target
@@ -23,19 +23,19 @@ _SYSTEM = ("/dev/", "/proc/", "/sys/", "/run/", "/var/run/", "/lib/", "/usr/bin/
 _SYSTEM_NAMES = ("/etc/localtime", "/etc/timezone", "/etc/machine-id", "/var/lib/docker")
 
 
-def archive_secret_names(stack: Spec, path: str, parts: int) -> list[str]:
+def secret_names_for_archive(stack: Spec, path: str, parts: int) -> list[str]:
     return [
         unique_name_for_path(stack["Name"], path, f"-{n + 1}" if n else "") for n in range(parts)
     ]
 
 
-def add_archive_secrets(stack: Spec, path: str, parts: Sequence[bytes]) -> None:
-    for name, data in zip(archive_secret_names(stack, path, len(parts)), parts, strict=True):
+def add_archive_as_secrets(stack: Spec, path: str, parts: Sequence[bytes]) -> None:
+    for name, data in zip(secret_names_for_archive(stack, path, len(parts)), parts, strict=True):
         stack["Secrets"].append({"Name": name, "Data": base64.b64encode(data).decode()})
 
 
 def reuse_archive_secrets(stack: Spec, path: str, parts: int) -> None:
-    for name in archive_secret_names(stack, path, parts):
+    for name in secret_names_for_archive(stack, path, parts):
         stack["Secrets"].append({"Name": name})
         stack.setdefault("KeptSecrets", []).append(name)
 
@@ -68,7 +68,7 @@ def rewrite_bind_mounts(
             use.mount.update(
                 Type="volume", Source=decision.source, VolumeOptions=drop_empty_values(options)
             )
-        names = archive_secret_names(stack, use.path, decision.parts)
+        names = secret_names_for_archive(stack, use.path, decision.parts)
         for name in names:
             file = {"Name": project_mounts.ARCHIVES + name, "UID": "0", "GID": "0", "Mode": 0o400}
             reference = {"SecretID": "", "SecretName": name, "File": file}

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 import click
 
-from cli.output.safe_terminal import print_unfiltered, replace_control_chars
+from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 
 Messages = Iterator[dict[str, Any]]
 

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from cli.output import format as fmt
 from cli.output.timestamps import parse_api_time
 
@@ -77,7 +77,7 @@ def report_certificates(client: Client, stack: str, services: Collection[str]) -
 
 def warn_of_https_errors(client: Client, stack: str) -> None:
     """Warn of the stack's host names that visitors cannot open. Neither waits nor asks."""
-    with contextlib.suppress(CliError, OSError, HttpError):  # the deployment has succeeded
+    with contextlib.suppress(CliError, OSError, MalformedResponse):  # the deployment has succeeded
         for one in client.get("/shoal/certificates", visit=stack):
             _warn_of_https_error(one)
 

@@ -15,16 +15,22 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError, NotReady, ignore_not_found
+from cli.client.errors import (
+    ApiError,
+    CliError,
+    MalformedResponse,
+    ServicesNotReady,
+    ignore_not_found,
+)
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
-from cli.output.safe_terminal import print_wrapped
+from cli.output.sanitize_terminal import print_wrapped
 from cli.waiting.manager_retry import SILENCE_S
 from cli.waiting.service_progress import explain_interruption, task_log_excerpt
 from cli.waiting.stack_progress import DeployTimeout, ProgressDisplay, ProgressLine
 from common.model.extension_labels import ROUTE, SOURCES, STACK
-from common.reasons import Reason
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import (
@@ -79,7 +85,7 @@ def _retry_until_leader(client: Client, ask: Callable[[], T], *, has_answered: b
     while True:
         try:
             return ask()
-        except (CliError, OSError, HttpError) as error:
+        except (CliError, OSError, MalformedResponse) as error:
             if isinstance(error, ApiError):
                 # A node that is no manager answers with 503 too.
                 is_passing = error.status == 503 and (
@@ -177,10 +183,12 @@ def deployment_error(client: Client, stack: str, deployment: Deployment) -> CliE
     """Return the error for a deployment that has not succeeded, with the failed task's log."""
     if deployment_outcome(deployment) == VerdictState.UNVERIFIED:
         text = f"deployment {deployment['Number']} of {stack} is done, but {deployment['Error']}"
-        return NotReady(fmt.replace_control_chars(text), VerdictState.UNVERIFIED)
+        return ServicesNotReady(fmt.replace_control_chars(text), VerdictState.UNVERIFIED)
     verb = "failed" if deployment["State"] == "failed" else "was overtaken"
     lines = [f"deployment {deployment['Number']} of {stack} {verb}: {deployment['Error']}"]
-    with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
+    with contextlib.suppress(
+        CliError, OSError, MalformedResponse
+    ):  # the task may be deleted by now
         if id := deployment["FailedTask"]:
             lines += task_log_excerpt(client, client.get(f"/tasks/{id}"))
         elif verb == "failed" and all(one["IsReady"] for one in deployment["Services"]):
@@ -191,7 +199,7 @@ def deployment_error(client: Client, stack: str, deployment: Deployment) -> CliE
         if _has_ever_succeeded(client, stack):
             lines.append(f"To go back, run: shoal stack rollback {stack}")
         lines.append("For what to do, run: shoal why")
-    return NotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
+    return ServicesNotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
 
 
 def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[list[str]]:
@@ -213,7 +221,9 @@ def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[
 
 
 def _has_ever_succeeded(client: Client, stack: str) -> bool:
-    with contextlib.suppress(CliError, OSError, HttpError):  # must not hide the deployment's error
+    with contextlib.suppress(
+        CliError, OSError, MalformedResponse
+    ):  # must not hide the deployment's error
         if history := fetch_history(client, stack):
             return any(one["State"] == "succeeded" for one in history["Deployments"])
     return False

@@ -23,7 +23,7 @@ _REDRAW_S = 0.2
 
 
 @contextlib.contextmanager
-def copy_progress(target: str) -> Iterator[Callable[[bytes], bytes]]:
+def show_copy_progress(target: str) -> Iterator[Callable[[bytes], bytes]]:
     """Yield a function that counts data and returns it. A pipe gets only the final line."""
     line, size = StatusLine(), 0
     began = drawn = time.monotonic()
@@ -86,7 +86,7 @@ def save_archive(stream: ExecStream, path: str, target: str) -> None:
         while data := stream.read():
             sys.stdout.buffer.write(data)
         return
-    with copy_progress(target) as count:
+    with show_copy_progress(target) as count:
         source = cast(IO[bytes], SimpleNamespace(read=lambda size: count(stream.read(size))))
         try:
             with tarfile.open(fileobj=source, mode="r|", bufsize=CHUNK) as archive:

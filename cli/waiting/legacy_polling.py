@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.client.status_reasons import update_reason
+from cli.client.status_reasons import rollout_reason_code
 from common.model.extension_labels import ROUTE
-from common.reasons import Reason
-from common.verdict import Verdict, VerdictState
+from common.readiness_verdict import Verdict, VerdictState
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Service, Task, VerdictReport
@@ -83,7 +83,7 @@ def _count(service: Service, tasks: list[Task], *, rollback: bool, forced: bool)
     if (
         state in ("paused", "rollback_paused")
         or (state == "rollback_completed" and not rollback)
-        or update_reason(service) is Reason.REBALANCING_FAILED
+        or rollout_reason_code(service) is Reason.REBALANCING_FAILED
     ):
         return Verdict(VerdictState.FAILED, update.get("Message") or state)
     states = [(task["DesiredState"], task["Status"]["State"]) for task in tasks]

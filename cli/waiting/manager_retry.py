@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, HttpError, NoResponse
+from cli.client.errors import ApiError, MalformedResponse, NoResponse
 
 SILENCE_S = 60.0  # give up if no manager can answer for this many seconds
 RESTART_S = 10.0  # the same for the daemon that the command talks to
 PAUSE_S = 0.25
-INTERRUPTIONS = (ApiError, NoResponse, HttpError, TimeoutError, ConnectionResetError)
+INTERRUPTIONS = (ApiError, NoResponse, MalformedResponse, TimeoutError, ConnectionResetError)
 
 
 class ManagerRetry:

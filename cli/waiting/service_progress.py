@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError, NoResponse, NotReady
+from cli.client.errors import ApiError, CliError, MalformedResponse, NoResponse, ServicesNotReady
 from cli.output import format as fmt
 from cli.output.service_logs import tail_task_log
 from cli.waiting import legacy_polling
 from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
 from cli.waiting.status_line import StatusLine
-from common.reasons import Reason
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Task, VerdictReport
@@ -29,7 +29,9 @@ HINT = "Ctrl-C stops waiting and leaves the {} in place."
 def wait_converged(
     client: Client, service_id: str, *, quiet: bool, rollback: bool = False, forced: bool = False
 ) -> None:
-    """Wait until a service is ready, or until a job is done. Raises NotReady, or another CliError.
+    """Wait until a service is ready, or until a job is done.
+
+    Raises ServicesNotReady, or another CliError.
 
     `rollback`: the user has asked for one. `forced`: a job runs now, even if it has a schedule.
     """
@@ -62,7 +64,7 @@ def stream_progress(
                 yield report
                 if report["Verdict"] != VerdictState.WAITING:
                     return
-            raise HttpError("the connection to the leader has ended")
+            raise MalformedResponse("the connection to the leader has ended")
         except INTERRUPTIONS as error:
             managers.prepare_retry(client, error)
 
@@ -82,15 +84,17 @@ def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Itera
 
 
 def raise_unless_ready(client: Client, report: VerdictReport) -> None:
-    """Raise NotReady, with the end of the failed task's log, unless the verdict is READY."""
+    """Raise ServicesNotReady with the end of the failed task's log, unless the verdict is READY."""
     if report["Verdict"] == VerdictState.READY:
         return
     lines = [fmt.replace_control_chars(report["Reason"])]
-    with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
+    with contextlib.suppress(
+        CliError, OSError, MalformedResponse
+    ):  # the task may be deleted by now
         if id := report.get("FailedTask"):
             lines += task_log_excerpt(client, client.get(f"/tasks/{id}"))
     lines.append("For what to do, run: shoal why")
-    raise NotReady("\n".join(lines), VerdictState(report["Verdict"]))
+    raise ServicesNotReady("\n".join(lines), VerdictState(report["Verdict"]))
 
 
 @contextlib.contextmanager
@@ -101,7 +105,7 @@ def explain_interruption(what: str) -> Iterator[None]:
     except KeyboardInterrupt:
         click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
         raise
-    except (NoResponse, HttpError, TimeoutError, ConnectionResetError) as error:
+    except (NoResponse, MalformedResponse, TimeoutError, ConnectionResetError) as error:
         raise CliError(
             f"{error}\nThe cluster has accepted the change, but its result is not known; to see "
             "it, run: shoal why"

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import NotReady
+from cli.client.errors import ServicesNotReady
 from cli.output import format as fmt
-from cli.output.safe_terminal import print_unfiltered, replace_control_chars
+from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 from cli.waiting.service_progress import HINT, explain_interruption, stream_progress
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 
 if TYPE_CHECKING:
     from cli.client.api_types import VerdictReport
@@ -30,7 +30,7 @@ class ProgressLine(NamedTuple):
     over: bool = False
 
 
-class DeployTimeout(NotReady):
+class DeployTimeout(ServicesNotReady):
     """Services are not ready within the time limit."""
 
     def __init__(self, timeout_s: float, left: list[str]) -> None:

@@ -5,7 +5,7 @@ import sys
 
 import click
 
-from cli.output.safe_terminal import print_unfiltered, replace_control_chars
+from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 
 
 class StatusLine:

@@ -8,16 +8,16 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError, NotReady
+from cli.client.errors import ApiError, CliError, MalformedResponse, ServicesNotReady
 from cli.output import format as fmt
 from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
 from cli.waiting.status_line import StatusLine
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 
-_FAILURES = (CliError, OSError, ValueError, HttpError)
+_FAILURES = (CliError, OSError, ValueError, MalformedResponse)
 
 
-class OperationWatcher:
+class VolumeMoveWatcher:
     """Follows the move or restore of the volume or service `name`, which runs in the cluster."""
 
     def __init__(self, client: Client, name: str, operation: str = "move or restore") -> None:
@@ -60,7 +60,7 @@ class OperationWatcher:
             with contextlib.suppress(*_FAILURES):  # then `shoal why` reports the failure, too
                 self._client.delete(operation_api_path(self._name), id=self._id)
         if error:
-            raise NotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
+            raise ServicesNotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
         if last.get("IsDone"):
             click.echo(f"The {self._operation} of {self._name} is complete.")
         return True
@@ -80,7 +80,7 @@ class OperationWatcher:
                     if item.get("Step") not in repeated:
                         steps.add(item.get("Step", ""))
                         yield item
-                raise HttpError("the last report is missing")
+                raise MalformedResponse("the last report is missing")
             except (*INTERRUPTIONS, ValueError) as error:
                 if not self._id:
                     raise
@@ -129,12 +129,12 @@ def run_with_progress(
         response.disable_timeout()
         try:
             last = _print(_decoded(response), detach=False)
-        except (OSError, ValueError, HttpError) as cause:
+        except (OSError, ValueError, MalformedResponse) as cause:
             raise CliError(
                 "the connection to the leader was lost before the end; repeat the command"
             ) from cause
     if error := last.get("Error"):
-        raise NotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
+        raise ServicesNotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
 
 
 def _decoded(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
@@ -157,7 +157,7 @@ def _print(reports: Iterable[dict[str, Any]], *, detach: bool) -> dict[str, Any]
                     screen.end()
                 step = text
             screen.update(f"{step}{_amount(item)}")
-        raise HttpError("the last report is missing")
+        raise MalformedResponse("the last report is missing")
     finally:
         if step:
             screen.end()

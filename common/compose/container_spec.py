@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from common.compose import misplaced_labels
-from common.compose.problems import Keys
-from common.compose.section import Section
+from common.compose.error_collector import Keys
+from common.compose.section_reader import Section
 from common.compose.yaml_document import unset_variable_hint
 from common.docker import value_syntax
 from common.errors import Invalid

@@ -1,8 +1,8 @@
 """Gives a node's socket to the services that mount Docker's. Does no I/O."""
 
-from common.compose.compose_only_keys import DeployedStack, container_spec
 from common.compose.container_spec import Spec
 from common.compose.stack_labels import ON_ONE_NODE
+from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.model import extension_labels
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 
@@ -12,7 +12,7 @@ def socket_mounts(spec: Spec, sources: tuple[str, ...] = DOCKER_SOCKETS) -> list
     return [one for one in mounts if one.get("Type") == "bind" and one.get("Source") in sources]
 
 
-def mount_node_socket(stack: Spec, deployed: DeployedStack, node: str = "") -> list[str]:
+def replace_docker_socket(stack: Spec, deployed: DeployedStack, node: str = "") -> list[str]:
     """Replace Docker's socket by that of `node`. Return the services that have it.
 
     Without `node`, only the services that were granted it earlier keep it. A node's socket shows

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from common.compose import builds, ports
+from common.compose import build_config, ports
 from common.compose.container_spec import split_extra_host
+from common.compose.error_collector import ComposeProblems, Keys
 from common.compose.paths import PathResolver
-from common.compose.problems import ComposeProblems, Keys
 from common.compose.yaml_document import (
     InterpolatedString,
     OverrideTag,
     ResetTag,
-    copy_unset_variables,
+    inherit_unset_variables,
 )
 
 EXTENDS_MAX = 50  # maximum length of a chain of services that extend each other
@@ -135,11 +135,11 @@ def _service(service: Tree, directory: PathResolver) -> Tree:
 
 def _build(build: Tree, directory: PathResolver) -> Tree:
     build = _with_mappings(build, ("args", "ssh"))
-    is_remote = builds.REMOTE.match(str(build.get("context")))
+    is_remote = build_config.REMOTE.match(str(build.get("context")))
     return build if is_remote else dict(_with_path(build, "context", directory))
 
 
-def default_build_contexts(tree: Tree, directory: Path) -> Tree:
+def with_default_build_context(tree: Tree, directory: Path) -> Tree:
     """Return `tree` with `directory` as the context of each build that has none.
 
     Call it after the merge: a later file that only adds `args` must not change the context.
@@ -190,7 +190,9 @@ def _volume(value: Any, directory: PathResolver) -> Any:
     if isinstance(value, str):
         source, colon, rest = value.partition(":")
         if colon and source.startswith((".", "~")):
-            return directory.resolve_bind_source(copy_unset_variables(value, source), colon + rest)
+            return directory.resolve_bind_source(
+                inherit_unset_variables(value, source), colon + rest
+            )
     if isinstance(value, dict) and isinstance(path := value.get("source"), str):
         is_path = value.get("type") == "bind" or path.startswith((".", "~"))
         return value | {"source": directory.resolve_bind_source(path) if is_path else path}

@@ -4,8 +4,8 @@ import difflib
 import re
 from collections.abc import Mapping
 
-from common.compose.problems import Keys
-from common.compose.section import Section
+from common.compose.error_collector import Keys
+from common.compose.section_reader import Section
 from common.model import extension_labels
 from common.model.extension_labels import PREFIX
 

@@ -1,6 +1,6 @@
 """Lists the keys of compose files whose values are written as numbers or flags, not as texts."""
 
-from common.compose.problems import Keys
+from common.compose.error_collector import Keys
 
 _SERVICE = """
     cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpus init mem_swappiness

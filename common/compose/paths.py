@@ -4,7 +4,7 @@ import os.path
 from pathlib import Path
 from typing import NamedTuple
 
-from common.compose.yaml_document import InterpolatedString, copy_unset_variables
+from common.compose.yaml_document import InterpolatedString, inherit_unset_variables
 from common.errors import Invalid
 
 
@@ -40,7 +40,7 @@ class PathResolver(NamedTuple):
     def resolve_bind_source(self, text: str, rest: str = "") -> str:
         """Return the source of a service's bind mount as an absolute path, followed by `rest`."""
         if not text or os.path.isabs(text):
-            return copy_unset_variables(text, self.absolute(text) + rest)
+            return inherit_unset_variables(text, self.absolute(text) + rest)
         source = str(self.absolute(text)) if self.exists else normalize_relative_path(text)
         found = RelativeBindSource(source + rest)
         found.source, found.written = source, str(text)
@@ -64,5 +64,5 @@ class PathResolver(NamedTuple):
         if not text:
             return text
         if self.home and (text == "~" or text.startswith("~/")):
-            text = copy_unset_variables(text, self.home + text[1:])
-        return copy_unset_variables(text, os.path.normpath(self.path / text))
+            text = inherit_unset_variables(text, self.home + text[1:])
+        return inherit_unset_variables(text, os.path.normpath(self.path / text))

@@ -3,8 +3,8 @@
 import ipaddress
 from typing import Any
 
-from common.compose.problems import ComposeProblems, Keys
-from common.compose.section import Section
+from common.compose.error_collector import ComposeProblems, Keys
+from common.compose.section_reader import Section
 from common.compose.yaml_document import InterpolatedString
 from common.docker import value_syntax
 from common.errors import Invalid

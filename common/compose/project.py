@@ -17,11 +17,11 @@ from common.compose import env_files, merging, yaml_document
 from common.compose.decode_text import ReadFile, read_text
 from common.compose.env_files import EnvLine
 from common.compose.env_store import EnvStore
+from common.compose.error_collector import ComposeProblems, Keys
 from common.compose.interpolation import substitute
 from common.compose.merging import Tree
 from common.compose.paths import PathResolver, RelativeBindSource
-from common.compose.problems import ComposeProblems, Keys
-from common.compose.section import Section
+from common.compose.section_reader import Section
 from common.compose.service_names import replace_dots_in_names
 from common.compose.yaml_document import InterpolatedString
 from common.errors import Invalid
@@ -117,7 +117,7 @@ def load_project(request: LoadOptions, outside: Mapping[str, str], read_file: Re
     trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
         tree=replace_dots_in_names(
-            merging.default_build_contexts(merging.merge_files(trees), directory)
+            merging.with_default_build_context(merging.merge_files(trees), directory)
         ),
         environment=loader.environment,
         problems=problems,
@@ -450,7 +450,7 @@ class _Loader:
             files=self._files, environment=own, problems=self._problems, above=above, scope=scope
         )
         trees = (tree for file in files for tree in loader.whole(file, there))
-        found = merging.default_build_contexts(merging.merge_files(trees), there)
+        found = merging.with_default_build_context(merging.merge_files(trees), there)
         for kind in ("services", "secrets", "configs"):
             for name in Section(found.get(kind), (), ComposeProblems()).key_names():
                 self._files.included.setdefault((kind, name), own)  # inner files come first

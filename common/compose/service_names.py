@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from common.compose.merging import Tree
-from common.compose.section import Section
+from common.compose.section_reader import Section
 
 
 def replace_dots_in_names(tree: Tree) -> Tree:
@@ -40,7 +40,7 @@ def _with_alias(network: Any, alias: str) -> Any:
     return network
 
 
-def implied_aliases(sections: Mapping[str, Section]) -> dict[str, list[str]]:
+def hostname_and_link_aliases(sections: Mapping[str, Section]) -> dict[str, list[str]]:
     """Return the names that `hostname` and `links` give to each service.
 
     A name that would stand for two services is left out. So is a host name with a domain, which

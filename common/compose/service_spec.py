@@ -10,9 +10,9 @@ from typing import Any
 
 from common import generic_resources
 from common.compose.container_spec import Spec, convert_container, drop_empty_values
+from common.compose.error_collector import Keys
 from common.compose.ports import parse_ports
-from common.compose.problems import Keys
-from common.compose.section import Section
+from common.compose.section_reader import Section
 from common.docker import value_syntax
 from common.model import extension_labels
 
@@ -78,7 +78,7 @@ def convert_service(
     section.note_ignored_keys(_HARMLESS, is_harmless=True)
     if section.get_string("runtime") != "runc":  # Docker's default
         section.reject_keys({"runtime": "set the node's default runtime"})
-    section.get_size("shm_size")  # see compose_only_keys.py
+    section.get_size("shm_size")  # see swarm_ignored_keys.py
     section.get_strings("profiles")
     for key in ("expose", "attach", "develop"):
         section.get_raw(key)  # mark these keys as known: they need no action here

@@ -4,16 +4,16 @@ import base64
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
-from common.compose import builds, env_files, merging, service_spec, yaml_document
-from common.compose.compose_only_keys import translate_keys
+from common.compose import build_config, env_files, merging, service_spec, yaml_document
 from common.compose.container_spec import Spec, convert_mounts, drop_empty_values
+from common.compose.error_collector import ComposeProblems, Keys
 from common.compose.non_string_keys import is_number_or_bool_key
-from common.compose.problems import ComposeProblems, Keys
 from common.compose.project import Project, active_services, display_path, evaluate_env
-from common.compose.section import Section
-from common.compose.service_names import implied_aliases
+from common.compose.section_reader import Section
+from common.compose.service_names import hostname_and_link_aliases
 from common.compose.start_order import start_order
 from common.compose.subnet_size import subnet_size_error
+from common.compose.swarm_ignored_keys import translate_keys
 from common.compose.yaml_document import unset_variable_hint
 from common.errors import Invalid
 from common.model import extension_labels
@@ -39,12 +39,12 @@ _REMEDY_DRIVER = "services use overlay networks; remove the driver"
 
 def convert_stack(project: Project, name: str, profiles: Iterable[str] = ()) -> Spec:
     """Return the stack `name`, with containers as under Compose. Raises Invalid."""
-    spec, _ = convert_with_builds(project, name, profiles)
+    spec, _ = convert_stack_and_builds(project, name, profiles)
     translate_keys(spec, project, ("shm_size", "entrypoint", "hostname"))
     return spec
 
 
-def convert_with_builds(
+def convert_stack_and_builds(
     project: Project,
     name: str,
     profiles: Iterable[str] = (),
@@ -52,14 +52,14 @@ def convert_with_builds(
     build_all: bool = False,
     built: Collection[str] = (),
     defer_unsupported: bool = False,
-) -> tuple[Spec, dict[str, builds.BuildConfig]]:
+) -> tuple[Spec, dict[str, build_config.BuildConfig]]:
     """Return the stack `name`, and the builds that it needs by service. Raises Invalid.
 
     Services that have both `build` and `image` are built with `build_all`, if their full names are
-    in `built`, or as `builds.skip_build_reason` decides. A service that names the image which
-    another one builds has the same build. The spec has `builds.placeholder_image` in place of the
-    images to build.
-    `compose_only_keys.apply_compose_semantics` completes it. With `defer_unsupported`, unsupported
+    in `built`, or as `build_config.skip_build_reason` decides. A service that names the image which
+    another one builds has the same build. The spec has `build_config.placeholder_image` in place of
+    the images to build.
+    `swarm_ignored_keys.apply_compose_semantics` completes it. With `defer_unsupported`, unsupported
     keys alone raise nothing, and the caller has to check `project.problems`.
     """
     chosen = active_services(project, profiles)
@@ -114,14 +114,14 @@ class _Stack:
         self._services = Section(chosen | obeyed, ("services",), project.problems)
         # The services of all profiles. Mistakes in what is not deployed are not reported.
         self._unchecked = Section(project.tree, (), ComposeProblems()).sections("services")
-        self._aliases = implied_aliases(self._unchecked)
+        self._aliases = hostname_and_link_aliases(self._unchecked)
         self._volumes = {
             key: _volume(section, self._real_name(key, section), name)
             for key, section in top.sections("volumes").items()
         }
         self._networks = top.sections("networks")
         self._used: dict[str, None] = {}  # keys of networks that services use
-        self.builds: dict[str, builds.BuildConfig] = {}
+        self.builds: dict[str, build_config.BuildConfig] = {}
 
     def spec(self, is_asked: Callable[[str], bool]) -> Spec:
         files = {kind: self._files(kind) for kind in ("secrets", "configs")}
@@ -163,7 +163,7 @@ class _Stack:
         secrets: Mapping[str, tuple[str, Spec | None]],
         is_asked: Callable[[str], bool],
     ) -> None:
-        """Fill `builds`."""
+        """Fill `build_config`."""
         data = {
             key: base64.b64decode(file.get("Data", ""))
             for key, (_, file) in secrets.items()
@@ -178,18 +178,20 @@ class _Stack:
             variables = self._project.variables(section)
             is_open = image and not is_asked(full) and name not in self._always_built
             if is_open and (
-                why := builds.skip_build_reason(section, variables, data, self._project.path_exists)
+                why := build_config.skip_build_reason(
+                    section, variables, data, self._project.path_exists
+                )
             ):
                 pulled[name] = why
                 continue
-            self.builds[full] = builds.parse_build(section, variables, data)
+            self.builds[full] = build_config.parse_build(section, variables, data)
             for each in [image] if image else self._default_images(name):
-                builders.setdefault(builds.normalize_image_name(each), []).append(name)
+                builders.setdefault(build_config.normalize_image_name(each), []).append(name)
         for name, section in sections.items():
             if f"{self._name}_{name}" in self.builds:
                 continue
             image = section.get_string("image")
-            if others := builders.get(builds.normalize_image_name(image)):
+            if others := builders.get(build_config.normalize_image_name(image)):
                 first, *rest = (self.builds[f"{self._name}_{other}"] for other in others)
                 if any(build != first for build in rest):
                     who = " and ".join(others)
@@ -248,7 +250,7 @@ class _Stack:
         )
         if full in self.builds:
             template = spec.setdefault("TaskTemplate", {})
-            template.setdefault("ContainerSpec", {})["Image"] = builds.placeholder_image(full)
+            template.setdefault("ContainerSpec", {})["Image"] = build_config.placeholder_image(full)
         return spec
 
     def _env(self, section: Section) -> list[str]:
@@ -481,7 +483,9 @@ def _lacks_data(project: Project, section: Section) -> bool:
 
 def _build_secrets(sections: Iterable[Section]) -> set[str]:
     """Return the keys of the secrets under `build` of these services, built or not."""
-    return {key for section in sections for key in builds.secret_keys(section).values()}
+    return {
+        key for section in sections for key in build_config.build_secret_names(section).values()
+    }
 
 
 def _sources(sections: Collection[Section], kind: str) -> set[str]:

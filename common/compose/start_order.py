@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from common.compose.section import Section
+from common.compose.section_reader import Section
 
 CONDITIONS = {
     "service_started": "started",

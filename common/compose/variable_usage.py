@@ -8,13 +8,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from common.compose import stack_spec, yaml_document
-from common.compose.compose_only_keys import DeployedStack, container_spec
 from common.compose.container_spec import Spec
 from common.compose.env_files import EnvLine
+from common.compose.error_collector import ComposeProblems, Keys, format_key_path
 from common.compose.interpolation import substitute, variable_names
-from common.compose.problems import ComposeProblems, Keys, format_key_path
 from common.compose.project import Project
-from common.compose.section import Section
+from common.compose.section_reader import Section
+from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.compose.yaml_document import InterpolatedString, UninterpolatedString
 from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
@@ -102,7 +102,7 @@ def service_env_files(project: Project) -> set[str]:
     return {key for one in _services(project).values() for key in _files_of(project, one)}
 
 
-def variables_losing_value(project: Project, spec: Spec, deployed: DeployedStack) -> list[str]:
+def newly_unset_variables(project: Project, spec: Spec, deployed: DeployedStack) -> list[str]:
     """Return the variables that have a value in the deployed stack, and would lose it unasked."""
     store, found = project.env_store, set[str]()
     # Without stored variables, a default is suspect, too.

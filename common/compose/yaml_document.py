@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from common.compose.decode_text import find_lookalike_char, lookalike_hint
-from common.compose.problems import ComposeProblems, Keys
+from common.compose.error_collector import ComposeProblems, Keys
 from common.errors import Invalid
 
 # Maximum number of values. The values of an alias count each time the alias is used. Otherwise, a
@@ -48,7 +48,7 @@ class UninterpolatedString(str):
     __slots__ = ()
 
 
-def copy_unset_variables(old: str, new: str) -> str:
+def inherit_unset_variables(old: str, new: str) -> str:
     """Return `new`, a changed copy of `old`, with the same list of unset variables."""
     if not isinstance(old, InterpolatedString):
         return new

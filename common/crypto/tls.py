@@ -4,7 +4,7 @@ Daemons trust only the cluster's own root certificates. A node's certificate con
 (CN), role (OU) and cluster (O). The id and the role are also in the certificate as host names. So a
 client that expects the host name `manager` sends its request only if a manager answers.
 
-`public_client_context` is for servers outside the cluster. `common.crypto.csr` and `manager.ca`
+`internet_client_context` is for servers outside the cluster. `common.crypto.csr` and `manager.ca`
 create and sign certificates.
 """
 
@@ -100,7 +100,7 @@ def unverified_context() -> ssl.SSLContext:
     return context
 
 
-def public_client_context(authorities: str = "") -> ssl.SSLContext:
+def internet_client_context(authorities: str = "") -> ssl.SSLContext:
     """Return the TLS settings for servers outside the cluster.
 
     `authorities` is a file with the certificates of trusted authorities; "" means those that this

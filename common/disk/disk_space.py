@@ -64,7 +64,7 @@ def low_space_summary(directory: Path, room: DiskSpace) -> str:
     return _state(directory, room) + effect
 
 
-def data_disk_warning(point: Path, room: DiskSpace) -> str:
+def low_volume_space_warning(point: Path, room: DiskSpace) -> str:
     """Return the warning for the disk at `point`, which has only volumes and bind mounts."""
     return (
         f"{_state(point, room)}; containers write there, to a volume or a bind mount; "

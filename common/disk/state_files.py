@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.disk import files
+from common.disk import atomic_files
 from common.disk.reserve import is_disk_full_error
 
 COPY, DAMAGED = ".copy", ".damaged"
@@ -72,7 +72,7 @@ def create(path: Path, data: bytes, *, sync: bool = True) -> None:
             if sync:
                 file.flush()
                 os.fsync(file.fileno())
-        files.replace(path, data, sync=False)
+        atomic_files.replace(path, data, sync=False)
     except OSError:
         copy.unlink(missing_ok=True)  # otherwise, `read` would create the file from it
         raise
@@ -83,7 +83,7 @@ def replace(path: Path, data: bytes, *, sync: bool = True) -> None:
 
     Raises OSError if the file cannot be written. If only the copy cannot be written, log a warning.
     """
-    files.replace(path, data, sync=sync)
+    atomic_files.replace(path, data, sync=sync)
     _write_copy(path, data)
 
 
@@ -158,7 +158,7 @@ def _restore(path: Path, parse: Callable[[bytes], T], error: Exception) -> tuple
     else:  # an empty file can remain after a power failure
         log.warning("%s was empty or missing; it was restored from its copy", path)
     try:
-        files.replace(path, data)
+        atomic_files.replace(path, data)
     except OSError as failure:
         if not is_disk_full_error(failure):
             raise
@@ -189,7 +189,7 @@ def _renew_copy(path: Path, data: bytes, parse: Callable[[bytes], T]) -> None:
 
 def _write_copy(path: Path, data: bytes) -> None:
     try:
-        files.replace(_copy_of(path), data, sync=False)
+        atomic_files.replace(_copy_of(path), data, sync=False)
     except OSError as error:  # for example if the disk is full; the file itself is good
         log.warning("cannot write the copy of %s: %s", path, error)
 

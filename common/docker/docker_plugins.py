@@ -35,8 +35,8 @@ from aiohttp import (
 
 from common.asyncio_tasks import gather_or_cancel, read_in_thread
 from common.backoff import Backoff
-from common.config import ProxyConfig
-from common.crypto.tls import public_client_context
+from common.config import HttpProxyConfig
+from common.crypto.tls import internet_client_context
 from common.docker import go_json_reader
 from common.errors import Invalid, Unavailable, describe_error
 from common.wire.http_proxies import proxy_for
@@ -49,7 +49,7 @@ _KINDS = (".sock", ".spec", ".json")
 _SCHEMES = ("unix", "tcp", "http", "https")
 _FILE_MAX = 64 << 10  # maximum size of a .spec or .json file in bytes
 _ANSWER_MAX = 4 << 20  # maximum size of an answer in bytes
-_NO_PROXIES = ProxyConfig()
+_NO_PROXIES = HttpProxyConfig()
 _WORDS_MAX = 500  # maximum length of a plugin's error message in characters
 # Time limit for the first answer; it is long, because some plugins start when they are called
 _FIRST_ANSWER_S = 10.0
@@ -105,7 +105,7 @@ class _Failure(msgspec.Struct, frozen=True, rename="pascal"):
 class DockerPlugins:
     """Finds and calls the plugins that files in `directories` describe."""
 
-    def __init__(self, directories: Sequence[Path], proxies: ProxyConfig = _NO_PROXIES) -> None:
+    def __init__(self, directories: Sequence[Path], proxies: HttpProxyConfig = _NO_PROXIES) -> None:
         """Look for plugins in `directories`. Use `proxies` to reach plugins on other machines."""
         self._directories = directories
         self._proxies = proxies
@@ -291,7 +291,7 @@ def _place(path: Path) -> PluginAddress:
 
 
 async def _post(
-    place: PluginAddress, method: str, data: bytes, proxies: ProxyConfig
+    place: PluginAddress, method: str, data: bytes, proxies: HttpProxyConfig
 ) -> tuple[int, bytes]:
     """Send a POST request, and return status and body.
 
@@ -328,7 +328,7 @@ def _context(tls: _TLS) -> ssl.SSLContext:
     As in Docker, the plugin's certificate is checked only if its .json file has a `CAFile` and does
     not set `InsecureSkipVerify`.
     """
-    context = public_client_context(tls.ca_file)
+    context = internet_client_context(tls.ca_file)
     if tls.insecure_skip_verify or not tls.ca_file:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if tls.cert_file:

@@ -22,7 +22,7 @@ _IN_CLASS = re.compile(r"(\\.)|[\[&|~]|(?<=-)-|-(?=-)")
 _CLASS = re.compile(r"\^?(?:\\.|[^\]\\])+\]")
 
 
-def ignore_file_names(dockerfile: str) -> tuple[str, str]:
+def dockerignore_names(dockerfile: str) -> tuple[str, str]:
     """Return the two possible names of the ignore file for a Dockerfile.
 
     If both files exist, the first one counts.

@@ -116,7 +116,7 @@ def replace_tag(name: str, tag: str) -> str:
     return f"{repository}@{tag}" if ":" in tag else f"{repository}:{tag}{at}{digest}"
 
 
-def with_tag(repository: str, tag: str = "") -> Reference:
+def from_repo_and_tag(repository: str, tag: str = "") -> Reference:
     """Return the full name of an image with this repository and tag. Raises Invalid.
 
     A tag in `repository` is used only if `tag` is empty.

@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from common.errors import Invalid
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 # Both letters µ and μ are used for micro
 _DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)")

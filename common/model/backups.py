@@ -57,7 +57,7 @@ class Snapshot(Model, frozen=True, kw_only=True):
     is_foreign: bool = False  # set by the leader: its cluster does not descend from this version
 
 
-class Recovery(Model, frozen=True, kw_only=True):
+class ClusterRestoreState(Model, frozen=True, kw_only=True):
     """What `node add --restore` has decided. With it, the same command continues and reports."""
 
     snapshot: Snapshot  # the snapshot of the cluster state
@@ -80,7 +80,7 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     # New machines do not have the restored cluster's volumes yet, so no task starts, and no
     # backup is made
     is_recovering: bool = False
-    recovery: Recovery | None = None  # only in a cluster that was restored from its kit
+    recovery: ClusterRestoreState | None = None  # only in a cluster that was restored from its kit
     # Id of each plan from which this one descends -> until when its versions are this cluster's.
     # The id "" stands for any plan. If a leader of 0.4.0 drops the field, `created_at` decides.
     ancestors: dict[str, dt.datetime] = {}

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-from common.model.access import Caller
+from common.model.access_control import Caller
 
 # A list, because asyncio tasks inherit a copy of the variable, which `acting_as` could not clear.
 _current: ContextVar[list[Caller] | None] = ContextVar("caller", default=None)
@@ -20,7 +20,7 @@ def current_caller() -> Caller | None:
     return held[0] if held else None
 
 
-def restricted_caller() -> Caller | None:
+def non_admin_caller() -> Caller | None:
     """Return the current caller, unless that one has all rights."""
     caller = current_caller()
     return None if caller is None or caller.is_admin else caller

@@ -5,9 +5,9 @@ Both contain private keys, which the API never returns. Only `manager/acme` writ
 
 import datetime as dt
 
-from common import legacy_messages, reasons
+from common import legacy_messages, reason_codes
 from common.model.base import ZERO_TIME, Model, Object
-from common.reasons import Cause
+from common.reason_codes import Cause
 
 # For GET CHALLENGE_PATH + TOKEN on port 80, each proxy answers TOKEN.THUMBPRINT, unless the host's
 # certificate is the user's own.
@@ -87,7 +87,7 @@ class Certificate(Object, frozen=True, kw_only=True):
 
     @property
     def failure_cause(self) -> Cause:
-        known = reasons.parse(self.reason_code)
+        known = reason_codes.parse(self.reason_code)
         return Cause(known or legacy_messages.certificate_reason(self.status), self.status)
 
     def __repr__(self) -> str:

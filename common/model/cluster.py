@@ -8,7 +8,7 @@ import msgspec
 from common.model.base import Annotations, Model, Object
 from common.model.network import INGRESS
 from common.model.task import SECOND, LogDriver
-from common.releases import FIRST
+from common.release_versions import FIRST
 
 
 class OrchestrationConfig(Model, frozen=True, kw_only=True):

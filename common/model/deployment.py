@@ -7,7 +7,7 @@ import msgspec
 from common.model.base import Model, Object
 from common.model.image import RegistryAuth
 from common.model.stack import StackSpec
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 
 RUNNING, SUCCEEDED, FAILED, OVERTAKEN = "running", "succeeded", "failed", "overtaken"
 

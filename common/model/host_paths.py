@@ -10,11 +10,11 @@ PATHS_MAX = 256  # of a request
 PathKind = Literal["directory", "empty", "file", "other"]
 
 
-class PathQuery(Model, frozen=True, kw_only=True):
+class HostPathQuery(Model, frozen=True, kw_only=True):
     paths: tuple[str, ...] = ()
 
 
-class NodePaths(Model, frozen=True, kw_only=True):
+class PathsFoundOnNode(Model, frozen=True, kw_only=True):
     """The paths that one node has. If `unknown` says why it did not answer, it may have any."""
 
     node_id: str

@@ -5,10 +5,10 @@ import enum
 
 import msgspec
 
-from common import legacy_messages, reasons
+from common import legacy_messages, reason_codes
 from common.model.base import Annotations, Model, Object, Version
 from common.model.task import Platform, Resources
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 # Nodes do not follow the cluster to a smaller MTU. Below it, encrypted networks have no room for
 # IPv6, so a single node could take their addresses from the containers of all others.
@@ -150,7 +150,7 @@ class NodeStatus(Model, frozen=True, kw_only=True):
 
     @property
     def reason(self) -> Reason:
-        return reasons.parse(self.reason_code) or legacy_messages.node_reason(self.message)
+        return reason_codes.parse(self.reason_code) or legacy_messages.node_reason(self.message)
 
 
 class ManagerStatus(Model, frozen=True, kw_only=True):

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 
 import msgspec
 
-from common import legacy_messages, reasons
+from common import legacy_messages, reason_codes
 from common.model.base import ZERO_TIME, Annotations, Model, Object, Version
 from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.mounts import Mount
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 
 SECOND = 1_000_000_000  # one second in nanoseconds, the unit of durations in Docker's JSON
 RESTART_DELAY_NS = 5 * SECOND  # the default of `RestartPolicy.delay`
@@ -318,7 +318,7 @@ class TaskStatus(Model, frozen=True, kw_only=True):
 
     @property
     def reason(self) -> Reason:
-        known = reasons.parse(self.reason_code)
+        known = reason_codes.parse(self.reason_code)
         return known or legacy_messages.task_reason(self.message, self.err)
 
     @property

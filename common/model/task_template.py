@@ -55,7 +55,7 @@ _FIELDS = (
 )
 
 
-class TemplateLimit(NamedTuple):
+class RenderLimit(NamedTuple):
     """How much work the templates of one thing may do together. A step takes some microseconds."""
 
     steps: int
@@ -64,15 +64,15 @@ class TemplateLimit(NamedTuple):
 
 
 # The leader's loops fill in the source of a mount for each task, so it has to be quick.
-SOURCE = TemplateLimit(500, 64 << 10, " for the source of a mount")
-SERVICE = TemplateLimit(20_000, 4 << 20, " for all templates of the service")
-FILES = TemplateLimit(250_000, 32 << 20, " for all secrets and configs of a task")
-STACK = TemplateLimit(500_000, 64 << 20, " for all templates of the stack")
+SOURCE = RenderLimit(500, 64 << 10, " for the source of a mount")
+SERVICE = RenderLimit(20_000, 4 << 20, " for all templates of the service")
+FILES = RenderLimit(250_000, 32 << 20, " for all secrets and configs of a task")
+STACK = RenderLimit(500_000, 64 << 20, " for all templates of the stack")
 _budget: ContextVar[RenderBudget | None] = ContextVar("budget", default=None)
 
 
 @contextlib.contextmanager
-def shared_budget(limit: TemplateLimit) -> Iterator[RenderBudget]:
+def shared_render_budget(limit: RenderLimit) -> Iterator[RenderBudget]:
     """Let all templates in this context share one budget. Outer budgets hold, too."""
     budget = RenderBudget(*limit, outer=_budget.get())
     token = _budget.set(budget)
@@ -185,7 +185,7 @@ def expand_mount_source(text: str, context: TemplateContext) -> str:
     """Return the source of a mount with its templates filled in. Raises Invalid."""
     if "{{" not in text:
         return text
-    with shared_budget(SOURCE):
+    with shared_render_budget(SOURCE):
         return expand(text, context)
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from urllib.parse import urljoin
 
 from common.model import routes
-from common.wire import transports
+from common.wire import transport_compat
 
 RESPONSE_S = 15.0  # a page that takes longer counts as down
 ROUTES_PER_PORT = 4  # so many are judged; a program with one thread could not answer 100 in time
@@ -104,13 +104,13 @@ async def _exchange(connection: Connection, request: str, deadline: float) -> Pr
     (reader, writer), response = connection, ProbeResponse()
     try:
         with contextlib.suppress(OSError, EOFError, ValueError):
-            transports.write(writer, request.encode())
+            transport_compat.write(writer, request.encode())
             async with asyncio.timeout_at(deadline):
                 response = await _read_final_head(reader)
             async with asyncio.timeout(_BODY_S):  # or the program would log a broken pipe
                 await reader.readexactly(response.length)
     finally:
-        transports.abort(writer.transport)
+        transport_compat.abort(writer.transport)
     return response
 
 

@@ -21,7 +21,7 @@ forward the requests to the leader. But they answer /ca/root themselves, and ref
 import msgspec
 
 from common.model.node import Availability
-from common.releases import FIRST
+from common.release_versions import FIRST
 
 
 class IssueCertRequest(msgspec.Struct, frozen=True, kw_only=True):

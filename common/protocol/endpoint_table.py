@@ -163,7 +163,7 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _MODULUS = 1 << 128
 
 
-class SetDigest:
+class UnorderedDigest:
     """A fingerprint of a set of items. Their order does not matter.
 
     The digest is the sum of the items' hashes. So after a change, only the changed items have to be
@@ -181,7 +181,7 @@ class SetDigest:
         """Remove `item`. It must have been added before."""
         self._sum = (self._sum - _fingerprint(item)) % _MODULUS
 
-    def merge(self, other: "SetDigest") -> None:
+    def merge(self, other: "UnorderedDigest") -> None:
         """Add all items of the digest `other`."""
         self._sum = (self._sum + other._sum) % _MODULUS
 
@@ -193,7 +193,7 @@ class SetDigest:
 
 def table_digest(items: Iterable[NetworkItem]) -> str:
     """Return the digest of a whole endpoint table."""
-    total = SetDigest()
+    total = UnorderedDigest()
     for item in items:
         total.add(item)
     return total.hex

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from common.model.task import ContainerSpec, Task
-from common.volumes import databases
+from common.volumes import db_detection
 
 
 def may_run_concurrently(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
@@ -14,7 +14,7 @@ def may_run_concurrently(task: Task, stopping: Task, staying: Iterable[Task]) ->
     own, old = _container(task), _container(stopping)
     if task.service_id == stopping.service_id:
         return False
-    if databases.detect_database(own) and databases.detect_database(old):
+    if db_detection.detect_database(own) and db_detection.detect_database(old):
         return False
     # If the program passes from one service to the other, it must not run twice.
     return any(

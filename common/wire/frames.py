@@ -16,7 +16,7 @@ from typing import Any, Protocol, cast
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 
 MESSAGE_LIMIT = 32 << 20  # maximum size of a message in bytes
 # After this many bytes, do not wait any longer for the end of the answer's header
@@ -158,7 +158,7 @@ class _Taken(web.StreamResponse):
         return None
 
 
-async def accept_frames(request: web.Request, take: Take) -> web.StreamResponse:
+async def receive_frames(request: web.Request, take: Take) -> web.StreamResponse:
     """Pass each message from the client of `request` to `take`, until the connection ends."""
     transport = request.transport
     if transport is None:

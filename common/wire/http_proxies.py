@@ -11,26 +11,26 @@ import logging
 from collections.abc import Mapping, Sequence
 from urllib.parse import SplitResult, urlsplit
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 
 log = logging.getLogger(__name__)
 
 _PORTS = {"http": 80, "https": 443}
 
 
-def effective_proxies(settings: ProxyConfig, environment: Mapping[str, str]) -> ProxyConfig:
+def effective_proxies(settings: HttpProxyConfig, environment: Mapping[str, str]) -> HttpProxyConfig:
     """Return `settings`. Empty fields get their values from the variables in `environment`."""
     exempt = settings.none_for or tuple(
         part.strip() for part in _variable(environment, "no_proxy").split(",") if part.strip()
     )
-    return ProxyConfig(
+    return HttpProxyConfig(
         http=settings.http or _address(environment, "http_proxy"),
         https=settings.https or _address(environment, "https_proxy"),
         none_for=exempt,
     )
 
 
-def proxy_environment(proxies: ProxyConfig) -> dict[str, str]:
+def proxy_environment(proxies: HttpProxyConfig) -> dict[str, str]:
     """Return `proxies` as environment variables for programs such as git."""
     found = {
         "http_proxy": proxies.http,
@@ -50,13 +50,13 @@ def _address(environment: Mapping[str, str], name: str) -> str:
         return ""
     address = text if "://" in text else f"http://{text}"
     try:
-        return ProxyConfig(http=address).http
+        return HttpProxyConfig(http=address).http
     except ValueError:
         log.warning("%s is not used: it must be http://HOST:PORT", name.upper())
         return ""
 
 
-def proxy_for(target: SplitResult, proxies: ProxyConfig) -> str | None:
+def proxy_for(target: SplitResult, proxies: HttpProxyConfig) -> str | None:
     """Return the proxy for requests to a URL, or None for a direct connection."""
     proxy: str = {"http": proxies.http, "https": proxies.https}.get(target.scheme, "")
     if not proxy or is_loopback(target.netloc):

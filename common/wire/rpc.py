@@ -20,7 +20,7 @@ from yarl import URL
 from common import errors
 from common.crypto.tls import MANAGER, Identity, peer_identity
 from common.errors import Forbidden, NotFound, ShoalError, Unavailable, describe_error
-from common.reasons import Reason
+from common.reason_codes import Reason
 from common.wire.frames import FrameSender
 from common.wire.message_stream import StreamClosed
 

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from common.errors import Forbidden, Hidden
 from common.model import routes
-from common.model.access import AccessRole, Caller, ImageAccessUnverified
+from common.model.access_control import AccessRole, Caller, ImageAccessUnverified
 from common.model.base import Annotations, Object
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import Deployment
 from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, STACK
 from common.model.network import Network, NetworkSpec
@@ -26,8 +26,8 @@ from manager.access import label_references, reserved_names, spec_allow_list
 from manager.access.label_references import LabelReference
 from manager.access.reference_checks import ReferenceChecker
 from manager.access.stack_ownership import admin_only_error, object_stack
-from manager.queries.backup_template import find_backup_template
-from manager.queries.stacks import StackObject, is_being_removed, live_objects
+from manager.queries.backup_job_template import find_backup_template
+from manager.queries.stacks import StackObject, is_being_removed, undeleted_objects
 from manager.queries.visibility import is_visible
 from manager.routes import proxy_service
 from manager.specs.backup_job_names import backup_job_name, restore_job_name
@@ -65,7 +65,7 @@ def authorize_changes(before: View, after: View, events: Iterable[Event], caller
         if isinstance(old, Service) and isinstance(new, Service):
             _check_succession(references, after, old, new, caller)
         names |= {one.spec.name.lower() for one in (old, new) if isinstance(one, Service | Secret)}
-    for service in live_objects(after, Service) if names else ():
+    for service in undeleted_objects(after, Service) if names else ():
         _check_bystander(references, before, after, service, names, caller)
     if references.claims:
         raise ImageAccessUnverified(caller, references.claims)
@@ -78,7 +78,7 @@ def authorize_new_names(
 
     Call this before other checks, whose errors would tell whether another stack has the name.
     """
-    caller = restricted_caller()
+    caller = non_admin_caller()
     if caller is None:
         return
     new = [(k, spec) for k, spec in parts if not any(map(is_visible, view.find(k, name=spec.name)))]
@@ -127,7 +127,7 @@ def _is_by_product(
         known = records.get(before, new.id)
         return (known.copies, known.generation) == (new.copies, new.generation)
     if isinstance(old, VolumeHome) and new is None:  # it has become a record, which is checked
-        return records.is_fully_supported(before)
+        return records.stores_full_records(before)
     if not isinstance(new, Service):
         return False
     if old is None:
@@ -191,7 +191,7 @@ def _check_content(
     references: ReferenceChecker, old: Object | None, new: Object, caller: Caller
 ) -> None:
     if isinstance(new, Stack):
-        references.check_stored_paths(old if isinstance(old, Stack) else None, new)
+        references.check_bind_sources(old if isinstance(old, Stack) else None, new)
     if not isinstance(new, Service | Network | Secret | Config):
         return
     what, name = type(new).__name__.lower(), new.spec.name
@@ -273,7 +273,7 @@ def _check_bystander(
         return
     for spec in label_references.current_and_rollback_specs(service):
         user = replace(service, spec=spec)
-        for late in label_references.find_references(spec):
+        for late in label_references.find_label_references(spec):
             if not names.isdisjoint(late.candidates):
                 old, new = late.resolve(before), late.resolve(after)
                 if new is not None and _is_written(before, new):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from common.model.access import ROOT_NAME
+from common.model.access_control import ROOT_NAME
 
 # The functions below import `cryptography` when they are called, because the daemon must not.
 if TYPE_CHECKING:

@@ -35,7 +35,7 @@ class LabelReference(NamedTuple):
         return None
 
 
-def find_references(spec: ServiceSpec) -> Iterator[LabelReference]:
+def find_label_references(spec: ServiceSpec) -> Iterator[LabelReference]:
     settings = extensions.parse_stored(spec)
     services = {
         labels.BACKUP_BY: [settings.backup.by] if settings.backup else [],

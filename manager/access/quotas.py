@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, IPv6Network
 import msgspec
 
 from common.errors import Conflict
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.cluster import Cluster
 from common.model.network import Network
 from common.model.node import Node
@@ -22,7 +22,7 @@ from manager.access.stack_ownership import admin_only_error, object_stack
 from manager.allocator.ipam import DEFAULT_POOL
 from manager.allocator.port_allocator import DYNAMIC_FIRST, DYNAMIC_LAST
 from manager.queries import stacks
-from manager.queries.visibility import is_open_to
+from manager.queries.visibility import is_open_to_stacks
 from manager.routes.listing import service_routes
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import volume_mounts
@@ -54,7 +54,7 @@ def enforce(before: View, after: View, events: Iterable[Event], caller: Caller) 
 def _used(view: View, stack: str) -> Counter[tuple[str, int]]:
     used: Counter[tuple[str, int]] = Counter()
     for kind in stacks.KINDS:
-        for part in stacks.live_objects(view, kind):
+        for part in stacks.undeleted_objects(view, kind):
             for what, most, amount in (
                 _uses(view, part) if object_stack(view, part) == stack else ()
             ):
@@ -109,7 +109,7 @@ def _service_usage(view: View, service: Service, tasks: int) -> Iterator[_Use]:
         if (
             network is None
             or object_stack(view, network) == stack
-            or not is_open_to(network, (stack,))
+            or not is_open_to_stacks(network, (stack,))
         ):
             continue
         # A network with a chosen subnet does not grow.
@@ -163,7 +163,7 @@ def _check_host_ports(
     for service in services:
         if caller.can_access_stack(object_stack(after, service)):
             new |= _host_ports(service) - _host_ports(before.get(Service, service.id))
-    for other in stacks.live_objects(after, Service) if new else ():
+    for other in stacks.undeleted_objects(after, Service) if new else ():
         if not caller.can_access_stack(object_stack(after, other)):
             for protocol, port in sorted(new & _host_ports(other)):
                 raise Conflict(

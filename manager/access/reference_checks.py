@@ -6,12 +6,12 @@ The errors for networks, secrets and configs of others are those for missing one
 import re
 from collections.abc import Iterator
 
-from common.compose.builds import UNBUILT
+from common.compose.build_config import UNBUILT
 from common.compose.stack_labels import decode_mount_decisions
 from common.docker.image_reference import is_shared_image, parse
 from common.errors import Forbidden, Hidden
 from common.model import routes
-from common.model.access import ALL_STACKS, Caller, ImageWithAuth
+from common.model.access_control import ALL_STACKS, Caller, ImageWithAuth
 from common.model.base import Object
 from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import APART, BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
@@ -23,7 +23,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.access import label_references
 from manager.access.label_references import LabelReference
 from manager.access.stack_ownership import admin_only_error, may_use_object, object_stack
@@ -91,7 +91,7 @@ class ReferenceChecker:
         for what, name, found in self._named(service, container):
             if found is None or not may_use_object(self._after, self._caller, found, stack):
                 raise _not_found(what, name, stack)
-        for late in label_references.find_references(service.spec):
+        for late in label_references.find_label_references(service.spec):
             self.check_label_reference(late, stack)
         for attachment in task.networks:
             self._check_aliases(attachment)
@@ -182,7 +182,7 @@ class ReferenceChecker:
                     what = f"use the alias {alias[:80]}, which names a service outside of the stack"
                     raise admin_only_error(self._caller, what)
 
-    def check_stored_paths(self, old: Stack | None, new: Stack) -> None:
+    def check_bind_sources(self, old: Stack | None, new: Stack) -> None:
         """An admin's next deployment mounts the sources that are stored for relative paths."""
         before = decode_mount_decisions(old.spec.labels) if old is not None else {}
         known = {(path, one.kind, one.source) for path, one in before.items()}

@@ -6,7 +6,7 @@ Until then, no stored service shows that it will use them.
 
 from collections.abc import Iterator
 
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.deployment import RUNNING, Deployment
 from common.model.network import Network
 from common.model.secret import Config, Secret
@@ -35,6 +35,6 @@ def _names(spec: ServiceSpec) -> Iterator[Name]:
     yield from ((Secret, one.secret_name.lower()) for one in container.secrets)
     yield from ((Config, one.config_name.lower()) for one in container.configs)
     yield from ((Network, one.target.lower()) for one in spec.task_template.networks)
-    for late in label_references.find_references(spec):
+    for late in label_references.find_label_references(spec):
         if late.label in label_references.POWERFUL:
             yield from ((late.kind, name) for name in late.candidates)

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.alert import Incident
 from common.model.backups import (
     CLUSTER,
@@ -31,7 +31,7 @@ from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.access import field_permissions
 from manager.access.stack_ownership import object_stack
-from manager.queries.visibility import is_open_to
+from manager.queries.visibility import is_open_to_stacks
 from manager.store.view import View
 
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
@@ -75,7 +75,7 @@ class ScopedView(View):
         if not isinstance(object, _OF_STACKS):
             return None
         if not caller.can_access_stack(object_stack(self._whole, object)) and not (
-            isinstance(object, _USABLE) and is_open_to(object, caller.stacks)
+            isinstance(object, _USABLE) and is_open_to_stacks(object, caller.stacks)
         ):
             return None
         return field_permissions.redact_fields(object) if is_outline else object

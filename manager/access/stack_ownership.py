@@ -1,7 +1,7 @@
 """Says to which stack a stored object belongs, and which callers may refer to it."""
 
 from common.errors import Forbidden
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.base import Object
 from common.model.deployment import Deployment
 from common.model.extension_labels import BACKUP_OF, STACK
@@ -9,7 +9,7 @@ from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
-from manager.queries.visibility import is_open_to, object_labels, stack_of_service
+from manager.queries.visibility import is_open_to_stacks, object_labels, stack_of_service
 from manager.store.view import View
 from manager.volume_rules import consumers
 
@@ -34,7 +34,9 @@ def may_use_object(view: View, caller: Caller, object: Object, stack: str) -> bo
     """Whether `caller` may let a service of `stack` use `object`."""
     if BACKUP_OF in object_labels(object):
         return False  # as the template of another backup, such a job would pass its volumes on
-    return caller.can_access_stack(object_stack(view, object)) or is_open_to(object, (stack,))
+    return caller.can_access_stack(object_stack(view, object)) or is_open_to_stacks(
+        object, (stack,)
+    )
 
 
 def admin_only_error(caller: Caller, what: str, remedy: str = "") -> Forbidden:

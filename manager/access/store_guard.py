@@ -1,6 +1,6 @@
 """Stands between the store and the sender of a request."""
 
-from common.model.access import Caller
+from common.model.access_control import Caller
 from manager.access import quotas
 from manager.access.authorization import authorize_changes
 from manager.access.scoped_view import ScopedView

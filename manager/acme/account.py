@@ -16,7 +16,7 @@ from common.model.extension_labels import ROUTE_CERT
 from common.model.node import Node
 from common.model.routes import WILDCARD
 from manager.acme import renewal_schedule
-from manager.acme.authority import AcmeAuthority, Failure
+from manager.acme.authority_protocol import AcmeAuthority, Failure
 from manager.acme.host_certificates import routed_hosts
 from manager.store import new_fields
 from manager.store.store import Store, Tx, View

@@ -8,12 +8,12 @@ from collections.abc import Awaitable
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.errors import Unavailable
 from common.model.certificates import AcmeAccount, AcmeOrder
 from common.to_process import run_in_process
 from common.wire.http_proxies import proxy_for
-from manager.acme.authority import Advised, Failure, Issued, Pending, Placed, Registered
+from manager.acme.authority_protocol import Advised, Failure, Issued, Pending, Placed, Registered
 
 T = TypeVar("T")
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 class AcmeClient:
     """An `AcmeAuthority` that is reached over the network."""
 
-    def __init__(self, *, proxies: ProxyConfig) -> None:
+    def __init__(self, *, proxies: HttpProxyConfig) -> None:
         self._proxies = proxies
 
     async def register(self, account: AcmeAccount) -> Registered | Failure:

@@ -25,7 +25,7 @@ from common.errors import Invalid
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, AcmeOrder
 from common.redaction import redact_credentials
 from common.version import VERSION
-from manager.acme.authority import Advised, Failure, Issued, Pending, Placed, Registered
+from manager.acme.authority_protocol import Advised, Failure, Issued, Pending, Placed, Registered
 
 P = ParamSpec("P")
 R = TypeVar("R")

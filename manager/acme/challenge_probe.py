@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from yarl import URL
 
 from common.model.certificates import PROBE_PATH
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from common.redaction import redact_credentials
-from manager.acme.dns_lookup import NoAddress, resolve_host
+from manager.acme.dns_lookup import DnsLookupError, resolve_host
 from manager.acme.redirect_follower import (
     CDN_NO_TLS,
     CDN_UNREACHED,
@@ -25,7 +25,7 @@ async def probe_host(host: str, answer: str) -> Cause:
     """Return why an order for `host` would fail, unless the name gives this cluster's answer."""
     try:
         addresses = (await resolve_host(host))[:ADDRESSES_MAX]
-    except NoAddress as error:
+    except DnsLookupError as error:
         return Cause(Reason.WRONG_ADDRESS, f"the name has no address in DNS ({error})")
     url = URL.build(scheme="http", host=host, path=PROBE_PATH)
     # Each proxy answers the challenge for any name, so a redirect may lead to another one.

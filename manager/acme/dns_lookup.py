@@ -27,20 +27,20 @@ _NO_SUCH_NAME = 3
 _EDNS = struct.pack("!BHHIH", 0, 41, 1232, 0, 0)  # allows answers of 1,232 bytes
 
 
-class NoAddress(Exception):
+class DnsLookupError(Exception):
     """The text says why, for users."""
 
 
 async def resolve_host(host: str) -> list[str]:
-    """Return at least one address, those of IPv4 first. Raises NoAddress."""
+    """Return at least one address, those of IPv4 first. Raises DnsLookupError."""
     servers = await read_in_thread(_servers)
     for server in servers:
         v4, v6 = await asyncio.gather(*(_ask(server, host, kind) for kind in (_A, _AAAA)))
         if v4 or v6:
             return sorted(v4 or ()) + sorted(v6 or ())
         if v4 is not None:
-            raise NoAddress("it has no A or AAAA record")
-    raise NoAddress(f"the lookup fails at {', '.join(servers)}")
+            raise DnsLookupError("it has no A or AAAA record")
+    raise DnsLookupError(f"the lookup fails at {', '.join(servers)}")
 
 
 def _servers() -> list[str]:

@@ -10,7 +10,7 @@ from yarl import URL
 from common.model import extension_labels, routes
 from common.model.base import Model
 from common.model.remedy import OR, Words, command
-from manager.acme.dns_lookup import NoAddress, resolve_host
+from manager.acme.dns_lookup import DnsLookupError, resolve_host
 from manager.acme.redirect_follower import (
     CDN_NO_TLS,
     CDN_UNREACHED,
@@ -50,7 +50,7 @@ async def _visit(route: ServiceRoute, hosts: Container[str]) -> HttpsProblem | N
     host = route.host.replace("*", "shoal-probe")  # one of the names of a wildcard
     try:
         address = (await resolve_host(host))[0]
-    except NoAddress:
+    except DnsLookupError:
         return None
     url = URL.build(scheme="https", host=host, path=route.path or "/")
     return diagnose_response(

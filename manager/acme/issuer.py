@@ -13,9 +13,9 @@ from common.clock import Clock
 from common.errors import Unavailable
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.service import Service
-from common.reasons import Cause
+from common.reason_codes import Cause
 from manager.acme import renewal_schedule
-from manager.acme.authority import AcmeAuthority, Failure, Issued, Pending, Placed
+from manager.acme.authority_protocol import AcmeAuthority, Failure, Issued, Pending, Placed
 from manager.acme.host_certificates import routed_hosts
 from manager.acme.renewal_schedule import SECOND, CertificateStep
 from manager.store.store import Store, Tx, View
@@ -83,7 +83,7 @@ class Issuer:
             self._failing = {h: times for h, times in self._failing.items() if h in self._hosts}
         in_use = self._hosts | self._busy
         for unused in view.all(Certificate):
-            if unused.id not in in_use and renewal_schedule.retained_until(unused) <= now:
+            if unused.id not in in_use and renewal_schedule.unused_cert_delete_at(unused) <= now:
                 with contextlib.suppress(Unavailable):
                     await self._store.update(partial(_delete, unused.id))
         waiting = () if account.is_off else self._hosts - self._busy

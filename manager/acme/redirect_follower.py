@@ -10,7 +10,7 @@ from yarl import URL
 
 from common.model import routes
 from common.model.routes import PROBE_AGENT
-from manager.acme.dns_lookup import NoAddress, resolve_host
+from manager.acme.dns_lookup import DnsLookupError, resolve_host
 
 PORTS = dict(zip(("http", "https"), routes.PORTS, strict=True))
 REDIRECTS = (301, 302, 307, 308)  # Let's Encrypt follows no others
@@ -41,7 +41,7 @@ async def follow_redirects(
     cookies: dict[str, str] = {}  # some sites redirect to the same URL until they have one
     to: URL | None = None
     seen = []
-    with contextlib.suppress(aiohttp.ClientError, OSError, ValueError, NoAddress):
+    with contextlib.suppress(aiohttp.ClientError, OSError, ValueError, DnsLookupError):
         async with (
             asyncio.timeout(deadline_s),
             aiohttp.ClientSession(auto_decompress=False) as session,

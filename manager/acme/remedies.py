@@ -3,7 +3,7 @@
 import re
 
 from common.model.remedy import OR, Words, command
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 
 _NO_PROBE = command("certificate", "enable", "--no-probe")
 _EXEMPT = "exempt /.well-known/acme-challenge/ from the CDN's"

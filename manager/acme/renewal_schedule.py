@@ -14,8 +14,8 @@ import enum
 from msgspec.structs import replace
 
 from common.model.certificates import AcmeAccount, AcmeOrder, Certificate, IssuanceAttempts
-from common.reasons import Reason
-from manager.acme.authority import Advised, Failure, Issued, Pending, Placed
+from common.reason_codes import Reason
+from manager.acme.authority_protocol import Advised, Failure, Issued, Pending, Placed
 
 SECOND = dt.timedelta(seconds=1)
 # Pauses grow fourfold, which gives five attempts in the first hour. Let's Encrypt allows five
@@ -76,7 +76,7 @@ def needs_probe(certificate: Certificate, account: AcmeAccount, now: dt.datetime
     return account.probes and not (now < end and expires_soon(start, end, now))
 
 
-def retained_until(certificate: Certificate) -> dt.datetime:
+def unused_cert_delete_at(certificate: Certificate) -> dt.datetime:
     """Return when a certificate without a route is deleted.
 
     Until then, a stack that is removed and deployed again finds its certificate, or its pause.

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import aiohttp
 from yarl import URL
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.model.alert import Alert
 from common.wire.http_proxies import proxy_for
 
@@ -50,7 +50,7 @@ def build_payload(text: str, host: str = "") -> dict[str, object]:
     return fields | {"type": "message", "attachments": [attachment]}
 
 
-async def call(proxies: ProxyConfig, alert: Alert, text: str) -> DeliveryResult:
+async def call(proxies: HttpProxyConfig, alert: Alert, text: str) -> DeliveryResult:
     """Post `text`, or get the URL of a heartbeat."""
     try:
         async with (

@@ -16,14 +16,14 @@ from msgspec.structs import replace
 
 from common.log import rate_limited_logger
 from common.model import routes
-from common.model.attachment import ContainerAttachment
 from common.model.cluster import NODE_POOL, Cluster, overlapping_node_subnets
 from common.model.network import IPAM, ON_EVERY_NODE, Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
-from common.releases import is_older
-from manager.allocator.host_networks import HostSubnet, describe_widest_range
+from common.release_versions import is_older
+from manager.allocator.host_networks import HostSubnet, widest_overlap_hint
 from manager.allocator.ipam import (
     SIZE6,
     AddressPool,
@@ -226,7 +226,7 @@ class AllocationState:
             taken = take({str(item.range) for item in hard})
         except PoolFull as error:
             raise BadSubnet(
-                f"{error}{describe_widest_range(hard, self.subnets.ipv4.ranges)}"
+                f"{error}{widest_overlap_hint(hard, self.subnets.ipv4.ranges)}"
             ) from error
         log.warning("the address pool is full, so an overlay network overlaps with a worker's own")
         return taken

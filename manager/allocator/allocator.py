@@ -25,14 +25,14 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model import routes
-from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeStatus
 from common.model.service import Endpoint, Service
 from common.model.task import Task, TaskState
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 from manager.allocator.allocations import (
     INDEXES,
     PENDING_MESSAGE,
@@ -52,11 +52,11 @@ from manager.allocator.host_networks import (
 )
 from manager.allocator.ipam import BadSubnet, requested_subnets
 from manager.allocator.pending_allocations import PendingAllocations
-from manager.allocator.port_allocator import without_requested_ports
+from manager.allocator.port_allocator import without_contested_ports
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
-from manager.control.loop import PlaceTasks, leave_to_scheduler
+from manager.control.loop import PlaceTasks, skip_placement
 from manager.store.change import Event
-from manager.store.node_version_checks import check_release
+from manager.store.node_version_checks import require_min_release
 from manager.store.view import Tx, View
 
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class Allocator:
     No other loop assigns these, so the allocator always knows which ones are free.
     """
 
-    def __init__(self, placing: PlaceTasks = leave_to_scheduler) -> None:
+    def __init__(self, placing: PlaceTasks = skip_placement) -> None:
         self._placing = placing
         self._books = AllocationState(None)
         self._pending = PendingAllocations()
@@ -334,7 +334,7 @@ class Allocator:
             other = tx.get(Service, id)
             if other is None or other.pending_delete:
                 continue
-            endpoint = without_requested_ports(other.endpoint, asked, endpoint_spec(other).ports)
+            endpoint = without_contested_ports(other.endpoint, asked, endpoint_spec(other).ports)
             if endpoint != other.endpoint:
                 tx.put(replace(other, endpoint=endpoint))
                 self._wake_all(self._books.release_unused(other, endpoint))
@@ -404,7 +404,7 @@ class Allocator:
             try:
                 for node in tx.all(Node):
                     if node.description.engine.engine_version:
-                        check_release(node, _GROWS_SINCE)
+                        require_min_release(node, _GROWS_SINCE)
                 tx.put(self._books.add_subnet(network, list(host_networks(tx))))
             except (BadSubnet, Conflict) as error:
                 self._cannot_grow[network.id] = str(error)

@@ -74,7 +74,7 @@ def _networks(node: Node) -> Iterator[HostSubnet]:
             yield HostSubnet(range, name, routed=is_too_much, of_worker=node.role is Role.WORKER)
 
 
-def describe_widest_range(
+def widest_overlap_hint(
     ranges: Iterable[HostSubnet], pools: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
 ) -> str:
     """Return the end of an error message that names the widest of `ranges` in `pools`, or ""."""

@@ -135,7 +135,7 @@ class PortAllocator:
         return self._dynamic.setdefault(protocol, IdPool(DYNAMIC_FIRST, DYNAMIC_LAST))
 
 
-def without_requested_ports(
+def without_contested_ports(
     endpoint: Endpoint, asked: Sequence[PortConfig], wanted: Sequence[PortConfig]
 ) -> Endpoint:
     """Return `endpoint` without the ports that another service has `asked` for.

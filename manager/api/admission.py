@@ -1,6 +1,6 @@
 """Turns the spec that a client has sent into the one that is stored, whatever the entrance.
 
-`admit_spec` validates it, before the transaction. `complete_spec` resolves its names and adds
+`admit_spec` validates it, before the transaction. `resolve_spec` resolves its names and adds
 defaults, within it. The entrances differ only in what `admit_stack` and `admit_deployment` add.
 """
 
@@ -30,7 +30,7 @@ from common.model.task import (
     NetworkAttachmentConfig,
     RestartPolicy,
 )
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.api import restricted_images, validate
 from manager.deployments import service_order
 from manager.orchestrator import secret_versions
@@ -50,7 +50,7 @@ from manager.store.node_version_checks import (
     check_manager_releases,
 )
 from manager.store.store import Tx, View
-from manager.volume_rules.sibling_services import mark_siblings
+from manager.volume_rules.sibling_services import label_sibling_services
 
 HOST = "host"
 
@@ -75,11 +75,11 @@ def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, 
     """
     admitted = []
     for spec in specs:
-        with name_service_in_errors(spec.name):
-            admitted.append(defaults.with_default_order(admit_spec(spec)))
+        with prefix_service_errors(spec.name):
+            admitted.append(defaults.with_default_update_order(admit_spec(spec)))
     if any(is_older(one.release, SIBLINGS) for one in view.all(Cluster)):
         return tuple(admitted)
-    return mark_siblings(admitted)
+    return label_sibling_services(admitted)
 
 
 def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
@@ -91,7 +91,7 @@ def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
 
 
 @contextlib.contextmanager
-def name_service_in_errors(name: str) -> Iterator[None]:
+def prefix_service_errors(name: str) -> Iterator[None]:
     """Add the service's name to the text of errors within this context, except Conflict."""
     try:
         yield
@@ -99,7 +99,7 @@ def name_service_in_errors(name: str) -> Iterator[None]:
         raise type(error)(f"service {name}: {error}") from error
 
 
-def complete_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
     Fields for which Docker always shows a value get their defaults. The first route also creates
@@ -164,7 +164,7 @@ def _put_proxy(tx: Tx) -> None:
         raise Conflict(f"routes need the name {PROXY}; remove that service first")
     # The id has to differ from that of an earlier proxy, which may still be stopping.
     ids = IdGenerator(random.Random(f"{PROXY} {tx.version}"))
-    tx.put(Service(id=ids.new(), spec=complete_spec(tx, proxy_service.SPEC)))
+    tx.put(Service(id=ids.new(), spec=resolve_spec(tx, proxy_service.SPEC)))
 
 
 def _full_update_config(config: UpdateConfig | None, default_order: str) -> UpdateConfig | None:
@@ -235,7 +235,11 @@ def _resolve_networks(
         try:
             network = find_network(view, attachment.target, kept)
         except NotFound as error:
-            hint = "" if isinstance(error, NotFoundWithSuggestion) else visibility.access_hint()
+            hint = (
+                ""
+                if isinstance(error, NotFoundWithSuggestion)
+                else visibility.restricted_role_hint()
+            )
             raise NotFound(f"{error}{hint}") from None
         if network.id in found:
             raise Invalid(f"network {network.spec.name} is given twice; name it once")

@@ -7,7 +7,14 @@ import re
 from common.clock import Clock
 from common.errors import Conflict, Invalid
 from common.ids import IdGenerator
-from common.model.access import ALL_STACKS, ROOT_ID, Access, AccessCreate, AccessRole, AccessRoot
+from common.model.access_control import (
+    ALL_STACKS,
+    ROOT_ID,
+    Access,
+    AccessCreate,
+    AccessRole,
+    AccessRoot,
+)
 from common.to_process import run_in_process
 from manager.access import certificates
 from manager.api import validate

@@ -17,8 +17,8 @@ from common.model.cluster import (
 )
 from common.model.node import Node, Role
 from common.model.task import SECOND
-from common.numbers import is_whole_number
-from common.releases import is_older
+from common.release_versions import is_older
+from common.whole_numbers import is_whole_number
 from manager.api import validate
 from manager.ca import external, revocation, root_rotation
 from manager.queries.lookup import version_conflict
@@ -133,12 +133,12 @@ class ClusterApi:
                 ca = replace(ca, join_token_worker=self._new_token(ca.certificate))
             if rotate_manager_token:
                 ca = replace(ca, join_token_manager=self._new_token(ca.certificate))
-            full = spec_to_store(spec, cluster.spec.raft, cluster.root_ca.certificate)
+            full = normalize_cluster_spec(spec, cluster.spec.raft, cluster.root_ca.certificate)
             _check_signer(ca, full.ca_config)
             named = replace(full, name=cluster.spec.name)
             unlock_key = self._unlock_key(cluster, spec, rotate=rotate_unlock_key)
             changed = replace(cluster, spec=named, root_ca=ca, unlock_key=unlock_key)
-            tx.put(revocation.record_previous_lifetime(changed, cluster, self._clock.now()))
+            tx.put(revocation.record_old_cert_lifetime(changed, cluster, self._clock.now()))
 
         await self._store.update(write)
         return self.get()
@@ -203,7 +203,7 @@ def validate_cluster_spec(spec: ClusterSpec) -> None:
             raise Invalid(f"label {name[:80]!r} of the cluster is not known")
 
 
-def spec_to_store(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
+def normalize_cluster_spec(spec: ClusterSpec, raft: RaftConfig, root: str) -> ClusterSpec:
     """Return `spec` as it is stored.
 
     Times that are 0 are replaced by the defaults. Raft settings that `spec` leaves out are taken

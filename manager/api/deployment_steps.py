@@ -12,7 +12,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.api import stacks
 from manager.api.stacks import StackChanges
 from manager.deployments import replica_counts, service_order
@@ -97,7 +97,7 @@ def _seen(step: DeploymentStep, service: Service | None) -> DeploymentStep:
     return replace(step, service_id=service.id, revision=revisions.current_revision(service).number)
 
 
-def unchanged_step(service: Service, now: dt.datetime) -> DeploymentStep:
+def no_op_step(service: Service, now: dt.datetime) -> DeploymentStep:
     """Return a step that has left `service` as it is."""
     return _seen(DeploymentStep(name=service.spec.name, applied_at=now), service)
 
@@ -144,7 +144,7 @@ def apply_specs(
     for part in leaving:
         if isinstance(part, Service) and (
             is_last
-            or (routed and routed <= names and service_order.has_proxy_port(part.spec))
+            or (routed and routed <= names and service_order.publishes_proxy_port(part.spec))
             or any(
                 service_order.replaces_service(specs[s.name], part.spec, is_created=not s.revision)
                 for s in due
@@ -198,7 +198,7 @@ def _put(
     return rerun_job(tx, service, now) if step.is_one_time and is_unchanged else service
 
 
-def apply_credentials(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:
+def apply_registry_auth(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:
     """Give the logins in `asked` to the written services, and return them in the held steps."""
 
     def give(step: DeploymentStep) -> DeploymentStep:

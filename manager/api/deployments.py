@@ -17,10 +17,10 @@ from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import IdGenerator
 from common.model import project_mounts
-from common.model.access import ALL_STACKS, AccessRole, Caller
+from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from common.model.audit import sanitize_audit_text
 from common.model.base import Model
-from common.model.caller_context import acting_as, current_caller, restricted_caller
+from common.model.caller_context import acting_as, current_caller, non_admin_caller
 from common.model.cluster import Cluster
 from common.model.deployment import (
     FAILED,
@@ -36,8 +36,8 @@ from common.model.deployment import (
 from common.model.service import Service
 from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
-from common.releases import is_older
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.release_versions import is_older
 from manager.access import quotas
 from manager.access.authorization import authorize_changes
 from manager.api import admission, deployment_steps, service_warnings, stack_variables
@@ -101,7 +101,7 @@ class Deployments:
             back = history.last_successful(found)
             return DeploymentHistory(
                 deployments=tuple(describe_deployment(view, one, now) for one in found),
-                changes=tuple(contents.changes_since(whole, found[0])) if found else (),
+                changes=tuple(contents.drift_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
                 enabled=history.is_enabled(view),
                 takes_project_files=not any(
@@ -137,8 +137,8 @@ class Deployments:
     async def deploy(self, request: DeploymentRequest) -> DeployResponse:
         """Start a deployment. Raises the errors of `Stacks.deploy`; nothing has changed then."""
         _check(request)
-        spec = await self._stacks.offload_if_large(request.stack, self.prepare_spec)
-        with stack_variables.as_template_author(spec):
+        spec = await self._stacks.in_thread_if_large(request.stack, self.prepare_spec)
+        with stack_variables.impersonate_author(spec):
             return await self._start(spec, request, lambda tx: self._begin(tx, spec, request))
 
     async def roll_back(self, stack: str, request: RollbackRequest) -> DeployResponse:
@@ -252,14 +252,14 @@ class Deployments:
         earlier = history.list_deployments(tx, name) or self._as_found(tx, name, now)
         wanted = _copy(tx)
         parts = self._rehearse(wanted, spec, prune=request.prune)
-        if (caller := restricted_caller()) is not None:
+        if (caller := non_admin_caller()) is not None:
             quotas.enforce(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)
         if target is None:  # a rollback has specs that were authorized
             stack_variables.check_untrusted_variables(tx, wanted, spec)
         if request.rollback_on_failure:
             self._check_way_back(wanted, earlier)
-        stack = contents.with_requested_scale(contents.snapshot_stack(wanted, name), spec)
+        stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, name), spec)
         unpruned = {one.name for one in stack.services} - {one.name for one in spec.services}
         unnumbered += replica_counts.services_keeping_scale(tx, name, sorted(unpruned))
         latest = next(iter(earlier), None)
@@ -270,7 +270,7 @@ class Deployments:
                 if same != contents.unpack(kept):  # for a rollback to it
                     kept = tx.put(replace(kept, packed=contents.pack(same)))
             else:
-                kept = deployment_steps.apply_credentials(tx, kept, spec)
+                kept = deployment_steps.apply_registry_auth(tx, kept, spec)
                 goes_back = kept.rollback_on_failure or request.rollback_on_failure
                 kept = tx.put(replace(kept, rollback_on_failure=goes_back))
             return _StartResult(kept, parts, wanted)
@@ -326,7 +326,7 @@ class Deployments:
     def _as_found(self, tx: Tx, name: str, now: dt.datetime) -> list[Deployment]:
         """Store a working stack without deployments, so that its first one can be rolled back."""
         services = stack_objects(tx, name, Service)
-        steps = [deployment_steps.unchanged_step(service, now) for service in services]
+        steps = [deployment_steps.no_op_step(service, now) for service in services]
         if not steps or not all(
             progress.evaluate_deploy_step(tx, step, now).is_ready for step in steps
         ):
@@ -360,7 +360,7 @@ class Deployments:
     def finish(self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure) -> None:
         ended = _end(tx, deployment, state, failure, self._clock.now())
         if state == FAILED:
-            failure_cleanup.cancel_waiting(tx, ended)
+            failure_cleanup.cancel_pending_work(tx, ended)
         if state != FAILED or not deployment.rollback_on_failure:
             return
 
@@ -399,7 +399,9 @@ def _check_turn(earlier: Sequence[Deployment], stack: str, after: int | None) ->
 def _free_proxy_ports(tx: Tx, spec: StackSpec) -> None:
     """Remove the proxy if a rollback to `spec` needs its ports, and nothing is lost with it."""
     proxy = (
-        proxy_service.find(tx) if any(map(service_order.has_proxy_port, spec.services)) else None
+        proxy_service.find(tx)
+        if any(map(service_order.publishes_proxy_port, spec.services))
+        else None
     )
     if proxy is not None and proxy_service.is_unused(tx, proxy, leaving=spec.name):
         remove_stack_object(tx, proxy)
@@ -410,7 +412,7 @@ def _copy(tx: Tx) -> Tx:
 
 
 def _judge(before: Tx, after: Tx) -> None:
-    if (caller := restricted_caller()) is not None:
+    if (caller := non_admin_caller()) is not None:
         authorize_changes(before, after, after.events, caller)
 
 
@@ -446,11 +448,11 @@ def _as_wanted(
         is_same = _sorted(desired.stack) == _sorted(stack) and all(
             part.kind == "service" or part.id in leaving for part in changed
         )
-        return latest if is_same and not any(contents.changes_since(view, latest)) else None
+        return latest if is_same and not any(contents.drift_since(view, latest)) else None
     if (
         changed
         or latest.verdict is not VerdictState.READY
-        or any(contents.changes_since(view, latest))
+        or any(contents.drift_since(view, latest))
     ):
         return None
     services = stack_objects(view, latest.stack, Service)

@@ -15,7 +15,7 @@ from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
 
-def check_stored_paths_used(view: View, spec: StackSpec) -> None:
+def check_binds_keep_data(view: View, spec: StackSpec) -> None:
     """Raise Conflict if `spec` ignores the stored paths, and puts a bind mount in place of one."""
     stored = next(iter(view.find(Stack, name=spec.name)), None)
     if (

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
-from common.model.attachment import ContainerAttachment
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.cluster import Cluster, overlapping_node_subnets
 from common.model.network import (
     ENCRYPTED,
@@ -20,11 +19,12 @@ from common.model.network import (
     Network,
     NetworkSpec,
 )
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
-from common.numbers import is_whole_number
 from common.waiting import at_most
+from common.whole_numbers import is_whole_number
 from manager.access.authorization import authorize_new_names
 from manager.allocator import ipam
 from manager.allocator.allocations import SUBNETS_MAX, is_allocated
@@ -381,7 +381,7 @@ def check_no_containers(view: View, network: Network) -> None:
     for item in view.find(ContainerAttachment, network_id=network.id):
         node = view.get(Node, item.node_id)
         host = _hostname(node) if node is not None else item.node_id
-        user = "a container" if restricted_caller() else f"container {item.name}"
+        user = "a container" if non_admin_caller() else f"container {item.name}"
         raise Conflict(
             f"network {network.spec.name} is in use by {user} on node {host}; "
             "disconnect it first, with --force if its node is down"

@@ -8,17 +8,17 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.docker.list_filters import has_label, id_matches
 from common.errors import Conflict
-from common.model.attachment import ContainerAttachment
 from common.model.cluster import Cluster
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import ManagerStatus, Node, NodeSpec, NodeState, Role
 from common.model.task import Task, TaskState
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.api.manager_status import Managers
 from manager.api.node_removal import volume_loss_warnings
 from manager.ca import revocation
 from manager.queries.lookup import check_version, resolve
-from manager.queries.nodes import hostname_or_id, node_reference
+from manager.queries.nodes import hostname_or_id, unique_name_or_id
 from manager.store.store import Store, Tx, View
 
 
@@ -184,7 +184,7 @@ def _check_removal(view: View, node: Node, force: bool) -> None:
         raise Conflict(
             f"node {hostname_or_id(node)} is a cluster manager. It must be demoted to worker "
             "before "
-            f"removal: shoal node demote {node_reference(view, node.id)}{then}"
+            f"removal: shoal node demote {unique_name_or_id(view, node.id)}{then}"
         )
     if is_running:
         raise Conflict(

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from common.docker.image_reference import is_shared_image
 from common.model import routes
-from common.model.access import ALL_STACKS
+from common.model.access_control import ALL_STACKS
 from common.model.caller_context import current_caller
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.deployments import contents
 from manager.queries.stacks import stack_objects
 from manager.queries.visibility import stack_of_service

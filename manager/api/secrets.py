@@ -281,7 +281,7 @@ class SecretsAndConfigs(Generic[K, S]):
             return
         if spec.templating is not None and spec.templating.name:
             text = spec.data.decode(errors="replace")
-            with task_template.shared_budget(task_template.FILES):
+            with task_template.shared_render_budget(task_template.FILES):
                 task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(

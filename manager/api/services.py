@@ -14,7 +14,7 @@ from common.errors import Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.base import Model
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.image import RegistryAuth
 from common.model.node import Node, NodeState
 from common.model.service import (
@@ -35,7 +35,7 @@ from manager.access.authorization import authorize_new_names
 from manager.api import admission, ingress_network, service_warnings
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
-from manager.deployments.one_off_jobs import check_no_server_runs
+from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update
 from manager.orchestrator.cron_jobs import start_next_run
 from manager.orchestrator.service_conflicts import check_no_conflicts
@@ -205,7 +205,7 @@ class Services:
             now = self._clock.now()
             if back:
                 changed = _rolled_back(tx, service, rollback_to, now)
-                check_no_server_runs(tx, service, changed)
+                check_no_conflicting_run(tx, service, changed)
                 changed = _run_again(changed, now, forced=False)
                 tx.put(_with_credentials(changed, service, auth, auth_from))
             else:
@@ -267,7 +267,7 @@ def store_new_service(
 
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
-    full = admission.complete_spec(tx, spec)
+    full = admission.resolve_spec(tx, spec)
     first = revisions.initial_revision(current_author(tx), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
     return tx.put(made if auth is None else pull_credentials.with_credentials(made, auth))
@@ -290,7 +290,7 @@ def store_service_update(
     NotSupported for fields that cannot change.
     """
     changed = _updated(tx, service, spec, now)
-    check_no_server_runs(tx, service, changed)
+    check_no_conflicting_run(tx, service, changed)
     if changed is not service:
         forced = service.spec.task_template.force_update != spec.task_template.force_update
         changed = _run_again(changed, now, forced=forced)
@@ -302,7 +302,7 @@ def _with_credentials(
 ) -> Service:
     if auth is None:
         # The stored login may be an admin's, which opens the repositories of all stacks.
-        may_move = restricted_caller() is None
+        may_move = non_admin_caller() is None
         return pull_credentials.inherit(changed, before, source, may_move=may_move)
     return pull_credentials.with_credentials(changed, auth)
 
@@ -312,7 +312,7 @@ def _live(view: View) -> Iterable[Service]:
 
 
 def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> Service:
-    full = admission.complete_spec(tx, _with_current_scale(service, spec), service.id)
+    full = admission.resolve_spec(tx, _with_current_scale(service, spec), service.id)
     if full.name != service.spec.name:
         raise NotSupported(
             f"renaming services is not supported: {service.spec.name} to {full.name}; "
@@ -336,7 +336,7 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
         previous = service.spec if is_undone else update.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
-    changed = revisions.with_revision(service, full, "update", now, current_author(tx))
+    changed = revisions.with_new_revision(service, full, "update", now, current_author(tx))
     return replace(
         changed,
         previous_spec=update.rollback_target(service, full),
@@ -351,9 +351,9 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     its ports may be in use.
     """
     spec = _spec_before(service) if to is None else revisions.spec_at_revision(service, to)
-    full = admission.complete_spec(tx, revisions.rollback_spec(service, spec), service.id)
+    full = admission.resolve_spec(tx, revisions.rollback_spec(service, spec), service.id)
     cause = "rollback" if to is None else f"rollback to {to}"
-    changed = revisions.with_revision(service, full, cause, now, current_author(tx))
+    changed = revisions.with_new_revision(service, full, cause, now, current_author(tx))
     changed = replace(changed, previous_spec=service.spec)
     if service.spec.mode.is_job:
         return changed

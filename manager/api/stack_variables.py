@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.errors import Forbidden, Hidden
-from common.model.access import AccessRole, ImageAccessUnverified
+from common.model.access_control import AccessRole, ImageAccessUnverified
 from common.model.audit import sanitize_audit_text
-from common.model.caller_context import acting_as, current_caller, restricted_caller
+from common.model.caller_context import acting_as, current_caller, non_admin_caller
 from common.model.service import Service
 from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
@@ -22,7 +22,7 @@ def inputs_to_store(old: Stack | None, spec: StackSpec) -> StackInputs | None:
     before = old.inputs if old is not None else None
     if spec.inputs is None:  # a client that knows no variables must not delete them
         return before and replace(before, template=None, shell={})
-    if (caller := restricted_caller()) is None:
+    if (caller := non_admin_caller()) is None:
         return spec.inputs
     before = before or StackInputs()
     names = {one.name for file in spec.inputs.files for one in file.variables}
@@ -33,7 +33,7 @@ def inputs_to_store(old: Stack | None, spec: StackSpec) -> StackInputs | None:
 def inputs_for_caller(view: View, name: str) -> StackInputs | None:
     """Return the inputs of a stack, marked with what the caller must not take on trust."""
     inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
-    if inputs is None or restricted_caller() is not None:
+    if inputs is None or non_admin_caller() is not None:
         return inputs and replace(inputs, untrusted=())
     # After it has removed an admin's service, a role can replace the image and files of that name.
     ids = {
@@ -58,7 +58,7 @@ def diff_inputs(old: Stack | None, spec: StackSpec) -> Iterator[StackObjectChang
 
 
 @contextlib.contextmanager
-def as_template_author(spec: StackSpec) -> Iterator[None]:
+def impersonate_author(spec: StackSpec) -> Iterator[None]:
     """A role can store any template, and an admin's `stack env set` deploys it unseen."""
     caller, stacks = current_caller(), spec.inputs.limited_to if spec.inputs else None
     if caller is None or not caller.is_admin or stacks is None:

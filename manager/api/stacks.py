@@ -20,10 +20,10 @@ from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound
 from common.ids import IdGenerator
 from common.model import extension_labels, project_mounts, task_template
-from common.model.access import AccessRole
+from common.model.access_control import AccessRole
 from common.model.audit import sanitize_audit_text
 from common.model.base import Annotations, Model, to_builtins
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
@@ -39,9 +39,16 @@ from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.deployments import contents, history
 from manager.orchestrator import secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
-from manager.queries.backup_template import find_backup_template
+from manager.queries.backup_job_template import find_backup_template
 from manager.queries.lookup import not_found
-from manager.queries.stacks import KINDS, P, StackObject, live_objects, stack_names, stack_objects
+from manager.queries.stacks import (
+    KINDS,
+    P,
+    StackObject,
+    stack_names,
+    stack_objects,
+    undeleted_objects,
+)
 from manager.routes import validation
 from manager.specs.backup_job_names import backup_job_name
 from manager.store.store import Store, Tx, View
@@ -102,7 +109,7 @@ class Stacks:
         counts: dict[str, dict[str, int]] = {}
         for kind in KINDS:
             field = f"{kind.__name__.lower()}s"
-            for part in live_objects(view, kind):
+            for part in undeleted_objects(view, kind):
                 if name := part.spec.labels.get(extension_labels.STACK):
                     found = counts.setdefault(name, {})
                     found[field] = found.get(field, 0) + 1
@@ -120,7 +127,7 @@ class Stacks:
     def get_with_variables(self, name: str) -> StackSummary:
         """Return a stack with its variables. Raises NotFound and Forbidden."""
         found, view = self.get(name), self._store.view()
-        if (caller := restricted_caller()) and caller.role is not AccessRole.DEPLOY:
+        if (caller := non_admin_caller()) and caller.role is not AccessRole.DEPLOY:
             raise caller.missing_role_error(AccessRole.DEPLOY)
         for last in history.list_deployments(view, name)[:1]:
             if last.state != SUCCEEDED:
@@ -134,10 +141,10 @@ class Stacks:
         object), or Conflict (such as a port that is in use outside the stack). After each of these
         errors, nothing has changed.
         """
-        spec = await self.offload_if_large(spec, self.prepare_spec)
+        spec = await self.in_thread_if_large(spec, self.prepare_spec)
         return await self.commit(lambda tx: self.write_objects(tx, spec, prune=prune), spec)
 
-    async def offload_if_large(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
+    async def in_thread_if_large(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
         """Return `work(spec)`, apart from the event loop if the stack is large."""
         return await run_cpu_bound(_steps(spec), lambda: work(spec))
 
@@ -151,7 +158,7 @@ class Stacks:
             return await self._store.update_in_thread(write)
         return await self._store.update(write)
 
-    @task_template.shared_budget(task_template.STACK)
+    @task_template.shared_render_budget(task_template.STACK)
     def prepare_spec(self, spec: StackSpec) -> StackSpec:
         """Return `spec` with its labels and defaults. Raises Invalid, NotSupported, Forbidden."""
         spec = _labelled(spec)
@@ -310,7 +317,7 @@ def put_service(
 
     A service that becomes a job, or ceases to be one, is created anew.
     """
-    with admission.name_service_in_errors(spec.name):
+    with admission.prefix_service_errors(spec.name):
         if old is not None and old.spec.mode.is_job != spec.mode.is_job:
             services.mark_service_removed(tx, old)
             auth = auth or pull_credentials.find(old, spec.task_template)

@@ -64,7 +64,7 @@ def name(what: str, value: str) -> None:
         )
 
 
-@task_template.shared_budget(task_template.SERVICE)
+@task_template.shared_render_budget(task_template.SERVICE)
 def service(spec: ServiceSpec) -> None:
     """Check a service's spec, except for what depends on the rest of the cluster."""
     name("service", spec.name)
@@ -178,7 +178,7 @@ def _mounts(spec: ContainerSpec) -> None:
             _cluster_mount(mount)
         mount.check_options()
         if "{{" in mount.source:
-            with task_template.shared_budget(task_template.SOURCE):
+            with task_template.shared_render_budget(task_template.SOURCE):
                 task_template.check(mount.source)
         if not mount.target.startswith("/"):
             raise Invalid(f"mount target {mount.target!r} is not an absolute path")

@@ -15,7 +15,7 @@ from manager.specs.outdated_tasks import constraints
 from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import consumers, homes, legacy_format, record_updates, records, sharing
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.sharing import SharingMode
 
 
@@ -100,7 +100,7 @@ def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
         and not record.is_bind_mount
         and record.find_copy(new.id) not in existing
     ):
-        copies = format_copy_nodes(existing)
+        copies = format_node_names(existing)
         raise Conflict(
             f"node {hostname_or_id(new)} has no volume "
             f"{volume}{f', only {copies}' if copies else ''}; to "

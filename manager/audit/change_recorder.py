@@ -4,13 +4,13 @@ import itertools
 from collections.abc import Iterable, Iterator
 
 from common.audit_context import current_audit_context
-from common.model.access import Caller
-from common.model.attachment import ContainerAttachment
+from common.model.access_control import Caller
 from common.model.audit import AuditPage, AuditRecord, sanitize_audit_text
 from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.audit import AuditRecord
 from manager.audit import storage
 from manager.store.view import View

@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.access import ALL_STACKS, Caller
+from common.model.access_control import ALL_STACKS, Caller
 from common.model.audit import AuditPage, AuditRecord, sanitize_audit_text
 from common.model.caller_context import current_caller
 from common.model.cluster import Cluster
 from common.model.node import Node
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.store.view import Tx, View
 
 RELEASE = "0.3.0"  # managers before it cannot read pages

@@ -16,22 +16,22 @@ from common.model.backups import (
     MountWithoutBackup,
 )
 from common.model.base import ZERO_TIME
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.service import Service
 from common.model.task import ContainerSpec, Task
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, original_volume_name
-from common.volumes import databases
-from manager.backups import schedule, writable_layers
+from common.volumes import db_detection
+from manager.backups import schedule, writable_layer_data
 from manager.backups.repository import find_backup_plan
 from manager.queries import cluster_volumes, ephemeral_data
 from manager.specs import backup_labels, extensions, local_volumes
 from manager.specs.local_volumes import VolumeScope
 from manager.store.view import View
 from manager.volume_rules import consumers, records, sharing
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 
 
-class BackupTarget(msgspec.Struct, frozen=True, kw_only=True):
+class CoveredVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A volume that is backed up at its home."""
 
     record: VolumeRecord
@@ -86,23 +86,23 @@ def _own_label(view: View, record: VolumeRecord) -> str:
     return "" if copy is None or copy.stack or has_begun else copy.backup
 
 
-def list_targets(view: View) -> list[BackupTarget]:
+def covered_volumes(view: View) -> list[CoveredVolume]:
     """Return the volumes to back up, sorted by name."""
     return [found for record in records.list_all(view) if (found := _target(view, record))]
 
 
-def find_target(view: View, volume: str) -> BackupTarget | None:
+def find_covered_volume(view: View, volume: str) -> CoveredVolume | None:
     return _target(view, records.get(view, volume))
 
 
-def _target(view: View, record: VolumeRecord) -> BackupTarget | None:
+def _target(view: View, record: VolumeRecord) -> CoveredVolume | None:
     home, services = _home_with_files(record), consumers.services_mounting(view, record.id)
     if home is None or is_excluded(view, record.id):
         return None
     # The label that has left a volume out goes with its last service.
     if not services and (home.is_lost or view.get(BackupStatus, record.id) is None):
         return None
-    return BackupTarget(
+    return CoveredVolume(
         record=record, stack=consumers.owning_stack(view, record), services=tuple(services)
     )
 
@@ -121,10 +121,10 @@ def will_be_backed_up(view: View, volume: str) -> bool:
     return bool(is_known) and not is_excluded(view, volume)
 
 
-def group_by_writers(found: Iterable[BackupTarget]) -> list[list[BackupTarget]]:
+def group_by_writers(found: Iterable[CoveredVolume]) -> list[list[CoveredVolume]]:
     """Return `found` in groups that need one pause, because a service writes to several of them."""
-    of_writer: dict[tuple[str, str], list[BackupTarget]] = {}
-    joined: dict[int, list[BackupTarget]] = {}
+    of_writer: dict[tuple[str, str], list[CoveredVolume]] = {}
+    joined: dict[int, list[CoveredVolume]] = {}
     for target in found:
         keys = [(target.record.home, writer.id) for writer in target.writing_services]
         earlier = {id(group): group for key in keys if (group := of_writer.get(key))}
@@ -134,13 +134,13 @@ def group_by_writers(found: Iterable[BackupTarget]) -> list[list[BackupTarget]]:
     return [sorted(group, key=lambda one: one.name) for group in joined.values()]
 
 
-def writing_services(group: Iterable[BackupTarget]) -> list[Service]:
+def writing_services(group: Iterable[CoveredVolume]) -> list[Service]:
     return list(
         {writer.id: writer for target in group for writer in target.writing_services}.values()
     )
 
 
-def pause_limit_s(group: Iterable[BackupTarget]) -> float:
+def pause_limit_s(group: Iterable[CoveredVolume]) -> float:
     """Return the shortest limit in the writers' labels. There is no pause only if all say so."""
     settings = (extensions.parse_stored(one.spec) for one in writing_services(group))
     # A service with a job of its own writes its dump only for that job, so it needs the pause.
@@ -149,7 +149,7 @@ def pause_limit_s(group: Iterable[BackupTarget]) -> float:
     return min((limit.total_seconds() for limit in given if limit), default=default)
 
 
-def newest_volume_created_at(found: Iterable[BackupTarget]) -> dt.datetime:
+def newest_volume_created_at(found: Iterable[CoveredVolume]) -> dt.datetime:
     """Return when the newest volume was created. Only a later cluster's backup knows all."""
     return max((target.record.created_at for target in found), default=ZERO_TIME)
 
@@ -214,11 +214,11 @@ def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None
     copies = [copy for copy in records.existing_copies(record) if copy.node_id != saved]
     if record.is_bind_mount or not copies:
         return None
-    if (caller := restricted_caller()) and not caller.can_access_stack(
+    if (caller := non_admin_caller()) and not caller.can_access_stack(
         consumers.owning_stack(view, record)
     ):
         return None  # the inventories of nodes name the volumes of all stacks
-    services, where = consumers.services_mounting(view, record.id), format_copy_nodes(copies)
+    services, where = consumers.services_mounting(view, record.id), format_node_names(copies)
     # Without backups, `why` speaks only of what enabling them would cover, and of services' data.
     is_wanted = find_backup_plan(view) is None or _has_job(services)
     replaced = (CopyState.OLD, CopyState.AWAY)
@@ -244,12 +244,12 @@ def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     if is_job := service.spec.mode.is_job:
         declared = None  # a job mostly runs a server's image as a client, with an empty VOLUME
     # Global services mostly run a server's image as an agent.
-    is_agent = service.spec.mode.global_ is not None and not databases.detect_database(container)
+    is_agent = service.spec.mode.global_ is not None and not db_detection.detect_database(container)
     is_scratch = is_job or is_agent or sharing.policy_label(service) == local_volumes.ANYWHERE
     for path, reason in ephemeral_data.ephemeral_paths(container, declared).items():
         remedy = "copy the files out, and mount a named volume at this path"
         yield f"{service.spec.name}:{path}", f"{reason}; {remedy}", is_scratch
-    for path in writable_layers.unmounted_data_paths(view, service):
+    for path in writable_layer_data.data_outside_mounts(view, service):
         reason = "it is in no volume, and ends with its task; copy it out, and use a named volume"
         yield f"{service.spec.name}:{path}", reason, is_scratch
 
@@ -280,7 +280,7 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
         elif record.home and away:
             yield (
                 name,
-                f"only its home is backed up, not the files on {format_copy_nodes(away)}",
+                f"only its home is backed up, not the files on {format_node_names(away)}",
                 has_job,
             )
         elif is_each:
@@ -289,7 +289,7 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
 
 
 def overview(view: View, now: dt.datetime) -> BackupOverview:
-    plan, found, gaps = find_backup_plan(view), list_targets(view), find_uncovered_data(view)
+    plan, found, gaps = find_backup_plan(view), covered_volumes(view), find_uncovered_data(view)
     lacking = [one.name for one in gaps if not one.is_wanted]
     if plan is None:
         lacking += (

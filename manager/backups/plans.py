@@ -34,7 +34,7 @@ from manager.specs import cron
 from manager.store.node_version_checks import (
     REPOSITORY_BACKUPS,
     check_manager_releases,
-    check_release,
+    require_min_release,
 )
 from manager.store.store import Store, Tx, View
 from manager.volume_operations.prepared_change import Progress
@@ -123,7 +123,7 @@ class BackupPlans:
                 continue
             yield f"opening the repository on {name}"
             try:
-                check_release(node, REPOSITORY_BACKUPS)
+                require_min_release(node, REPOSITORY_BACKUPS)
                 result = await repository.run_task(node.id, OPEN if first else CREATE)
                 found = () if first else (await repository.run_task(node.id, LIST)).snapshots
             except ShoalError as error:

@@ -10,7 +10,7 @@ from common.model.backups import BackupPlan, Snapshot
 from common.model.cluster import Cluster
 from common.protocol.backups import DAMAGED, LIST, LOCKED, BackupResult, BackupTask
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.backups.snapshot_selection import is_foreign_snapshot
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.view import View

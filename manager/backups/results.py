@@ -67,7 +67,7 @@ def record_corruption(tx: Tx, plan: BackupPlan, now: dt.datetime) -> None:
         _put(tx, plan, replace(status, is_damaged=True, check_failed_at=now, check_error=_DAMAGED))
 
 
-def record_unmounted_data(tx: Tx, plan: BackupPlan, found: dict[str, tuple[str, ...]]) -> None:
+def record_writable_layer_data(tx: Tx, plan: BackupPlan, found: dict[str, tuple[str, ...]]) -> None:
     if (status := _status(tx, CLUSTER)).layer_data != found:
         _put(tx, plan, replace(status, layer_data=found))
 
@@ -76,7 +76,7 @@ def is_repository_damaged(view: View) -> bool:
     return _status(view, REPOSITORY).is_damaged
 
 
-def record_check(
+def record_verification(
     tx: Tx, plan: BackupPlan, names: Iterable[str], now: dt.datetime, result: str, error: str
 ) -> None:
     for name in names:

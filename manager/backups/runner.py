@@ -13,9 +13,9 @@ from common.clock import Clock
 from common.errors import Conflict, Invalid, Unavailable, describe_error
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
 from common.model.base import ZERO_TIME
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from manager.backups import coverage, results, schedule, steps
-from manager.backups.coverage import BackupTarget
+from manager.backups.coverage import CoveredVolume
 from manager.backups.repository import (
     RemoteRepository,
     find_backup_plan,
@@ -72,7 +72,7 @@ class BackupRunner:
         plan, now = find_backup_plan(view), self._clock.now()
         if plan is None or plan.is_recovering or plan.is_drill:
             return
-        do, at, found = self._steps(view, plan), self._new_version(), coverage.list_targets(view)
+        do, at, found = self._steps(view, plan), self._new_version(), coverage.covered_volumes(view)
         groups = [
             group
             for group in coverage.group_by_writers(found)
@@ -86,7 +86,7 @@ class BackupRunner:
             return schedule.next_attempt_at(plan, status(name), since) <= now
 
         def needs_check(name: str) -> bool:
-            return schedule.next_check_at(plan, status(name)) <= now
+            return schedule.next_verify_at(plan, status(name)) <= now
 
         for group in groups:
             is_running = any((lock := self._saving.get(t.name)) and lock.locked() for t in group)
@@ -161,11 +161,11 @@ class BackupRunner:
 
     async def list_snapshots(self, names: Sequence[str]) -> list[Snapshot]:
         """Return the snapshots in the repository, the newest first."""
-        view, caller = self._store.view(), restricted_caller()
+        view, caller = self._store.view(), non_admin_caller()
         with self._counted():
             found = await self.repository().snapshots(self._own_id)
         found = [one for one in found if caller is None or caller.can_access_stack(one.stack)]
-        known = {one.name for one in found} | {one.name for one in coverage.list_targets(view)}
+        known = {one.name for one in found} | {one.name for one in coverage.covered_volumes(view)}
         wanted: set[str] = set()
         for name in names:  # the repository also knows the stacks that were removed
             of_stack = {one.name for one in found if one.stack == name and name not in known}
@@ -187,13 +187,13 @@ class BackupRunner:
 
         return RemoteRepository(self._asks, plan, view, on_damage)
 
-    def _meant(self, names: Sequence[str]) -> tuple[list[list[BackupTarget]], bool]:
+    def _meant(self, names: Sequence[str]) -> tuple[list[list[CoveredVolume]], bool]:
         """Return the groups of volumes that `names` mean, and whether they mean the cluster."""
-        view, caller = self._store.view(), restricted_caller()
+        view, caller = self._store.view(), non_admin_caller()
         if require_backup_plan(view).is_recovering:
             raise Conflict("the cluster is still being restored; see: shoal why")
         with acting_as(None):  # writers in other stacks count, too
-            groups = coverage.group_by_writers(coverage.list_targets(self._store.view()))
+            groups = coverage.group_by_writers(coverage.covered_volumes(self._store.view()))
         groups = [
             g for g in groups if caller is None or all(map(caller.can_access_stack, _stacks(g)))
         ]
@@ -216,7 +216,7 @@ class BackupRunner:
     @contextlib.contextmanager
     def _counted(self) -> Iterator[None]:
         # Half of the requests are kept for admins.
-        if self._requests >= (REQUESTS_MAX // 2 if restricted_caller() else REQUESTS_MAX):
+        if self._requests >= (REQUESTS_MAX // 2 if non_admin_caller() else REQUESTS_MAX):
             raise Unavailable(f"{self._requests} commands work on the backups; try again later")
         self._requests += 1
         try:
@@ -253,11 +253,11 @@ class BackupRunner:
             await cancel_and_wait(task)
 
 
-def _stacks(group: Sequence[BackupTarget]) -> set[str]:
+def _stacks(group: Sequence[CoveredVolume]) -> set[str]:
     """Return the stacks whose data a backup of `group` reads, or whose services it pauses."""
     writers = coverage.writing_services(group)
     return {one.stack for one in group} | {service_stack(writer.spec) for writer in writers}
 
 
-def _saved(view: View, group: Sequence[BackupTarget]) -> list[BackupTarget]:
+def _saved(view: View, group: Sequence[CoveredVolume]) -> list[CoveredVolume]:
     return [one for one in group if (s := view.get(BackupStatus, one.name)) and s.made_at]

@@ -37,7 +37,7 @@ def drop_future_times(status: BackupStatus | None, now: dt.datetime) -> BackupSt
     )
 
 
-def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
+def backup_due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
     """Return when the next good backup is expected of data that has existed from `since` on.
 
     A restored cluster waits for its schedule, so that a drill can end before it writes anything.
@@ -51,8 +51,8 @@ def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) ->
 def next_attempt_at(
     plan: BackupPlan, status: BackupStatus | None, since: dt.datetime
 ) -> dt.datetime:
-    """Like `due_at`, but the intervals between failed attempts double: each pauses a database."""
-    due = due_at(plan, status, since)
+    """Like `backup_due_at`, but with a backoff after failures: each attempt pauses a database."""
+    due = backup_due_at(plan, status, since)
     if status is None or status.failed_at is None:
         return due
     if status.waits_for_schedule:
@@ -61,7 +61,7 @@ def next_attempt_at(
     return min(status.failed_at + delay, next_run_after(plan, status.failed_at))
 
 
-def next_check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
+def next_verify_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
     """Return when the next check is due: weekly, and with a backup, as that is a quiet time."""
     if status is None or status.made_at is None:
         return NEVER

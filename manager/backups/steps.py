@@ -31,22 +31,22 @@ from common.protocol.backups import BackupResult, BackupVolume
 from common.protocol.local_volumes import VolumeReply
 from manager.backups import (
     coverage,
-    loss_detection,
+    data_loss_detection,
     results,
     retention,
     schedule,
     snapshot_selection,
-    writable_layers,
+    writable_layer_data,
 )
-from manager.backups.coverage import BackupTarget
+from manager.backups.coverage import CoveredVolume
 from manager.backups.repository import VERIFIED_BACKUPS, BackupTaskFailed, RemoteRepository
 from manager.queries import nodes
 from manager.specs import extensions
-from manager.store.node_version_checks import REPOSITORY_BACKUPS, check_release
+from manager.store.node_version_checks import REPOSITORY_BACKUPS, require_min_release
 from manager.store.store import Store, Tx, View
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import consumers
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +94,7 @@ class BackupSteps:
     # Backups
 
     async def back_up_volumes(
-        self, group: Sequence[BackupTarget], at: dt.datetime, may_be_empty: Collection[str] = ()
+        self, group: Sequence[CoveredVolume], at: dt.datetime, may_be_empty: Collection[str] = ()
     ) -> list[str]:
         """Back up the volumes of one pause as the version `at`."""
         names = [target.name for target in group]
@@ -110,7 +110,7 @@ class BackupSteps:
         return await self._attempt(work(), names, partial(blocking_operation, group), self._failed)
 
     async def _save(
-        self, group: Sequence[BackupTarget], at: dt.datetime, may_be_empty: Collection[str]
+        self, group: Sequence[CoveredVolume], at: dt.datetime, may_be_empty: Collection[str]
     ) -> list[str]:
         node = self._home(group)
         earlier = await self._earlier_results(node, group)
@@ -148,7 +148,7 @@ class BackupSteps:
         return [f"{name}: {reason}" for name, reason in result.refused.items()]
 
     async def _earlier_results(
-        self, node: Node, group: Sequence[BackupTarget]
+        self, node: Node, group: Sequence[CoveredVolume]
     ) -> dict[str, BackupStatus]:
         """Return the status of each volume. Only the repository remembers a removed namesake."""
         view = self._store.view()
@@ -166,7 +166,7 @@ class BackupSteps:
             self._notify("warning: the repository is damaged, so the new version is read back")
         result = await self._do(node_id, action, verify=verify, **fields)
         if verify and (node := view.get(Node, node_id)) is not None:
-            check_release(node, VERIFIED_BACKUPS)
+            require_min_release(node, VERIFIED_BACKUPS)
         return result
 
     async def back_up_cluster(self, at: dt.datetime) -> list[str]:
@@ -175,9 +175,9 @@ class BackupSteps:
                 self._notify("backing up the cluster's state and images")
                 result = await self._write(self._own_id, actions.SAVE_CLUSTER, made_at=at)
                 await self._note(result, {})
-            found = await writable_layers.query_data_paths(self._store.view(), self._repository)
+            found = await writable_layer_data.query_data_paths(self._store.view(), self._repository)
             await self._store.update(
-                lambda tx: results.record_unmounted_data(tx, self._plan, found)
+                lambda tx: results.record_writable_layer_data(tx, self._plan, found)
             )
             return []
 
@@ -188,14 +188,18 @@ class BackupSteps:
             old = earlier.get(one.name, BackupStatus(id=one.name))
             age = result.ages.get(one.name, VolumeAge())
             services = consumers.services_mounting(self._store.view(), one.name)
-            is_database = any(consumers.has_database_in(service, one.name) for service in services)
+            is_database = any(
+                consumers.has_database_on_volume(service, one.name) for service in services
+            )
             # Nobody watches a scheduled backup, so it keeps the warning about an earlier loss.
             loss = (
-                loss_detection.unresolved_loss(old, one.size, one.made_at)
+                data_loss_detection.unresolved_data_loss(old, one.size, one.made_at)
                 if self._is_scheduled
                 else None
             )
-            loss = loss or loss_detection.detect_loss(old, one.size, age, is_database=is_database)
+            loss = loss or data_loss_detection.detect_data_loss(
+                old, one.size, age, is_database=is_database
+            )
             made = partial(
                 results.record_success,
                 name=one.name,
@@ -250,7 +254,10 @@ class BackupSteps:
 
         if warning := await self._store.update(write):
             self._notify(f"warning: {warning}")
-        covered = {CLUSTER, *(target.name for target in coverage.list_targets(self._store.view()))}
+        covered = {
+            CLUSTER,
+            *(target.name for target in coverage.covered_volumes(self._store.view())),
+        }
         if gone := sorted({one.name for one in found if not one.is_foreign} - covered):
             self._notify(
                 f"note: {', '.join(gone[:20])}: no longer backed up, so the last versions never "
@@ -260,14 +267,14 @@ class BackupSteps:
 
     # Checks
 
-    async def verify_volumes(self, group: Sequence[BackupTarget]) -> list[str]:
+    async def verify_volumes(self, group: Sequence[CoveredVolume]) -> list[str]:
         names = [target.name for target in group]
         work = self._check(group)
         return await self._attempt(
             work, names, partial(blocking_operation, group), self._check_failed
         )
 
-    async def _check(self, group: Sequence[BackupTarget]) -> list[str]:
+    async def _check(self, group: Sequence[CoveredVolume]) -> list[str]:
         node, names = self._home(group), [target.name for target in group]
         async with self._turn:
             self._notify(f"checking {_names(group)} on {nodes.hostname_or_id(node)}")
@@ -323,14 +330,14 @@ class BackupSteps:
         }
         result, now = "; ".join((*read, *notes)), self._clock.now()
         await self._store.update(
-            lambda tx: results.record_check(tx, self._plan, names, now, result, "")
+            lambda tx: results.record_verification(tx, self._plan, names, now, result, "")
         )
         self._notify(result)
 
     async def _check_failed(self, names: Sequence[str], error: str, _waits: bool) -> None:
         now = self._clock.now()
         await self._store.update(
-            lambda tx: results.record_check(tx, self._plan, names, now, "", error)
+            lambda tx: results.record_verification(tx, self._plan, names, now, "", error)
         )
 
     # For all steps
@@ -374,11 +381,11 @@ class BackupSteps:
             lambda tx: results.record_failure(tx, self._plan, names, now, error, waits=waits)
         )
 
-    def _home(self, group: Sequence[BackupTarget]) -> Node:
+    def _home(self, group: Sequence[CoveredVolume]) -> Node:
         """Return the node that has the right files of `group` now. Raises Conflict."""
         view, node_id = self._store.view(), group[0].record.home
         for target in group:
-            now = coverage.find_target(view, target.name)
+            now = coverage.find_covered_volume(view, target.name)
             if now is None or now.record.home != node_id:
                 raise BackupPreempted("it has been moved or removed meanwhile")
             if now.blocked_reason:
@@ -386,9 +393,9 @@ class BackupSteps:
                 raise Conflict(which + now.blocked_reason)
         node = view.get(Node, node_id)
         if node is None or not nodes.is_ready(view, node_id):
-            home = format_copy_nodes(filter(None, [group[0].record.find_copy(node_id)]))
+            home = format_node_names(filter(None, [group[0].record.find_copy(node_id)]))
             raise Conflict(f"its node {home} was not ready")
-        check_release(node, REPOSITORY_BACKUPS)
+        require_min_release(node, REPOSITORY_BACKUPS)
         return node
 
     async def _do(self, node_id: str, action: str, **fields: Any) -> BackupResult:
@@ -408,7 +415,7 @@ class BackupSteps:
     async def _unlock(self) -> None:
         """Have the nodes remove the locks that a crash has left. Each knows only its own."""
         view = self._store.view()
-        homes = {target.record.home for target in coverage.list_targets(view)}
+        homes = {target.record.home for target in coverage.covered_volumes(view)}
         for node in view.find(Node):
             if (node.id in homes or node.role is Role.MANAGER) and nodes.is_ready(view, node.id):
                 with contextlib.suppress(ShoalError):  # the next attempt reports the lock
@@ -423,7 +430,7 @@ class BackupSteps:
         return text
 
 
-def blocking_operation(group: Sequence[BackupTarget], view: View) -> str:
+def blocking_operation(group: Sequence[CoveredVolume], view: View) -> str:
     """Return the move or restore to which a backup of `group` has to give way, or ""."""
     held = (
         one.name
@@ -441,7 +448,7 @@ def running_restore(view: View) -> str:
 
 
 def tasks_to_verify(
-    view: View, group: Sequence[BackupTarget]
+    view: View, group: Sequence[CoveredVolume]
 ) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
     """Return the tasks of which a check starts copies, those that it only examines, and notes."""
     tasks, notes, unstarted = [], [], list[str]()
@@ -467,7 +474,7 @@ def tasks_to_verify(
     return tuple(tasks), tuple(unstarted), notes
 
 
-def _names(group: Sequence[BackupTarget]) -> str:
+def _names(group: Sequence[CoveredVolume]) -> str:
     return ", ".join(target.name for target in group)
 
 

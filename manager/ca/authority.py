@@ -20,7 +20,7 @@ from common.model.node import Node, NodeSpec, NodeState, Role
 from common.protocol.ca import IssueCertRequest, IssuedCertificate, RenewCertRequest
 from common.to_process import run_in_process
 from manager.ca import certificates, external, join_tokens, revocation
-from manager.ca.external import Post, unavailable_post
+from manager.ca.external import Post, raise_unavailable
 from manager.store.store import Store, Tx, View
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class CertificateAuthority:
         ids: IdGenerator,
         *,
         run: Run = run_in_process,
-        post: Post = unavailable_post,
+        post: Post = raise_unavailable,
     ) -> None:
         """`run` runs the signing in a child process.
 
@@ -228,7 +228,7 @@ async def sign_node_certificate(
     now: dt.datetime,
     *,
     run: Run = run_in_process,
-    post: Post = unavailable_post,
+    post: Post = raise_unavailable,
 ) -> IssuedCertificate:
     """Return a certificate that the root of `cluster` signed. Raises Invalid and Unavailable.
 
@@ -239,7 +239,7 @@ async def sign_node_certificate(
     if elsewhere or not ca.key:
         signed = await external.sign(elsewhere, request, identity, post)
         given = ca.certificate.encode(), signed.encode(), request.encode(), identity
-        certificate: bytes = await run(certificates.check_issued, *given)
+        certificate: bytes = await run(certificates.verify_issued_cert, *given)
     else:
         certificate = await run(
             certificates.sign,

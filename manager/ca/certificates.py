@@ -218,7 +218,9 @@ def create_root_and_leaf(
     return root, root_key, sign(root, root_key, request, identity, now, life), key
 
 
-def check_issued(root: bytes, certificate: bytes, request: bytes, identity: Identity) -> bytes:
+def verify_issued_cert(
+    root: bytes, certificate: bytes, request: bytes, identity: Identity
+) -> bytes:
     """Check and return `certificate`, which an external authority has issued.
 
     It must be signed by `root`, belong to `identity` and to the key in `request`, and work at both

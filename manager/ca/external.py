@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.crypto.tls import Identity, is_certificate, root_ca_digest
 from common.errors import Invalid, NotSupported, ShoalError, Unavailable
 from common.model.cluster import ExternalCA, RootCA
@@ -28,7 +28,7 @@ ANSWER_LIMIT = 256 * 1024  # maximum size of an answer in bytes
 Post = Callable[[str, dict[str, Any]], Awaitable[bytes]]
 
 
-async def unavailable_post(url: str, body: dict[str, Any]) -> bytes:
+async def raise_unavailable(url: str, body: dict[str, Any]) -> bytes:
     """Raise Unavailable.
 
     Used in place of a real function where external authorities cannot be reached.
@@ -36,7 +36,7 @@ async def unavailable_post(url: str, body: dict[str, Any]) -> bytes:
     raise Unavailable("external authorities cannot be reached from here")
 
 
-def make_post_function(client: rpc.Client, proxies: ProxyConfig) -> Post:
+def make_http_post(client: rpc.Client, proxies: HttpProxyConfig) -> Post:
     """Return a function that sends requests to external authorities, through a proxy if needed.
 
     `client` has the certificates for TLS.

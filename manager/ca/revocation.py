@@ -68,7 +68,7 @@ def was_manager(cluster: Cluster, node_id: str) -> bool:
     return any(node_id + kind in cluster.removed_nodes for kind in (_AS_MANAGER, _LOST))
 
 
-def record_previous_lifetime(cluster: Cluster, before: Cluster, now: dt.datetime) -> Cluster:
+def record_old_cert_lifetime(cluster: Cluster, before: Cluster, now: dt.datetime) -> Cluster:
     """Return `cluster` with a record of longer certificates that were issued `before` a change."""
     if _life(cluster) >= _life(before):
         return cluster

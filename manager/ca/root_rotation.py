@@ -35,7 +35,7 @@ def begin(ca: RootCA, certificate: str, key: str) -> RootCA:
     return replace(ca, next_certificate=certificate, next_key=key)
 
 
-def trust_update(view: View, node: Node) -> TrustUpdate | None:
+def build_trust_update(view: View, node: Node) -> TrustUpdate | None:
     """Return the root certificates that `node` should trust, and when to renew its certificate.
 
     Managers renew at once, because new nodes can only join through a manager with a new

@@ -1,7 +1,7 @@
 """Processes many objects in small steps, so that the event loop can do other work in between.
 
 The functions are generators that yield between two steps. `manager/control/loop.py` runs them with
-pauses for other work, and `run_all_steps` runs them without a break.
+pauses for other work, and `exhaust_iterator` runs them without a break.
 """
 
 import heapq
@@ -40,6 +40,6 @@ def sorted_by_age(
     return heapq.merge(*runs, key=by_age)
 
 
-def run_all_steps(steps: Iterable[None]) -> None:
+def exhaust_iterator(steps: Iterable[None]) -> None:
     """Run all steps without a break."""
     deque(steps, maxlen=0)

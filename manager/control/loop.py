@@ -31,7 +31,7 @@ PAUSE_S = 0.001
 PlaceTasks = Callable[[Tx, Sequence[Task], dt.datetime], dict[str, Task]]
 
 
-def leave_to_scheduler(tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
+def skip_placement(tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
     """Choose no nodes, so that the scheduler places the tasks in its own pass."""
     return {}
 

@@ -145,7 +145,7 @@ def _repositories(stack: StackSpec) -> dict[str, str]:
     }
 
 
-def with_requested_scale(copy: StackSpec, asked: StackSpec) -> StackSpec:
+def omit_autoscaled_replicas(copy: StackSpec, asked: StackSpec) -> StackSpec:
     """Leave out the replicas of the autoscaled services for which `asked` has no number.
 
     The autoscaler can change them while the service waits for a migration.
@@ -163,7 +163,7 @@ def _without_scale(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, mode=ServiceMode(replicated=ReplicatedService()))
 
 
-def changes_since(view: View, deployment: Deployment) -> Iterator[StackObjectChange]:
+def drift_since(view: View, deployment: Deployment) -> Iterator[StackObjectChange]:
     """Yield what others have changed in the stack since `deployment`, such as `service update`."""
     contents = unpack(deployment)
     wanted = {spec.name: spec for spec in contents.stack.services}

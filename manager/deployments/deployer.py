@@ -13,7 +13,7 @@ from common.model import extension_labels
 from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from common.model.task import Task
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.verdicts import progress

@@ -5,7 +5,7 @@ import datetime as dt
 from common.model.base import Model
 from common.model.deployment import RUNNING, Deployment, DeploymentStep
 from common.model.stack import StackObjectChange
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.deployments import contents
 from manager.store.view import View
 from manager.verdicts import progress

@@ -11,7 +11,7 @@ from manager.store.view import Tx
 from manager.verdicts import progress
 
 
-def cancel_waiting(tx: Tx, deployment: Deployment) -> None:
+def cancel_pending_work(tx: Tx, deployment: Deployment) -> None:
     cause = f"the failure of deployment {deployment.number}"
     for step in deployment.steps:
         found = progress.evaluate_deploy_step(tx, step, tx.now)

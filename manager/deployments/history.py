@@ -11,8 +11,8 @@ from common.model.extension_labels import SOURCES
 from common.model.service import ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import changed_variable_names
-from common.releases import is_older
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.release_versions import is_older
 from manager.deployments import contents
 from manager.store.view import View
 

@@ -29,8 +29,8 @@ from common.model.task import (
     TaskStatus,
 )
 from common.model.task_template import build_template_context, expand_mount_source
-from common.releases import is_older
-from common.volumes import databases
+from common.release_versions import is_older
+from common.volumes import db_detection
 from manager.queries import visibility
 from manager.queries.lookup import not_found
 from manager.queries.nodes import (
@@ -41,7 +41,7 @@ from manager.queries.nodes import (
 )
 from manager.queries.stacks import stack_objects
 from manager.specs import defaults, local_volumes
-from manager.store.node_version_checks import check_manager_releases, check_release
+from manager.store.node_version_checks import check_manager_releases, require_min_release
 from manager.store.view import View
 from manager.volume_rules import homes, records
 
@@ -203,7 +203,7 @@ def _nodes(view: View, service: Service) -> list[Node]:
         why = "; ".join(reasons) or "it was removed from the cluster"
         raise Conflict(f"no node {which} takes a task now: {why}")
     if all(map(_is_old, ready)):
-        check_release(ready[0], RUNS)
+        require_min_release(ready[0], RUNS)
     return [node for node in ready if not _is_old(node)]
 
 
@@ -258,7 +258,7 @@ def _check_not_twice(
     database. Other commands, such as a client or a shell, may share the files.
     """
     written = _written(container)
-    is_database = databases.is_server_command(container)
+    is_database = db_detection.is_db_server_command(container)
     if not written or not (is_database or _is_own_command(service, container)):
         return
     name, ids = service.spec.name, {node.id for node in nodes}
@@ -268,7 +268,7 @@ def _check_not_twice(
         if other is None or task.status.state.has_ended or user:
             continue
         if of.labels.get(labels.RUN_OF) == name:
-            is_rival = databases.is_server_command(other) or _is_own_command(service, other)
+            is_rival = db_detection.is_db_server_command(other) or _is_own_command(service, other)
         else:
             is_rival = task.service_id == service.id or (
                 is_database and not set(written).isdisjoint(_written(other))
@@ -286,7 +286,7 @@ def _check_not_twice(
         )
 
 
-def check_no_server_runs(view: View, before: Service, wanted: Service) -> None:
+def check_no_conflicting_run(view: View, before: Service, wanted: Service) -> None:
     """Raise Conflict if `wanted` would start beside a run that has taken its server's place."""
     if _keeps_running(before) or wanted.spec.mode.is_job or not defaults.replicas(wanted.spec):
         return
@@ -295,7 +295,7 @@ def check_no_server_runs(view: View, before: Service, wanted: Service) -> None:
         own = run.spec.task_template.container_spec
         if run.spec.labels.get(labels.RUN_OF) != name or run.pending_delete or own is None:
             continue
-        is_server = databases.is_server_command(own) or _is_own_command(before, own)
+        is_server = db_detection.is_db_server_command(own) or _is_own_command(before, own)
         has_ended = any(task.status.state.has_ended for task in view.find(Task, service_id=run.id))
         if is_server and not has_ended and (written := _written(own)):
             raise Conflict(
@@ -316,7 +316,7 @@ def _is_own_command(service: Service, container: ContainerSpec) -> bool:
     own, args = service.spec.task_template.container_spec or ContainerSpec(), container.args
     if container.command != own.command:
         return False
-    return databases.uses_default_command(container) or (
+    return db_detection.uses_default_command(container) or (
         bool(own.args) and args[: len(own.args)] == own.args
     )
 

@@ -15,7 +15,7 @@ from common.model.extension_labels import ROUTE, ROUTE_CHECK, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import RouteTraffic
-from common.verdict import Verdict, VerdictState
+from common.readiness_verdict import Verdict, VerdictState
 from manager.routes import traffic_history
 from manager.routes.listing import ServiceRoute, all_routes
 from manager.routes.status import (

@@ -171,7 +171,7 @@ def _follow_claims(
             else:
                 found[spec.name] = found[spec.name] | others
     # The first route takes ports 80 and 443 for the proxy.
-    holders = {name for name, one in old.items() if has_proxy_port(one.spec)}
+    holders = {name for name, one in old.items() if publishes_proxy_port(one.spec)}
     if holders and (routed := {spec.name for spec in specs if is_routed(spec)}):
         _write_together(found, (holders | routed) & found.keys(), runs)
 
@@ -191,7 +191,7 @@ def is_routed(spec: ServiceSpec) -> bool:
     return bool(extensions.parse_stored(spec).routes)
 
 
-def has_proxy_port(spec: ServiceSpec) -> bool:
+def publishes_proxy_port(spec: ServiceSpec) -> bool:
     """Whether `spec` publishes a port that routes need."""
     ports = defaults.endpoint_ports(spec)
     return any(port.protocol == "tcp" and port.published_port in routes.PORTS for port in ports)

@@ -9,7 +9,7 @@ from common.model.node import Node
 from common.model.remedy import OR, Words, command, join_remedies, shell_command
 from common.model.service import Service
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.queries.nodes import hostname_or_id
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data

@@ -37,12 +37,12 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         return
     if plan.is_drill:
         return
-    found = coverage.list_targets(view)
+    found = coverage.covered_volumes(view)
     since = {target.name: target.record.created_at for target in found}
     since |= {CLUSTER: coverage.newest_volume_created_at(found), REPOSITORY: ZERO_TIME}
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
-        yield from _problems(plan, status, schedule.due_at(plan, status, created_at), now)
+        yield from _problems(plan, status, schedule.backup_due_at(plan, status, created_at), now)
 
 
 def backups_needed_by(view: View, service: Service) -> set[str]:
@@ -52,7 +52,9 @@ def backups_needed_by(view: View, service: Service) -> set[str]:
         return set()
     if plan.is_recovering:  # no task starts
         return {CLUSTER}
-    own = {name for name in volume_record_names(service) if coverage.find_target(view, name)}
+    own = {
+        name for name in volume_record_names(service) if coverage.find_covered_volume(view, name)
+    }
     # A restore needs the repository, and after the loss of all machines also the cluster's state.
     return own | {REPOSITORY, CLUSTER} if own else own
 
@@ -111,7 +113,7 @@ def _problems(
             reasons=(status.check_error,),
             remedy="correct that, and run: " + run + "; then: " + check,
         )
-    elif now - CHECK_LATE > (check_at := schedule.next_check_at(plan, status)):
+    elif now - CHECK_LATE > (check_at := schedule.next_verify_at(plan, status)):
         yield problem(
             severity="warning",
             text="the check of the backup is overdue",

@@ -10,7 +10,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.diagnosis.alert_problems import alert_delivery_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
 from manager.diagnosis.certificate_problems import certificate_problems, probe_public_hosts

@@ -3,7 +3,7 @@
 import datetime as dt
 from collections.abc import Iterator
 
-from common.model.access import Access
+from common.model.access_control import Access
 from common.model.remedy import command
 from common.protocol.problem import Problem
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot

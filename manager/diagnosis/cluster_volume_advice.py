@@ -45,7 +45,7 @@ def _volume(case: PlacementFailure, volume: ClusterVolume) -> Advice | None:
     if volume_set.node_csi_info(volume, node) is None:
         reason = f"the plugin {volume.driver} of volume {name} is missing on {hostname_or_id(node)}"
         return Advice((reason,), (f"start the plugin {volume.driver} on {hostname_or_id(node)}",))
-    if not volume_set.can_use_volume(volume, volume_set.VolumeUsers(), node, writes=False):
+    if not volume_set.can_use_volume(volume, volume_set.TasksUsingVolume(), node, writes=False):
         reason = f"volume {name} is out of reach of {case.node_names}"
         return Advice((reason,), (f"add a node in a place that reaches volume {name}",))
     users = [
@@ -53,9 +53,9 @@ def _volume(case: PlacementFailure, volume: ClusterVolume) -> Advice | None:
         for t in case.view.all(Task)
         if may_be_using_volumes(t) and any(v.id == volume.id for v in t.volumes)
     ]
-    booked = volume_set.VolumeUsers()
+    booked = volume_set.TasksUsingVolume()
     for user in users:
-        booked.put(user.id, volume_set.VolumeUse(user.node_id, _writes(user, volume)))
+        booked.put(user.id, volume_set.TaskVolumeClaim(user.node_id, _writes(user, volume)))
     if volume_set.can_use_volume(volume, booked, node, writes=_writes(case.task, volume)):
         return None
     access = (

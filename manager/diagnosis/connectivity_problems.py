@@ -10,9 +10,9 @@ from common.model.cluster import Cluster
 from common.model.node import SHARED_MTU_MIN, Node, NodeState, UnreachablePeer
 from common.model.remedy import Words, command, shell_command
 from common.model.service import Service
-from common.protocol.data_path_checks import PathReport
+from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
-from common.releases import parse_release
+from common.release_versions import parse_release
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id
 from manager.store.view import View

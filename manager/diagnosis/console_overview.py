@@ -20,7 +20,7 @@ from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
 from common.protocol.problem import Problem
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.api.services import ServiceStatus, count_service_tasks
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot

@@ -12,7 +12,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.node_label_typos import LabelTypo, find_label_typos
 from manager.diagnosis.advice import NAMES_MAX, Advice, format_names, service_update_command
-from manager.queries.nodes import hostname_or_id, node_reference
+from manager.queries.nodes import hostname_or_id, unique_name_or_id
 from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
 from manager.specs.outdated_tasks import constraints
@@ -35,7 +35,7 @@ def mistyped_labels(view: View, node: Node) -> list[LabelTypo]:
 def fix_labels_command(view: View, node: Node, found: Iterable[LabelTypo]) -> Words:
     """Return the command that corrects the labels `found` of `node`."""
     flags = (flag for slip in found for flag in slip.fix_flags)
-    return command("node", "update", *flags, node_reference(view, node.id))
+    return command("node", "update", *flags, unique_name_or_id(view, node.id))
 
 
 def explain_unmet_constraints(
@@ -114,7 +114,7 @@ def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[Words]:
     changed = _with_labels(node, labels)
     if constraint.are_satisfied(texts, changed) and _keeps_tasks(view, changed):
         yield "label a node that suits: " + command(
-            "node", "update", *flags, node_reference(view, node.id)
+            "node", "update", *flags, unique_name_or_id(view, node.id)
         )
 
 

@@ -6,7 +6,7 @@ from common.model.remedy import OR, Words, command, shell_command
 from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.diagnosis.advice import service_update_command
 from manager.diagnosis.placement_advice import dynamic_ports_remedy
 from manager.scheduler.task_resources import required_resources

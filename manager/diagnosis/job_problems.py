@@ -74,7 +74,7 @@ def _failure(
     for age, tasks in enumerate(runs.values()):
         if age and schedule is None:
             break
-        if hit := [task for task in tasks if job_time_limit.was_cut_short(task)]:
+        if hit := [task for task in tasks if job_time_limit.was_aborted(task)]:
             return (_interrupted if job_time_limit.is_interrupted(hit[0]) else _too_slow)(
                 service, hit[0]
             )

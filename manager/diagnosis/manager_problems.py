@@ -7,7 +7,7 @@ from functools import partial
 from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Words, command
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.diagnosis.advice import format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.node_problems import full_disk_warnings

@@ -7,11 +7,11 @@ from functools import partial
 from common.model.node import Node, NodeState, Role
 from common.model.remedy import Words, command
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.diagnosis import constraint_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from manager.queries.nodes import hostname_or_id, node_reference, replacement_node
+from manager.queries.nodes import hostname_or_id, replacement_node, unique_name_or_id
 from manager.store.view import View
 from manager.volume_rules import homes
 
@@ -99,7 +99,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
 
 
 def _removal(view: View, node: Node) -> Words:
-    name = node_reference(view, node.id)
+    name = unique_name_or_id(view, node.id)
     demote = command("node", "demote", name) + "; " if node.role is Role.MANAGER else ""
     return demote + command("node", "rm", "--force", name)
 

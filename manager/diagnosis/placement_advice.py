@@ -4,7 +4,7 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from common.model import project_mounts
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import (
     Remedy,
@@ -37,9 +37,9 @@ from manager.orchestrator.update import is_in_progress, is_start_first
 from manager.queries.nodes import (
     constraints_allow,
     hostname_or_id,
-    node_reference,
     placement_blocker,
     replacement_node,
+    unique_name_or_id,
     unmet_constraints,
     was_ever_placed,
 )
@@ -125,7 +125,7 @@ def explain_no_eligible_node(survey: PlacementAnalyzer, service: Service) -> Adv
 
 def _is_cause_hidden(task: Task, refusals: Sequence[NodeRejection]) -> bool:
     """Whether a node that the scheduler has refused seems to fit, as the caller sees the tasks."""
-    caller = restricted_caller()
+    caller = non_admin_caller()
     if caller is None or caller.can_access_stack("") or not task.status.err:
         return False
     return any(not refusal.failed for refusal in refusals)
@@ -185,7 +185,7 @@ def _not_ready(case: PlacementFailure) -> Advice:
             else f"wait until {name} has connected"
         )
     if node.spec.availability is not Availability.ACTIVE:
-        activate = command("node", "activate", node_reference(case.view, node.id))
+        activate = command("node", "activate", unique_name_or_id(case.view, node.id))
         steps.append(f"let {name} take tasks: " + activate)
     but = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
     others = format_names(map(hostname_or_id, case.nodes[1:]))

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from common.docker.value_syntax import is_wildcard_address
 from common.model import project_mounts
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.extension_labels import API, STACK
-from common.model.host_paths import NodePaths
+from common.model.host_paths import PathsFoundOnNode
 from common.model.mounts import TIME_ZONE_FILES
 from common.model.node import Node
 from common.model.remedy import command
@@ -22,7 +22,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
-from common.volumes import databases
+from common.volumes import db_detection
 from manager.deployments.service_order import is_one_time_job
 from manager.queries import visibility
 from manager.queries.nodes import hostname_or_id
@@ -66,7 +66,7 @@ class PreflightReport:
         return [*self.refusals, *self.problems]
 
 
-def check_stack(view: View, stack: StackSpec, paths: Sequence[NodePaths]) -> PreflightReport:
+def check_stack(view: View, stack: StackSpec, paths: Sequence[PathsFoundOnNode]) -> PreflightReport:
     """`paths` says which nodes have the `required_host_paths`.
 
     It is empty if they were not asked.
@@ -150,7 +150,7 @@ def bind_volume_paths(spec: ServiceSpec) -> dict[str, str]:
 class _Nodes:
     """The nodes as they would be without tasks, and the host-mode ports of other stacks."""
 
-    def __init__(self, view: View, stack: str, paths: Sequence[NodePaths]) -> None:
+    def __init__(self, view: View, stack: str, paths: Sequence[PathsFoundOnNode]) -> None:
         self._all = view.find(Node)
         self._set = NodeSet()
         for node in self._all:
@@ -235,7 +235,7 @@ def _missing_directories(
 
 
 def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
-    is_database = databases.detect_database(_container(spec)) is not None
+    is_database = db_detection.detect_database(_container(spec)) is not None
     for port in defaults.endpoint_ports(spec):
         if (is_database or port.target_port in _DATABASE_PORTS) and is_wildcard_address(
             port.host_ip
@@ -254,7 +254,7 @@ def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
                 f"{{constraints: [node.hostname == {hostname_or_id(having[0])}]}}}}"
             )
     # Others must not learn which volumes exist.
-    for mount in local_volumes.volume_mounts(spec.task_template) if not restricted_caller() else ():
+    for mount in local_volumes.volume_mounts(spec.task_template) if not non_admin_caller() else ():
         is_external = not (mount.volume_options and STACK in mount.volume_options.labels)
         if is_external and "{{" not in mount.source and not records.get(view, mount.source).copies:
             names = (

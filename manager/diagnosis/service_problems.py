@@ -29,7 +29,7 @@ from manager.queries import ephemeral_data
 from manager.queries.nodes import hostname_or_id
 from manager.specs import extensions
 from manager.specs.local_volumes import has_local_data
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.store.view import View
 from manager.verdicts import progress
 from manager.volume_rules import data_risks, sharing

@@ -15,7 +15,7 @@ from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, join_remedies
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import START_OVERDUE, Reason
+from common.reason_codes import START_OVERDUE, Reason
 from manager.control.chunked_iteration import by_age
 from manager.diagnosis import failure_advice, placement_advice
 from manager.diagnosis.advice import (
@@ -42,7 +42,7 @@ from manager.queries.nodes import hostname_or_id
 from manager.specs import extensions
 from manager.specs.backup_job_names import restore_job_name
 from manager.specs.local_volumes import has_local_data
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 from manager.volume_operations import change_types

@@ -9,7 +9,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id, replacement_node
 from manager.store.view import View

@@ -4,7 +4,7 @@ import contextlib
 
 from common.errors import Conflict
 from common.model import extension_labels
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import OR, Remedy, Words, command, join_remedies
 from common.model.service import Service
@@ -12,11 +12,11 @@ from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_bind_record_name
 from common.protocol.local_volumes import LocalVolume
 from common.protocol.problem import Problem
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.backups.jobs.backup_jobs import find_system_job, is_job_outdated
 from manager.diagnosis.advice import service_update_command, start_node_remedy
 from manager.queries import nodes
-from manager.queries.backup_template import find_backup_template
+from manager.queries.backup_job_template import find_backup_template
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import constraint, extensions, local_volumes
 from manager.specs.backup_job_names import backup_job_name
@@ -25,9 +25,9 @@ from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 from manager.volume_rules import consumers, homes, records, remedies, sharing
 from manager.volume_rules.homes import VolumeLocation
-from manager.volume_rules.nodes_with_copies import copy_node_reference, is_moved_by_constraints
-from manager.volume_rules.old_copies import OldCopies
+from manager.volume_rules.nodes_with_copies import is_moved_by_constraints, node_name_for_copy
 from manager.volume_rules.remedies import SHOWN_MAX
+from manager.volume_rules.retained_copies import RetainedCopies
 
 
 def check_waiting_task(view: View, service: Service, task: Task) -> Problem | None:
@@ -49,7 +49,7 @@ def check_waiting_task(view: View, service: Service, task: Task) -> Problem | No
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
-    for record, is_bound in sharing.tracked_records(view, service, task.slot, task.spec):
+    for record, is_bound in sharing.volume_records_for_slot(view, service, task.slot, task.spec):
         # Its loss keeps the task from a node, or has to be dealt with before another choice.
         home = record.find_copy(record.home)
         is_cause = task.status.blocking_resource == record.id and home is not None and home.is_lost
@@ -86,7 +86,7 @@ def _taken_by_replica(
     view: View, service: Service, task: Task, at: VolumeLocation
 ) -> Problem | None:
     """Explain a first replica that cannot join another one, which runs at the home."""
-    setting = sharing.separating_setting(view, service, ())
+    setting = sharing.colocation_blocker(view, service, ())
     kind = sharing.sharing_mode(view, service, records.get(view, at.volume))
     tasks = filter(nodes.is_placed, view.find(Task, service_id=service.id))
     there = {one.slot for one in tasks if one.node_id == at.node_id}
@@ -112,7 +112,7 @@ def _choose(
     ways = [remedies.set_home_commands(view, volume, id) for id in ids[:SHOWN_MAX]]
     use = "use the files of one node: " + join_remedies(OR, ways) + OR if ways else ""
     if not location.doubt:
-        node = copy_node_reference(view, in_the_way[0])
+        node = node_name_for_copy(view, in_the_way[0])
         return use + "delete them: " + command("volume", "rm", "--node", node, volume)
     use += join_remedies("", (way + OR for way in _undo_remedies(view, volume)))
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
@@ -158,9 +158,9 @@ def _bring_together(view: View, service: Service, known: list[VolumeLocation]) -
     is_unfit, *_, has_copy = cost(at, to)
     if is_unfit:
         return _reach_home(view, service, [to])
-    node = nodes.node_reference(view, to.node_id)
+    node = nodes.unique_name_or_id(view, to.node_id)
     move = command(
-        "volume", "move", "--from", nodes.node_reference(view, at.node_id), at.volume, node
+        "volume", "move", "--from", nodes.unique_name_or_id(view, at.node_id), at.volume, node
     )
     if service.update_status is not None and "completed" not in service.update_status.state:
         # A move does not interrupt an update.
@@ -199,7 +199,7 @@ def _undo_remedies(view: View, volume: str) -> list[Remedy]:
         volumes, named = list(dict.fromkeys((volume, *needed))), [old]
         there = (LocalVolume(name=n) for name in volumes for n in copies_on(at.node_id, name))
         with contextlib.suppress(Conflict):  # set-home lists the choices
-            chosen = OldCopies(at.hostname, there).choose_copies(volumes, named)
+            chosen = RetainedCopies(at.hostname, there).choose_copies(volumes, named)
             named = [copy for name, copy in chosen.items() if copy and copy != name]
         go_back = remedies.set_home_commands(view, volume, at.node_id, *named)
         use = f"use the earlier files in {', '.join(named)} on {at.hostname}: "
@@ -224,7 +224,7 @@ def _reach_home(view: View, service: Service, known: list[VolumeLocation]) -> Wo
         return f"wait until {home} has connected to the new leader"
     if node is not None and node.status.state is NodeState.READY:
         if node.spec.availability is not Availability.ACTIVE:
-            return command("node", "activate", nodes.node_reference(view, node.id)) + OR + move
+            return command("node", "activate", nodes.unique_name_or_id(view, node.id)) + OR + move
         unmet = nodes.unmet_constraints(node, service.spec.task_template)
         flags = (word for text in unmet for word in ("--constraint-rm", text))
         drop = OR + "drop it: " + service_update_command(service, *flags) if unmet else ""
@@ -275,7 +275,7 @@ def _pinned_by_constraints(view: View, service: Service, task: Task) -> Problem 
     name, why, typed = (
         hostname_or_id(node),
         placement_blocker(view, node.id, task.spec),
-        nodes.node_reference(view, node.id),
+        nodes.unique_name_or_id(view, node.id),
     )
     is_up = node.status.state is NodeState.READY
     if is_up and node.spec.availability is Availability.ACTIVE:
@@ -316,7 +316,7 @@ def check_backup_job(view: View, service: Service) -> Problem | None:
     is_of_stack = template and consumers.service_stack(template.spec) == consumers.service_stack(
         service.spec
     )
-    if not is_of_stack and (caller := restricted_caller()) and not caller.can_access_stack(""):
+    if not is_of_stack and (caller := non_admin_caller()) and not caller.can_access_stack(""):
         return None  # both jobs may exist where the caller cannot see them
     job = find_system_job(view, service.spec.name, name)
     text = "has no backup job" if job is None else "has an outdated backup job"

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable
 
 from common.protocol.cluster_volumes import NodeVolumes
-from common.protocol.data_path_checks import PathCheck
 from common.protocol.dispatcher import (
     EncodedAssign,
     HeartbeatAck,
@@ -28,6 +27,7 @@ from common.protocol.exec import ToAgentExec
 from common.protocol.layer_peers import ImagePeers
 from common.protocol.local_volumes import VolumeRequest
 from common.protocol.network_attachments import AttachFailed
+from common.protocol.overlay_probes import PathCheck
 from common.protocol.port_checks import PortCheck
 from common.protocol.task_usage import UsageRequest
 from common.protocol.timeouts import ANSWER_S

@@ -14,7 +14,7 @@ import msgspec
 from common.backoff import Backoff
 from common.errors import NotLeader, ShoalError
 from common.model.node import Node
-from common.protocol.manager_addresses import PATH, ManagerNotice, ManagerNoticeReply
+from common.protocol.manager_addresses import PATH, ManagerListNotice, ManagerListReply
 from common.protocol.timeouts import CONNECT_S
 from common.wire import rpc
 from manager.dispatcher.node_status import list_managers
@@ -80,10 +80,10 @@ class ManagerAnnouncer:
                 continue
             if due := self._schedule.take_due_nodes(apart, loop.time()):
                 known = list_managers(view)
-                notice = ManagerNotice(managers=known, index=view.version)
+                notice = ManagerListNotice(managers=known, index=view.version)
                 await asyncio.gather(*(self._notify(node, notice) for node in due))
 
-    async def _notify(self, node: Node, notice: ManagerNotice) -> None:
+    async def _notify(self, node: Node, notice: ManagerListNotice) -> None:
         try:
             other = await announce_managers(self._client, node, notice)
         except ShoalError as error:
@@ -98,7 +98,7 @@ class ManagerAnnouncer:
             )
 
 
-async def announce_managers(client: rpc.Client, node: Node, notice: ManagerNotice) -> str:
+async def announce_managers(client: rpc.Client, node: Node, notice: ManagerListNotice) -> str:
     """Send `notice` to `node`.
 
     Return the address of the manager with which the node has a session, or "".
@@ -109,6 +109,6 @@ async def announce_managers(client: rpc.Client, node: Node, notice: ManagerNotic
         node.listener, "POST", PATH, notice, host=node.id, timeout_s=CONNECT_S
     )
     try:
-        return msgspec.json.decode(answer, type=ManagerNoticeReply).connected_to
+        return msgspec.json.decode(answer, type=ManagerListReply).connected_to
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return ""

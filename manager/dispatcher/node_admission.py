@@ -12,7 +12,7 @@ from common.errors import Invalid, ShoalError
 from common.ids import IdGenerator
 from common.model.cluster import Cluster, max_node_count
 from common.model.node import Node
-from common.protocol import validate_reports
+from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import (
     PROTOCOL_VERSION,
     FromAgent,
@@ -73,7 +73,7 @@ class NodeAdmission:
                 f" {hello.protocol}; install the same release of Shoal on both"
             )
         try:
-            validate_reports.check_hello(hello)
+            validate_agent_reports.check_hello(hello)
         except Invalid as error:
             return Refused(reason=str(error))
         # Before the rate limit, of which a copy must not use up the original's share
@@ -104,7 +104,7 @@ class NodeAdmission:
         described = replace(connection.hello.description, warnings=warnings)
         hello = replace(connection.hello, description=described)
         try:
-            validate_reports.check_hello(hello)
+            validate_agent_reports.check_hello(hello)
         except Invalid as error:
             connection.end(Refused(reason=str(error)))
         else:
@@ -196,7 +196,7 @@ class NodeAdmission:
             node_index=node.index,
             node_pool="" if cluster is None else cluster.node_pool,
             data_path_port=0 if cluster is None else cluster.data_path_port,
-            trust=root_rotation.trust_update(view, node),
+            trust=root_rotation.build_trust_update(view, node),
             ingress=node_status.ingress_network_name(view),
             revoked=revocation.revocation_list(view, self._now()),
             takes_volume_reports=True,

@@ -6,7 +6,13 @@ from collections import defaultdict
 
 from common.clock import Clock
 from common.model.node import Node
-from common.protocol.dispatcher import Manager, Redirect, Refused, RevokedNodes, SessionUpdate
+from common.protocol.dispatcher import (
+    ManagerAddress,
+    Redirect,
+    Refused,
+    RevokedNodes,
+    SessionUpdate,
+)
 from common.protocol.network_attachments import AttachFailed
 from manager.ca import revocation, root_rotation
 from manager.dispatcher import node_status
@@ -42,7 +48,7 @@ class NodeRegistry:
         self._clock = clock
         self.liveness = liveness
         self.records = defaultdict[str, NodeRecord](NodeRecord)
-        self.managers: tuple[Manager, ...] = ()
+        self.managers: tuple[ManagerAddress, ...] = ()
         self.registering: list[str] = []  # the node of each hello that is being stored
 
     def connection(self, node_id: str) -> AgentConnection | None:
@@ -82,7 +88,7 @@ class NodeRegistry:
                 role=node.spec.role.value,
                 managers=self.managers,
                 heartbeat_s=self.liveness.period_s,
-                trust=root_rotation.trust_update(view, node),
+                trust=root_rotation.build_trust_update(view, node),
                 ingress=node_status.ingress_network_name(view),
                 revoked=revoked or revocation.revocation_list(view, self._clock.now()),
                 twin=twin,

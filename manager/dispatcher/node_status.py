@@ -9,8 +9,8 @@ from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import GONE, Node, NodeState, NodeStatus, Role
 from common.model.task import Task, TaskState, TaskStatus
-from common.protocol.dispatcher import Hello, Manager
-from common.reasons import Reason
+from common.protocol.dispatcher import Hello, ManagerAddress
+from common.reason_codes import Reason
 from manager.dispatcher.requests import network_attachments
 from manager.orchestrator.node_reconnect import keep_unreplaced_tasks
 from manager.store.store import Tx, View
@@ -151,7 +151,7 @@ def mark_tasks_orphaned(tx: Tx, node_id: str, now: dt.datetime) -> bool:
     return False
 
 
-def manager_on_node(node: Node) -> Manager | None:
+def manager_on_node(node: Node) -> ManagerAddress | None:
     """Return the id and address of the manager on `node`.
 
     Return None if the node is not a manager, or if the manager's address is not known.
@@ -159,9 +159,9 @@ def manager_on_node(node: Node) -> Manager | None:
     status = node.manager_status
     if node.role is not Role.MANAGER or status is None or not status.addr:
         return None
-    return Manager(node_id=node.id, address=status.addr)
+    return ManagerAddress(node_id=node.id, address=status.addr)
 
 
-def list_managers(view: View) -> tuple[Manager, ...]:
+def list_managers(view: View) -> tuple[ManagerAddress, ...]:
     found = (manager_on_node(node) for node in view.find(Node))
     return tuple(manager for manager in found if manager is not None)

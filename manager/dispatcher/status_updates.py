@@ -15,10 +15,10 @@ from itertools import islice
 import msgspec
 
 from common.model.task import Task, TaskState, TaskStatus
-from common.protocol import validate_reports
+from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import StatusReport
 from common.protocol.timeouts import GATHER_S
-from common.reasons import RUN_STOPPED, Cause, Reason
+from common.reason_codes import RUN_STOPPED, Cause, Reason
 from common.waiting import at_most
 from manager.store.store import Store, Tx
 
@@ -111,7 +111,9 @@ class StatusUpdateQueue:
         for update in report.updates:
             id, status = update.task_id, _bounded(update.status)
             owner = self._node_of(id)
-            if (owner and owner != node_id) or not validate_reports.is_valid_agent_status(status):
+            if (owner and owner != node_id) or not validate_agent_reports.is_valid_agent_status(
+                status
+            ):
                 refused.append(id)
             elif owner:  # a task without a node was deleted, so its status is not needed
                 pending = self._pending.get(id)

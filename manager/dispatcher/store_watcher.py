@@ -4,17 +4,17 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 
-from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster, DispatcherConfig
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeState
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import ClusterVolume
-from manager.control.chunked_iteration import for_each_in_chunks, run_all_steps, sorted_by_age
+from manager.control.chunked_iteration import exhaust_iterator, for_each_in_chunks, sorted_by_age
 from manager.dispatcher import node_status
 from manager.dispatcher.assignment_sender import AssignmentSender
 from manager.dispatcher.heartbeat_monitor import HeartbeatMonitor
@@ -33,7 +33,7 @@ _KINDS: tuple[type[Object], ...] = (
 )
 
 
-def observe_all(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
+def replay_stored_objects(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
     """Call `observe` for each object that assignments depend on, in small steps."""
     for kind in _KINDS:
         objects = yield from sorted_by_age(view.all(kind))
@@ -86,7 +86,7 @@ class StoreWatcher:
                 for event in await watcher.next():
                     self._follow(event)
             except WatchLagged:
-                run_all_steps(self._load(self._store.view()))
+                exhaust_iterator(self._load(self._store.view()))
                 self._sender.skip_delay()
             self._sender.wake()
 
@@ -96,7 +96,7 @@ class StoreWatcher:
             if view.get(Node, node_id) is None:
                 self._forget(node_id)
         self._sender.forget_removed(view)
-        yield from observe_all(view, self._observe)
+        yield from replay_stored_objects(view, self._observe)
         self._node_count = len(view.find(Node))
         self._update_sessions(has_news=True)
 

@@ -80,7 +80,7 @@ class VolumeReports:
         )
         while some := list(itertools.islice(names, PER_TX)):
             # Usually nothing has changed, and a transaction would wait for the other managers.
-            view, is_stored = self._store.view(), records.is_fully_supported(view)
+            view, is_stored = self._store.view(), records.stores_full_records(view)
             if not is_stored or any(
                 self._noted(view, node, disk, name, was_away=True) != view.get(VolumeRecord, name)
                 for name in some
@@ -88,7 +88,7 @@ class VolumeReports:
                 await self._store.update(partial(self._note, node_id, disk, some, was_away=True))
             await asyncio.sleep(0)
         if node.volumes != VolumeInventory() or (
-            disk.volumes and not records.is_fully_supported(view)
+            disk.volumes and not records.stores_full_records(view)
         ):
             await self._store.update(partial(_set_reported, node_id, disk))
         self._check_marks(node_id, disk.volumes)
@@ -165,7 +165,7 @@ class VolumeReports:
             node_reports.store_record(
                 tx, node, self._noted(tx, node, disk, name, was_away=was_away)
             )
-        if records.is_fully_supported(tx):
+        if records.stores_full_records(tx):
             if node.volumes is not None:  # what is left there has not been migrated yet
                 tx.put(
                     replace(node, volumes=legacy_format.without_volumes(node.volumes, set(names)))
@@ -272,7 +272,7 @@ class VolumeReports:
             # A mark would hide a loss that is not stored yet. The name is checked again after that.
             if node is None or reported is None or name in disk.unstored or name in disk.storing:
                 continue
-            if (mark := node_reports.desired_mark(view, node, reported)) != (
+            if (mark := node_reports.desired_copy_metadata(view, node, reported)) != (
                 reported.mark or VolumeCopyMetadata()
             ):
                 found[name] = mark
@@ -301,7 +301,7 @@ def _is_used(tx: Tx, name: str, node_id: str) -> bool:
 
 
 def _set_reported(node_id: str, disk: _Disk, tx: Tx) -> None:
-    volumes = () if records.is_fully_supported(tx) else tuple(disk.volumes.values())
+    volumes = () if records.stores_full_records(tx) else tuple(disk.volumes.values())
     legacy_format.update_inventory(tx, node_id, VolumeReport(volumes=volumes), is_complete=True)
 
 

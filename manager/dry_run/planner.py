@@ -27,7 +27,7 @@ from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import SlotKey, should_run, slot_key
 from manager.specs import defaults
 from manager.specs.local_volumes import has_local_data, task_volumes
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View

@@ -15,12 +15,12 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState, stack_from_labels
 from common.protocol.timeouts import MISSED_BEATS
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.control.chunked_iteration import for_each_in_chunks
 from manager.history import incidents
 from manager.history.leaderless_periods import LeaderlessPeriod
 from manager.orchestrator.reconcile_state import should_run
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 

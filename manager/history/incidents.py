@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from common.model.alert import Incident, IncidentKind
 from common.model.cluster import Cluster
 from common.model.service import Service
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.specs.revisions import current_revision
 from manager.store.store import Tx
 

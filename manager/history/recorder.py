@@ -8,7 +8,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.errors import ShoalError
 from manager.history.timeline import KINDS, Timeline, TimelineEntry
 from manager.raft.keyring import Keyring
@@ -58,7 +58,7 @@ class HistoryRecorder:
         objects would be recorded as new ones.
         """
         with self._store.watch(since=self._version or self._store.version, kinds=KINDS) as watcher:
-            self._store.drop_read_history()
+            self._store.disable_watch_history()
             try:
                 while True:
                     await self._record(watcher)
@@ -109,7 +109,7 @@ class HistoryRecorder:
     def _write(self, saved: _Saved) -> None:
         try:
             sealed = self._keyring.seal(self._path.name, msgspec.msgpack.encode(saved))
-            files.replace(self._path, sealed, sync=False, mode=0o600)
+            atomic_files.replace(self._path, sealed, sync=False, mode=0o600)
             self._keyring.on_file_sealed(self._path.name)
             self._entries = saved.entries
         except OSError as error:

@@ -23,7 +23,7 @@ from common.model.task import Resources, Task, TaskSpec, TaskState
 from common.protocol.task_usage import MeasuredUsage
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.orchestrator.rebalance import is_replicated
-from manager.orchestrator.reconcile_state import pending_deadline
+from manager.orchestrator.reconcile_state import unexpired_deadline
 from manager.specs import defaults, extensions
 from manager.specs.extensions import AutoscalePolicy, AutoscaleTarget
 from manager.store.store import Event, Tx, View
@@ -41,7 +41,7 @@ NANO = 1_000_000_000
 class UsageSource(Protocol):
     """The interface to get the measured CPU and memory use of tasks.
 
-    `manager/dispatcher/requests/task_usage.py` implements it.
+    `manager/dispatcher/requests/task_stats.py` implements it.
     """
 
     def request(self, tasks: Mapping[str, str]) -> None: ...
@@ -252,7 +252,7 @@ def _fresh(used: MeasuredUsage | None, now: dt.datetime) -> MeasuredUsage | None
 
 def _changed_lately(service: Service, now: dt.datetime) -> bool:
     return service.autoscale is not None and bool(
-        pending_deadline(now, service.autoscale.at, PAUSE_UP)
+        unexpired_deadline(now, service.autoscale.at, PAUSE_UP)
     )
 
 

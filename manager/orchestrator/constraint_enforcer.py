@@ -19,7 +19,7 @@ from common.generic_resources import GenericResource
 from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Resources, Task, TaskState
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
 from manager.orchestrator.reconcile_state import node_is_down, should_run
 from manager.orchestrator.update import is_in_progress, is_paused

@@ -120,7 +120,7 @@ def is_job_running(view: View, service: Service) -> bool:
             return True
     own = [task for task in tasks if task.job_iteration == status.job_iteration]
     slots = TaskPlan(own).slots()
-    if any(map(job_time_limit.was_cut_short, own)) or has_ended_before_change(
+    if any(map(job_time_limit.was_aborted, own)) or has_ended_before_change(
         service, slots.values()
     ):
         return False

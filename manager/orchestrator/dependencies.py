@@ -31,7 +31,7 @@ from common.model.base import Version
 from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import by_age
 from manager.orchestrator import job_time_limit, unavailable_nodes, update
 from manager.orchestrator.reconcile_state import (
@@ -172,7 +172,7 @@ def _has_passed(view: View, service: Service, dependency: Service) -> bool:
         is_later = revisions.since_last_change(service)[0].at < changed_at
         return is_later and (revision.number > 1 or bool(status and status.job_iteration.index))
     # A forced restart, a move to another node, and a new version of a secret keep the code.
-    template = revisions.strip_versions(service.spec.task_template)
+    template = revisions.comparable_task_spec(service.spec.task_template)
     wanted = replace(service, spec=replace(service.spec, task_template=template))
     return any(
         not is_task_outdated(wanted, _unversioned(task), view.get(Node, task.node_id))
@@ -182,7 +182,7 @@ def _has_passed(view: View, service: Service, dependency: Service) -> bool:
 
 
 def _unversioned(task: Task) -> Task:
-    return replace(task, spec=revisions.strip_versions(task.spec), leaving=False)
+    return replace(task, spec=revisions.comparable_task_spec(task.spec), leaving=False)
 
 
 def _has_way_back(view: View, service: Service) -> bool:
@@ -311,7 +311,7 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
 
 
 def _was_evicted(view: View, task: Task) -> bool:
-    if should_run(task) or has_exited(task) or job_time_limit.was_cut_short(task):
+    if should_run(task) or has_exited(task) or job_time_limit.was_aborted(task):
         return False
     return node_is_drained(view.get(Node, task.node_id))
 

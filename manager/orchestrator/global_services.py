@@ -17,7 +17,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
 )
 from manager.routes.proxy_service import is_proxy
-from manager.scheduler.nodeset import accepts_proxy, is_ready
+from manager.scheduler.nodeset import can_run_proxy, is_ready
 from manager.specs import constraint
 from manager.specs.outdated_tasks import constraints
 from manager.store.store import View
@@ -48,7 +48,7 @@ def meets_constraints(spec: ServiceSpec, node: Node) -> bool:
 
 def accepts_new_task(spec: ServiceSpec, node: Node) -> bool:
     """Whether `node` should get a task of `spec` if it has none."""
-    is_open = accepts_proxy(node) if is_proxy(spec) else is_ready(node)
+    is_open = can_run_proxy(node) if is_proxy(spec) else is_ready(node)
     return is_open and meets_constraints(spec, node)
 
 

@@ -28,7 +28,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.queries import cluster_volumes
 from manager.specs import defaults, update_order
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.store.view import View
 from manager.volume_rules import sharing
 
@@ -37,7 +37,7 @@ _RECHECK = dt.timedelta(seconds=1)
 
 
 @contextlib.contextmanager
-def deferred_stops(
+def defer_task_stops(
     context: ServiceContext, task_plan: TaskPlan, view: View
 ) -> Iterator[ServiceContext]:
     """Yield the context for a pass. After it, stop the tasks whose successors have taken over."""
@@ -58,11 +58,11 @@ def deferred_stops(
         yield dataclasses.replace(context, spared=_last_replica(context, task_plan, view, serving))
         return
     for task in serving:
-        task_plan.put_without_write(_as_lost(context, task_plan.slots()[task.slot], task))
+        task_plan.put_in_memory(_as_lost(context, task_plan.slots()[task.slot], task))
     yield context
     for task in serving:
         successors = task_plan.slots()[task.slot].active
-        task_plan.put_without_write(task)
+        task_plan.put_in_memory(task)
         if task_plan.changed.pop(task.id, task).desired_state is TaskState.REMOVE:
             task_plan.set_desired_state(task, TaskState.REMOVE)
         elif not _is_needed(context, task_plan, view, task, successors):

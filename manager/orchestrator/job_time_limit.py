@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from common.model import extension_labels
 from common.model.base import Version
 from common.model.task import Task, TaskState
-from common.reasons import RUN_STOPPED, Cause, Reason
+from common.reason_codes import RUN_STOPPED, Cause, Reason
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     TaskPlan,
@@ -26,13 +26,13 @@ _REASON = "the run has reached its time limit of "
 _INTERRUPTED = "the run was stopped for "
 
 
-def was_cut_short(task: Task) -> bool:
+def was_aborted(task: Task) -> bool:
     """Whether `task` was stopped by the time limit of its run, or by `interrupt_tasks`."""
     return not should_run(task) and task.status.reason in RUN_STOPPED
 
 
 def is_interrupted(task: Task) -> bool:
-    return was_cut_short(task) and task.status.reason is Reason.INTERRUPTED
+    return was_aborted(task) and task.status.reason is Reason.INTERRUPTED
 
 
 def interrupt_tasks(tasks: Iterable[Task], cause: str) -> list[Task]:
@@ -46,7 +46,7 @@ def interrupt_tasks(tasks: Iterable[Task], cause: str) -> list[Task]:
     ]
 
 
-def run_deadline(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:
+def job_deadline(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:
     """Return when the current run has to end, or the run of the tasks `earlier`. None: no limit."""
     limit = extensions.parse_stored(context.service.spec).time_limit
     status = context.service.job_status
@@ -64,8 +64,8 @@ def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
     for run, tasks in runs.items():
         unfinished = [task for task in tasks if should_run(task) and not has_completed(task)]
         is_current = status is not None and run == status.job_iteration
-        end = run_deadline(context, () if is_current else tasks) if unfinished else None
-        if stopped := [task.status for task in tasks if was_cut_short(task)]:
+        end = job_deadline(context, () if is_current else tasks) if unfinished else None
+        if stopped := [task.status for task in tasks if was_aborted(task)]:
             # The limit may have been raised since, but a part of the run is lost.
             _stop(task_plan, unfinished, Cause(stopped[0].reason, stopped[0].err.partition(";")[0]))
         elif end is not None and end <= context.now:
@@ -73,7 +73,7 @@ def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
             _stop(task_plan, unfinished, Cause(Reason.TIME_LIMIT, _REASON + limit))
         elif end is not None:
             task_plan.schedule_wakeup(end)
-    for task in filter(was_cut_short, task_plan.tasks()):
+    for task in filter(was_aborted, task_plan.tasks()):
         if task.status.state is TaskState.SHUTDOWN or is_unassigned(task):
             failed = replace(task.status, state=TaskState.FAILED, timestamp=context.now)
             task_plan.put(replace(task, status=failed))

@@ -94,7 +94,7 @@ def plan_job_run(
         return  # the first run of this scheduled job is not due yet
     stop_previous_runs(context, task_plan, schedule)
     current = [task for task in task_plan.tasks() if task.job_iteration == status.job_iteration]
-    if not any(map(job_time_limit.was_cut_short, current)):
+    if not any(map(job_time_limit.was_aborted, current)):
         if schedule is None or status.replacing == status.job_iteration.index:
             plan_current(task_plan)
         else:
@@ -130,8 +130,7 @@ def _continue_earlier_runs(context: ServiceContext, task_plan: TaskPlan) -> None
 def _may_continue(service: Service, tasks: list[Task]) -> bool:
     """Whether the earlier run with these `tasks` may get further ones."""
     if any(
-        job_time_limit.was_cut_short(task) or task.desired_state is TaskState.REMOVE
-        for task in tasks
+        job_time_limit.was_aborted(task) or task.desired_state is TaskState.REMOVE for task in tasks
     ):
         return False
     # A higher number of completions must not reopen a run that had ended before the change.
@@ -145,7 +144,7 @@ def _plan_rest(context: ServiceContext, run: TaskPlan) -> None:
         if (
             should_run(task)
             and not has_exited(task)
-            and restart.task_is_leaving(context, run, task)
+            and restart.is_evicted_or_lost(context, run, task)
         ):
             run.set_desired_state(task, TaskState.SHUTDOWN)
     job = context.service.spec.mode.replicated_job or ReplicatedJob()
@@ -237,7 +236,7 @@ def plan_global_job(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
     is_changed = any(t.spec_version != service.spec_version for slot in current for t in slot.tasks)
     if has_ended and is_changed and extensions.parse_stored(service.spec).schedule is not None:
         return
-    end = job_time_limit.run_deadline(context)
+    end = job_time_limit.job_deadline(context)
     if has_ended and current and end is not None and end <= context.now:
         return
     tried = given_up | {slot.key for slot in current if slot.active}

@@ -25,9 +25,9 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import START_OVERDUE, Cause
+from common.reason_codes import START_OVERDUE, Cause
 from manager.control.chunked_iteration import STEP, for_each_in_chunks, sorted_by_age
-from manager.control.loop import PlaceTasks, leave_to_scheduler
+from manager.control.loop import PlaceTasks, skip_placement
 from manager.orchestrator import (
     dependencies,
     graceful_drain,
@@ -92,7 +92,7 @@ EVERYWHERE = ("global", "global-job")
 class Orchestrator:
     """Loop of the leader that creates and stops the tasks of services."""
 
-    def __init__(self, ids: IdGenerator, placing: PlaceTasks = leave_to_scheduler) -> None:
+    def __init__(self, ids: IdGenerator, placing: PlaceTasks = skip_placement) -> None:
         self._ids = ids
         self._placing = placing
         # Ids of services to check, in the order in which they changed.
@@ -404,7 +404,7 @@ def plan_service(
     `write` stores a changed service, and returns it with its new version number. New tasks contain
     this number.
     """
-    with graceful_drain.deferred_stops(context, task_plan, view) as inner:
+    with graceful_drain.defer_task_stops(context, task_plan, view) as inner:
         return _plan(inner, task_plan, view, write)
 
 
@@ -431,7 +431,7 @@ def _plan(
         return context.service
     if update.is_in_progress(context.service) and not task_plan.is_partial:
         is_unplaced = all(map(is_unassigned, filter(should_run, task_plan.tasks())))
-        lacks_node = bool(unavailable_nodes.eligible_nodes(view, context.service.spec))
+        lacks_node = bool(unavailable_nodes.eligible_if_available(view, context.service.spec))
         context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
     judged = update.apply_failure_action(
         context, task_plan, functools.partial(check_rollback, view, context.service)

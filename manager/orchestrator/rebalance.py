@@ -17,7 +17,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 from manager.orchestrator import update
 from manager.queries.cluster_volumes import GROUP
 from manager.scheduler.nodeset import NodeSet, is_ready

@@ -16,7 +16,7 @@ from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
-from common.reasons import NO_CAUSE, Cause
+from common.reason_codes import NO_CAUSE, Cause
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked_iteration import by_age
 from manager.routes.proxy_service import is_proxy
@@ -115,9 +115,9 @@ class TaskPlan:
     def put(self, task: Task) -> None:
         """Plan to write `task`."""
         self.changed[task.id] = task
-        self.put_without_write(task)
+        self.put_in_memory(task)
 
-    def put_without_write(self, task: Task) -> None:
+    def put_in_memory(self, task: Task) -> None:
         """Let later steps see `task` like this, without writing it."""
         self._tasks[task.id] = task
         if self._slots is not None:
@@ -221,7 +221,7 @@ def node_is_drained(node: Node | None) -> bool:
     return node is None or node_is_down(node) or node.spec.availability is Availability.DRAIN
 
 
-def pending_deadline(
+def unexpired_deadline(
     now: dt.datetime, since: dt.datetime, wait: dt.timedelta
 ) -> dt.datetime | None:
     """Return the time at which a `wait` that began at `since` ends, or None if it is over.
@@ -244,7 +244,7 @@ def eviction_time(context: ServiceContext, node: Node | None) -> dt.datetime | N
     grace = extensions.parse_stored(context.service.spec).loss_grace
     if node.status.awaited_until and LOSS_GRACE not in context.service.spec.labels:
         grace = node.status.awaited_until - node.status.down_since
-    return pending_deadline(context.now, node.status.down_since, grace)
+    return unexpired_deadline(context.now, node.status.down_since, grace)
 
 
 def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) -> bool:

@@ -24,9 +24,9 @@ from manager.orchestrator.reconcile_state import (
     is_unassigned,
     must_evict,
     node_is_drained,
-    pending_deadline,
     should_run,
     target_task_state,
+    unexpired_deadline,
 )
 from manager.specs import defaults
 from manager.specs.outdated_tasks import is_task_outdated
@@ -59,7 +59,7 @@ def reconcile_restarts(
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
                 if may_replace(slot.key) and _needs_successor(context, task_plan, slot, task):
                     _retry(context.for_replacement(task), task_plan, slot, task)
-            elif task_is_leaving(context, task_plan, task):
+            elif is_evicted_or_lost(context, task_plan, task):
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
@@ -75,7 +75,7 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
     if _is_over(task):
         if _waits_out_its_delay(context, task) or not may_restart(before, slot, task, context.now):
             return False
-    elif not task_is_leaving(context, task_plan, task):
+    elif not is_evicted_or_lost(context, task_plan, task):
         return False
     if any(t is not task and t.status.state is TaskState.RUNNING for t in slot.active):
         return False
@@ -88,7 +88,7 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
     return True
 
 
-def task_is_leaving(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
+def is_evicted_or_lost(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
     """Whether `task` has to leave its node, or was lost with it.
 
     If its node is down but not drained, `task` stays until the end of the service's `loss_grace`.
@@ -108,7 +108,7 @@ def may_restart(context: ServiceContext, slot: Slot, ended: Task, at: dt.datetim
     within this time before `at` count.
     """
     rules = defaults.service_restart_rules(context.service.spec)
-    if rules.condition == "none" or job_time_limit.was_cut_short(ended):
+    if rules.condition == "none" or job_time_limit.was_aborted(ended):
         return False
     if rules.condition == "on-failure" and ended.status.state is TaskState.COMPLETE:
         return False
@@ -188,7 +188,7 @@ def _delayed_until(context: ServiceContext, task: Task) -> dt.datetime | None:
     """Return the end of the restart delay of `task`, or None if it has passed or there is none."""
     if task.start_after is None:
         return None
-    return pending_deadline(context.now, task.created_at, task.start_after - task.created_at)
+    return unexpired_deadline(context.now, task.created_at, task.start_after - task.created_at)
 
 
 def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task) -> bool:
@@ -202,7 +202,7 @@ def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, t
         for other in slot.active
         if other.id != task.id
         and not _is_over(other)
-        and not task_is_leaving(context, task_plan, other)
+        and not is_evicted_or_lost(context, task_plan, other)
     ]
     if not others:
         return slot.active[-1].id == task.id
@@ -258,6 +258,6 @@ def _due(
             since = context.now if old.id in task_plan.changed else old.updated_at
             # A node that was away gets this command only when it returns.
             times.append(
-                pending_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
+                unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
             )
     return max((time for time in times if time is not None), default=None)

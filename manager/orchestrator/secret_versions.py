@@ -56,15 +56,16 @@ def with_current_versions(view: View, spec: ServiceSpec, service_id: str = "") -
 
     def find(kind: type[Secret] | type[Config], id: str, name: str) -> str:
         found = view.get(kind, id)
-        found = found if found is not None and visibility.try_access(found, kept) else None
+        found = found if found is not None and visibility.may_access_audited(found, kept) else None
         if found is not None and (not found.needed_by or service_id in found.needed_by):
             return id
         present = view.find(kind, name=found.spec.name if found is not None else name)
-        if not present or not visibility.try_access(present[0], kept):
+        if not present or not visibility.may_access_audited(present[0], kept):
             what = kind.__name__.lower()
             how = f"shoal {what} create {name or 'NAME'} FILE"
             raise Invalid(
-                f"{what} {name or id} not found; create it with: {how}{visibility.access_hint()}"
+                f"{what} {name or id} not found; create it with: "
+                f"{how}{visibility.restricted_role_hint()}"
             )
         return present[0].id
 
@@ -134,7 +135,7 @@ def update_services(
             lambda item: new.id if item.secret_id in ids else item.secret_id,
             lambda item: new.id if item.config_id in ids else item.config_id,
         )
-        changed = revisions.with_revision(service, spec, cause, now, current_author(tx))
+        changed = revisions.with_new_revision(service, spec, cause, now, current_author(tx))
         before = update.rollback_target(service, spec)
         tx.put(replace(changed, previous_spec=before, update_status=None))
     return users

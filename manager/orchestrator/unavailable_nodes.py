@@ -10,14 +10,14 @@ from manager.store.view import View
 from manager.volume_rules import homes, sharing
 
 
-def eligible_nodes(view: View, spec: ServiceSpec) -> list[Node]:
+def eligible_if_available(view: View, spec: ServiceSpec) -> list[Node]:
     """Return the absent nodes that could otherwise run a task of `spec`."""
     return [
         node
         for node in view.all(Node)
         if node_is_down(node) or node.spec.availability is not Availability.ACTIVE
         if constraint.are_satisfied(constraints(spec.task_template), node)
-        and task_capacity(node, spec)
+        and max_tasks_on_node(node, spec)
     ]
 
 
@@ -33,7 +33,7 @@ def awaited_volume_node(view: View, service: Service) -> Node | None:
     return away
 
 
-def task_capacity(node: Node, spec: ServiceSpec) -> int:
+def max_tasks_on_node(node: Node, spec: ServiceSpec) -> int:
     """Return how many tasks of `spec` fit on `node` if it has no others."""
     template, has = spec.task_template, node.description.resources
     limits = [(template.placement or Placement()).max_replicas or defaults.replicas(spec) or 1]

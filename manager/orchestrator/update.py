@@ -34,7 +34,7 @@ from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import NodeState
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
-from common.reasons import NO_CAUSE, START_OVERDUE, UPDATE_HELD, Cause, Reason
+from common.reason_codes import NO_CAUSE, START_OVERDUE, UPDATE_HELD, Cause, Reason
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
@@ -47,13 +47,13 @@ from manager.orchestrator.reconcile_state import (
     is_unassigned,
     node_is_down,
     node_is_drained,
-    pending_deadline,
     should_run,
+    unexpired_deadline,
 )
 from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
 from manager.specs.outdated_tasks import is_task_outdated
-from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_revision
+from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_new_revision
 from manager.store.view import View
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
@@ -360,7 +360,7 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
         return False
     task = clean[-1]
     if task.status.state is TaskState.RUNNING:
-        done = pending_deadline(context.now, task.updated_at, _rules(context.service).delay)
+        done = unexpired_deadline(context.now, task.updated_at, _rules(context.service).delay)
         if task.created_at < since or done is None:
             return False
         task_plan.schedule_wakeup(done)
@@ -408,7 +408,7 @@ def _finish(
     since = _started(service)
     new = [task for slot in slots for task in _clean(context, slot) if task.created_at >= since]
     up = [task.updated_at for task in new if task.status.state is TaskState.RUNNING]
-    end = pending_deadline(context.now, max(up, default=since), _rules(service).monitor)
+    end = unexpired_deadline(context.now, max(up, default=since), _rules(service).monitor)
     if up and end is not None:
         task_plan.schedule_wakeup(end)
         return service
@@ -532,7 +532,7 @@ def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Ser
     """Return the service with its previous spec. A failed rollback is not rolled back again."""
     spec = rollback_spec(context.service, before)
     return replace(
-        with_revision(context.service, spec, FAILED_UPDATE, context.now),
+        with_new_revision(context.service, spec, FAILED_UPDATE, context.now),
         previous_spec=None,
         previous_spec_version=None,
         update_status=UpdateStatus(
@@ -624,7 +624,7 @@ def _with_status(
 
 def _rules(service: Service) -> UpdateRules:
     rolling_back = _state(service) in _ROLLBACK_STATES
-    spec = defaults.with_default_order(service.spec)
+    spec = defaults.with_default_update_order(service.spec)
     return defaults.update_rules(spec.rollback_config if rolling_back else spec.update_config)
 
 

@@ -91,7 +91,7 @@ class VolumeHomeReconciler:
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         if self._is_new:
-            self._is_new, self._migrates = False, records.is_fully_supported(tx)
+            self._is_new, self._migrates = False, records.stores_full_records(tx)
             found = (
                 s for s in tx.find(Service) if local_volumes.has_local_data(s.spec.task_template)
             )

@@ -16,7 +16,7 @@ from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.protocol.problem import Problem
-from common.volumes import databases
+from common.volumes import db_detection
 from manager.specs.local_volumes import ANYWHERE
 from manager.store.view import View
 
@@ -104,10 +104,10 @@ def ephemeral_paths(container: ContainerSpec, declared: Sequence[str] | None) ->
 
 def ephemeral_database_path(container: ContainerSpec, declared: Sequence[str]) -> str:
     """Return the path of a known database's data if that ends with its task, or ""."""
-    if (database := databases.detect_database(container)) is None:
+    if (database := db_detection.detect_database(container)) is None:
         return ""
     lost = ephemeral_paths(container, declared)
-    for directory in map(PurePosixPath, databases.data_directories(container, database)):
+    for directory in map(PurePosixPath, db_detection.data_directories(container, database)):
         above = filter(directory.is_relative_to, (*lost, *_mounts(container)))
         if path := max(above, key=len, default=""):
             return path if path in lost else ""
@@ -116,16 +116,16 @@ def ephemeral_database_path(container: ContainerSpec, declared: Sequence[str]) -
 
 def _unmounted_data(container: ContainerSpec, volumes: Collection[str]) -> str:
     """Return the data directory of a known database, if none of the paths `volumes` holds it."""
-    if (database := databases.detect_database(container)) is None:
+    if (database := db_detection.detect_database(container)) is None:
         return ""
     words = (*container.command, *container.args)
     if ("--save", "") in itertools.pairwise(words) and "yes" not in words:  # Redis as a cache
         return ""
-    if not databases.configured_data_directory(container) and databases.possible_data_mounts(
+    if not db_detection.configured_data_directory(container) and db_detection.possible_data_mounts(
         container
     ):
         return ""  # a configuration file may name one of them
-    possible = databases.data_directories(container, database)
+    possible = db_detection.data_directories(container, database)
     if any(PurePosixPath(one).is_relative_to(path) for one in possible for path in volumes):
         return ""
     return min(possible, key=lambda one: ("bitnami" in one) != ("bitnami" in container.image))

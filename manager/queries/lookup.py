@@ -8,7 +8,7 @@ from common.model.base import Object
 from common.model.network import Network
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.queries import visibility
 from manager.store.view import View
 
@@ -107,7 +107,7 @@ def find_network(view: View, ref: str, kept: Collection[str] = ()) -> Network:
         for one in view.find(Network)
         if not one.pending_delete
         and (
-            visibility.try_access(one, kept)
+            visibility.may_access_audited(one, kept)
             if ref in (one.id, one.spec.name)
             else visibility.is_visible(one)
         )

@@ -14,7 +14,7 @@ def hostname_or_id(node: Node) -> str:
     return node.description.hostname or node.id
 
 
-def node_reference(view: View, node_id: str) -> str:
+def unique_name_or_id(view: View, node_id: str) -> str:
     """Return the name of a node, or its id if that name is ambiguous, or not a plain word."""
     node = view.get(Node, node_id)
     name = hostname_or_id(node) if node is not None else ""

@@ -24,7 +24,7 @@ def stack_names(view: View) -> set[str]:
     return {
         each.spec.labels.get(extension_labels.STACK, "")
         for kind in KINDS
-        for each in live_objects(view, kind)
+        for each in undeleted_objects(view, kind)
     }
 
 
@@ -35,7 +35,7 @@ def is_being_removed(part: StackObject) -> bool:
     return bool(part.needed_by)
 
 
-def live_objects(view: View, kind: type[P]) -> list[P]:
+def undeleted_objects(view: View, kind: type[P]) -> list[P]:
     return [each for each in view.find(kind) if not is_being_removed(each)]
 
 
@@ -43,7 +43,7 @@ def stack_objects(view: View, name: str, kind: type[P]) -> list[P]:
     """Return the objects of this kind in the stack `name`, oldest first. Runs are left out."""
     return [
         each
-        for each in live_objects(view, kind)
+        for each in undeleted_objects(view, kind)
         if each.spec.labels.get(extension_labels.STACK) == name
         and not (isinstance(each, Service) and is_one_off_run(each))
     ]

@@ -3,13 +3,17 @@
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.extension_labels import API
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task
 from manager.specs.api_socket_labels import granted_identity
-from manager.store.node_version_checks import API_SOCKETS, check_manager_releases, check_release
+from manager.store.node_version_checks import (
+    API_SOCKETS,
+    check_manager_releases,
+    require_min_release,
+)
 from manager.store.view import View
 
 
@@ -22,7 +26,7 @@ def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> N
     for node in view.find(Node):
         if node.description.engine.engine_version:
             try:
-                check_release(node, API_SOCKETS)
+                require_min_release(node, API_SOCKETS)
             except Conflict as error:
                 raise Conflict(
                     f"{purpose} need release {API_SOCKETS} on all nodes: {error}"

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from common.audit_context import current_audit_context
 from common.model import routes
 from common.model.base import Object
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.extension_labels import OPEN_TO, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
@@ -20,17 +20,17 @@ from common.model.volume import ClusterVolume
 
 def is_visible(object: Object) -> bool:
     """Whether the sender may know of a service, network, secret, config or cluster volume."""
-    caller = restricted_caller()
+    caller = non_admin_caller()
     if caller is None or object.id == routes.NETWORK_ID:
         return True
     if isinstance(object, Service):
         return caller.can_access_stack(stack_of_service(object.spec))
-    return caller.can_access_stack(object_labels(object).get(STACK, "")) or is_open_to(
+    return caller.can_access_stack(object_labels(object).get(STACK, "")) or is_open_to_stacks(
         object, caller.stacks
     )
 
 
-def try_access(object: Network | Secret | Config, kept: Collection[str] = ()) -> bool:
+def may_access_audited(object: Network | Secret | Config, kept: Collection[str] = ()) -> bool:
     """Whether the sender gets `object`, which it has named. If not, the audit log has the attempt.
 
     `kept` are the ids of what the changed service has already, perhaps from an admin.
@@ -54,9 +54,9 @@ def visible_name(object: Service | ClusterVolume) -> str:
     return object.spec.name if isinstance(object, Service) else object.name
 
 
-def access_hint() -> str:
+def restricted_role_hint() -> str:
     """Return what to add for a restricted sender to the error for a missing object."""
-    return f"; one outside of the stack needs the label {OPEN_TO}" if restricted_caller() else ""
+    return f"; one outside of the stack needs the label {OPEN_TO}" if non_admin_caller() else ""
 
 
 def object_labels(object: Object) -> dict[str, str]:
@@ -73,7 +73,7 @@ def stack_of_service(spec: ServiceSpec) -> str:
     return stack_from_labels(spec.labels, spec.task_template)
 
 
-def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
+def is_open_to_stacks(object: Object, stacks: tuple[str, ...]) -> bool:
     """Whether the label shoal.open_to lets services of one of `stacks` use `object`."""
     named = {name.strip() for name in object_labels(object).get(OPEN_TO, "").split(",")} - {""}
     return "*" in named or not named.isdisjoint(stacks)

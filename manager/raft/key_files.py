@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -26,11 +26,11 @@ def replace(path: Path, data: bytes) -> None:
     the file could not be replaced. If only the copy cannot be written, this is logged.
     """
     copy = _copy_of(path)
-    files.replace(path, data, mode=MODE)
+    atomic_files.replace(path, data, mode=MODE)
     # Delete the old copy even if the disk has no space for a new one: it may contain an old key.
     copy.unlink(missing_ok=True)
     try:
-        files.replace(copy, data, mode=MODE)
+        atomic_files.replace(copy, data, mode=MODE)
     except OSError as error:
         log.warning("cannot write %s: %s", copy, error)
 

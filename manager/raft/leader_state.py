@@ -201,7 +201,7 @@ class LeaderState:
         Entries of earlier terms are committed together with them.
         """
         log = self._log
-        index = quorum.majority_value(self._voters, self._matched)
+        index = quorum.highest_quorum_value(self._voters, self._matched)
         before = log.commit
         if log.term_at(index) == self._term and log.commit_to(index):
             self._announce = True
@@ -327,7 +327,7 @@ class LeaderState:
     def _release_reads(self) -> None:
         if not self._reads_asked:
             return
-        answered = quorum.majority_value(self._voters, self._answered)
+        answered = quorum.highest_quorum_value(self._voters, self._answered)
         while self._reads_asked and self._reads_asked[0][0] <= answered:
             _, token, index = self._reads_asked.pop(0)
             self.reads_done.append((token, index))

@@ -278,12 +278,12 @@ def _natural(what: str, *numbers: int) -> None:
 def _check_entries(append: Append) -> None:
     if len(append.entries) > ENTRIES_PER_MESSAGE_MAX:
         raise ProtocolError("too many entries in one message")
-    check_sequence(append.entries, append.previous_index, append.previous_term)
+    check_entry_order(append.entries, append.previous_index, append.previous_term)
     if append.entries and append.entries[-1].term > append.term:
         raise ProtocolError("an entry from a later term than its sender")
 
 
-def check_sequence(entries: Sequence[Entry], index: int, term: int) -> None:
+def check_entry_order(entries: Sequence[Entry], index: int, term: int) -> None:
     """Raise ProtocolError unless `entries` can follow the entry `index` of the term `term`."""
     for entry in entries:
         if entry.index != index + 1 or entry.term < term:

@@ -41,7 +41,7 @@ from manager.raft.peers import RaftTransport
 from manager.raft.pending_work import DiskWrite, Role
 from manager.raft.snapshotter import Snapshotter
 from manager.raft.state_machine import StateMachine
-from manager.raft.status import RaftStatus, build_status, status_change_key
+from manager.raft.status import RaftStatus, build_status, status_fingerprint
 from manager.raft.storage import PersistedState, Storage
 
 _LOG = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class RaftNode:
         self._snapshot_asked = False
         # After a change of the status, this event is set, and replaced by a new one.
         self._changed = asyncio.Event()
-        self._seen = status_change_key(self._raft)
+        self._seen = status_fingerprint(self._raft)
         self._writes: asyncio.Queue[DiskWrite] = asyncio.Queue(1)
         # Entry index -> (term, future that is done when the entry is applied).
         self._proposals: dict[int, tuple[int, asyncio.Future[int]]] = {}
@@ -163,7 +163,7 @@ class RaftNode:
         Return the new status.
         """
         before = (seen.role, seen.term, seen.leader_id, seen.members, seen.removed)
-        while status_change_key(self._raft) == before:
+        while status_fingerprint(self._raft) == before:
             await self._changed.wait()
         return self.status
 
@@ -534,7 +534,7 @@ class RaftNode:
 
         If this member has lost leadership, all waiting requests fail.
         """
-        seen = status_change_key(self._raft)
+        seen = status_fingerprint(self._raft)
         if seen == self._seen:
             return
         was_leader = self._seen[0] == Role.LEADER.value

@@ -22,7 +22,7 @@ def has_majority(voters: Collection[str], agrees: Callable[[str], bool]) -> bool
     return sum(map(agrees, voters)) >= quorum_size(len(voters))
 
 
-def majority_value(voters: Collection[str], number: Callable[[str], int]) -> int:
+def highest_quorum_value(voters: Collection[str], number: Callable[[str], int]) -> int:
     """Return the highest number that a majority of `voters` has reached, or 0 without voters."""
     if not voters:
         return 0

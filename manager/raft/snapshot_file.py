@@ -29,7 +29,7 @@ from pathlib import Path
 import msgspec
 
 from common.crypto.encryption import OVERHEAD, DataKey, DecryptionFailed, FileCipher, new_salt
-from common.disk import files
+from common.disk import atomic_files
 from common.wire.messagepack import UNREADABLE
 from manager.raft import file_io
 from manager.raft.errors import IntegrityCheckFailed, LogCorrupted, check_format_version
@@ -122,7 +122,7 @@ class SnapshotWriter:
         os.fsync(self._handle)
         self._close()
         self._path.rename(path)
-        files.sync_directory(path.parent)
+        atomic_files.sync_directory(path.parent)
         self._keyring.on_file_renamed(self._path.name, path.name)
         return msgspec.structs.replace(self._meta, size=self.size, crc=self.crc)
 

@@ -49,7 +49,7 @@ class RaftStatus(msgspec.Struct, frozen=True):
 Identity = tuple[str, int, str, tuple[Member, ...], bool]
 
 
-def status_change_key(raft: Raft) -> Identity:
+def status_fingerprint(raft: Raft) -> Identity:
     """Return the fields of the status whose changes end `RaftNode.wait_change`."""
     members = raft.log.configuration.members
     return (raft.role.value, raft.term, raft.leader_id, members, raft.removed)

@@ -132,7 +132,7 @@ class RecordWriter:
         self.position += gap + HEAD.size + size
 
 
-class SegmentTail(enum.Enum):
+class SegmentTailKind(enum.Enum):
     """The kind of data after the last good record of a segment."""
 
     CLEAN = "clean"  # only zeros follow the last record
@@ -147,7 +147,7 @@ class SegmentScan(msgspec.Struct, frozen=True):
     offsets: list[int]  # position of each record
     end: int  # position after the last good record
     chain: int
-    tail: SegmentTail
+    tail: SegmentTailKind
 
 
 def scan_segment(data: bytes) -> SegmentScan:
@@ -213,10 +213,10 @@ def _context(record: Record, offset: int) -> bytes:
     return _CONTEXT.pack(record.kind, record.term, record.index, offset)
 
 
-def _tail(data: bytes, begin: int, chain: int) -> SegmentTail:
+def _tail(data: bytes, begin: int, chain: int) -> SegmentTailKind:
     """Return the kind of the data from `begin` on, where the last good record ends."""
     if not has_nonzero_bytes(data, begin, len(data)):
-        return SegmentTail.CLEAN
+        return SegmentTailKind.CLEAN
     head = _read_head(data, begin, chain)
     end = begin + HEAD.size + (head[3] if head else 0)
     boundary = begin // SECTOR * SECTOR + SECTOR
@@ -225,9 +225,9 @@ def _tail(data: bytes, begin: int, chain: int) -> SegmentTail:
         for sector in range(boundary, min(end, len(data)), SECTOR)
     )
     return (
-        SegmentTail.TORN
+        SegmentTailKind.TORN
         if lacks_sector and not _has_later_write(data, begin + 1)
-        else SegmentTail.DAMAGED
+        else SegmentTailKind.DAMAGED
     )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from common.disk import files
+from common.disk import atomic_files
 from manager.raft import file_io
 
 SPARES_MAX = 2
@@ -73,7 +73,7 @@ class SegmentPreallocator:
             else:
                 path.unlink()
         if gone:
-            files.sync_directory(self._directory)
+            atomic_files.sync_directory(self._directory)
         for path in kept:
             self._fill(path)
 

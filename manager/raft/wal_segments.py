@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from common.crypto.encryption import DecryptionFailed, FileCipher, new_salt
-from common.disk import files
+from common.disk import atomic_files
 from manager.raft import file_io
 from manager.raft.errors import IntegrityCheckFailed, LogCorrupted, NewerFormat
 from manager.raft.keyring import Keyring
@@ -32,7 +32,7 @@ from manager.raft.wal import (
     RecordWriter,
     SegmentHeader,
     SegmentScan,
-    SegmentTail,
+    SegmentTailKind,
     WalReplay,
     decrypt_record,
     hard_state_record,
@@ -90,7 +90,7 @@ class WalSegments:
         self._segments.clear()
         self._torn = False
         chain = 0
-        tail = SegmentScan([], [], 0, 0, SegmentTail.CLEAN)
+        tail = SegmentScan([], [], 0, 0, SegmentTailKind.CLEAN)
         sealer: FileCipher | None = None
         paths = sorted(self._directory.glob("log-*.wal"))
         self._reappeared.clear()
@@ -114,7 +114,7 @@ class WalSegments:
         self._hard_state = replay.hard_state
         self._writer = RecordWriter(tail.end, tail.chain, sealer)
         self._handle = os.open(paths[-1], os.O_RDWR | os.O_CLOEXEC)
-        self._torn = tail.tail is SegmentTail.TORN
+        self._torn = tail.tail is SegmentTailKind.TORN
         return paths[-1]
 
     def repair_after_crash(self) -> None:
@@ -242,14 +242,14 @@ class WalSegments:
         """
         spare = self._spares.take_spare() if size == self._segment_bytes else None
         if spare is None:
-            files.replace(path, first.ljust(size, b"\0"), mode=0o600)
+            atomic_files.replace(path, first.ljust(size, b"\0"), mode=0o600)
             return os.open(path, os.O_RDWR | os.O_CLOEXEC)
         handle = os.open(spare, os.O_RDWR | os.O_CLOEXEC)
         try:
             file_io.write_at(handle, first, 0)
             os.fdatasync(handle)
             spare.rename(path)
-            files.sync_directory(self._directory)
+            atomic_files.sync_directory(self._directory)
         except BaseException:
             os.close(handle)
             raise
@@ -332,7 +332,9 @@ def _check_end(
     """Raise LogCorrupted if records may be missing at the end of a segment."""
     if len(data) != header.size:
         raise LogCorrupted(path, len(data), f"the file was {header.size} bytes long")
-    if found.tail is SegmentTail.DAMAGED or (found.tail is SegmentTail.TORN and not is_last):
+    if found.tail is SegmentTailKind.DAMAGED or (
+        found.tail is SegmentTailKind.TORN and not is_last
+    ):
         raise LogCorrupted(path, found.end, "a record is damaged")
 
 

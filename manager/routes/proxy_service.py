@@ -28,7 +28,7 @@ from common.model.task import (
 )
 from manager.routes.listing import all_routes
 from manager.specs import revisions
-from manager.store.node_version_checks import ROUTES, check_manager_releases, check_release
+from manager.store.node_version_checks import ROUTES, check_manager_releases, require_min_release
 from manager.store.view import Tx, View
 
 Networks = tuple[NetworkAttachmentConfig, ...]
@@ -104,7 +104,7 @@ def _check_releases(view: View, *, is_new: bool) -> None:
     for node in view.find(Node) if is_new else ():
         if node.description.engine.engine_version:
             try:
-                check_release(node, ROUTES)
+                require_min_release(node, ROUTES)
             except Conflict as error:
                 raise Conflict(f"routes need release {ROUTES} on all nodes: {error}") from error
 

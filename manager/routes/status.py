@@ -16,7 +16,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import http_probe
-from common.wire import transports
+from common.wire import transport_compat
 from manager.queries import route_password
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, resolve_secret
@@ -154,13 +154,13 @@ async def _hangs(address: str) -> bool:
     async with asyncio.timeout(_SPARE_S):
         reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
     try:
-        transports.write(writer, f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
+        transport_compat.write(writer, f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
         async with asyncio.timeout(PROXY_S):
             await reader.read(1)
     except TimeoutError:
         return True
     finally:
-        transports.abort(writer.transport)
+        transport_compat.abort(writer.transport)
     return False
 
 
@@ -192,7 +192,7 @@ async def _connect(address: str, host: str, *, secure: bool) -> http_probe.Conne
     port = https if secure else http
     reader, writer = await asyncio.open_connection(address, port, limit=http_probe.HEAD_MAX)
     with contextlib.ExitStack() as on_error:
-        on_error.callback(lambda: transports.abort(writer.transport))
+        on_error.callback(lambda: transport_compat.abort(writer.transport))
         if secure:
             # A step of its own: if uvloop is cancelled while it connects with TLS, it goes on with
             # the handshake, and logs its failure as an error.

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.node import Node
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
@@ -17,7 +17,7 @@ from manager.store.node_version_checks import (
     ROUTE_CHECKS,
     ROUTE_OPTIONS,
     check_manager_releases,
-    check_release,
+    require_min_release,
 )
 from manager.store.view import View
 
@@ -62,7 +62,7 @@ def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> N
         for node in view.find(Node) if feature not in had else ():
             if node.description.engine.engine_version:
                 try:
-                    check_release(node, ROUTE_OPTIONS)
+                    require_min_release(node, ROUTE_OPTIONS)
                 except Conflict as error:
                     needed = f"{feature} need release {ROUTE_OPTIONS} on all nodes"
                     raise Conflict(f"{needed}: {error}") from error
@@ -76,14 +76,14 @@ def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) ->
     for label in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_PASSWORD):
         name = spec.labels.get(label, "").strip()
         had = old.spec.labels.get(label, "").strip() if old else ""
-        if name in ("", had) or restricted_caller() is None:
+        if name in ("", had) or non_admin_caller() is None:
             continue
         secret = resolve_secret(view, Service(id="", spec=spec), name)
-        if secret is None or not visibility.try_access(secret):
+        if secret is None or not visibility.may_access_audited(secret):
             # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
                 f"label {label} of {spec.name}: the secret is not found; create it first"
-                f"{visibility.access_hint()}"
+                f"{visibility.restricted_role_hint()}"
             )
 
 

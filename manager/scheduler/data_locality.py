@@ -7,7 +7,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeRecord, is_bind_record_name
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries.nodes import constraints_allow, placement_blocker, was_ever_placed
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
 from manager.scheduler.nodeset import NodeSet, is_ready
@@ -23,7 +23,7 @@ from manager.volume_rules.nodes_with_copies import is_moved_by_constraints
 SHARERS_MAX = 100  # of the services that are connected by volumes, only so many are considered
 
 
-def place_with_data(
+def choose_node_with_data(
     tx: Tx, nodes: NodeSet, service: Service, task: Task, now: dt.datetime
 ) -> tuple[str, Cause] | None:
     """Return the id of a node for `task`, or "" and the reason why the task has to wait.
@@ -33,7 +33,7 @@ def place_with_data(
     if cause := _waits_for_move(tx, service, task) or _waits_for_leaver(tx, service, task):
         return "", cause
     found = homes.locate_all(tx, service, task.slot, task.spec)
-    tracked = sharing.tracked_records(tx, service, task.slot, task.spec)
+    tracked = sharing.volume_records_for_slot(tx, service, task.slot, task.spec)
     writers = homes.writer_conflicts(tx, service, task)
     # Tasks that any node will do for are placed later and together, so twins would miss each other.
     if not (found or tracked or writers or homes.has_duplicate_service(tx, service, task)):
@@ -87,7 +87,7 @@ def _unfit(
             unfit[home.node_id] = Cause(text=text, subject=record.id)
     first = view.find(Task, slot=(service.id, 1)) if task.slot > 1 and not found else ()
     if any(t.desired_state.to_run and not t.node_id for t in first):
-        for record in tracked if sharing.separating_setting(view, service, ()) else ():
+        for record in tracked if sharing.colocation_blocker(view, service, ()) else ():
             unfit[record.home] = Cause(text=f"slot 1 needs the home of volume {record.id}")
     # Slot 1 would take a copy on its last node for its own, though the user has chosen another.
     before = next(filter(was_ever_placed, reversed(first)), None)

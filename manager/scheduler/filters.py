@@ -15,13 +15,13 @@ from common.errors import Invalid
 from common.model import project_mounts, routes
 from common.model.node import Node
 from common.model.task import Platform, Task
-from common.reasons import Cause, Reason
-from common.releases import is_older
+from common.reason_codes import Cause, Reason
+from common.release_versions import is_older
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule, node_zone
 from manager.scheduler.insufficient_resources import describe_shortfall, exceeds_capacity
 from manager.scheduler.nodeinfo import NodeInfo
-from manager.scheduler.nodeset import NodeSet, accepts_proxy, is_ready
+from manager.scheduler.nodeset import NodeSet, can_run_proxy, is_ready
 from manager.scheduler.task_resources import TaskResources
 from manager.specs import constraint
 from manager.store.node_version_checks import SHARED_IMAGES
@@ -79,7 +79,7 @@ def filters_for_task(
 
     The placement `rules` are checked last.
     """
-    is_open = accepts_proxy if routes.is_proxy_task(task) else is_ready
+    is_open = can_run_proxy if routes.is_proxy_task(task) else is_ready
     made = (
         NodeFilter(
             FilterKind.READY, lambda info, node: is_open(node), "{} not available for new tasks"

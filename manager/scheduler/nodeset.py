@@ -18,7 +18,7 @@ from common import generic_resources
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.scheduler.affinity import Affinities, AffinityRule, PlacementRules, ZoneTaskCounts
 from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, service_version_key
 from manager.scheduler.ranked_set import RankedSet
@@ -45,7 +45,7 @@ def is_ready(node: Node) -> bool:
     return node.status.state is _READY and node.spec.availability is _ACTIVE
 
 
-def accepts_proxy(node: Node) -> bool:
+def can_run_proxy(node: Node) -> bool:
     """Whether `node` accepts a proxy. A drained node does, because DNS records still lead there."""
     return node.status.state is _READY and node.spec.availability is not Availability.PAUSE
 
@@ -131,7 +131,7 @@ class NodeSet:
             self._census.start_tracking(rule.service_id, rule.label, known)
         return self._census.counts_by_zone(rule.service_id, rule.label)
 
-    def nodes_near_service(self, rule: AffinityRule, limit: int) -> list[NodeInfo] | None:
+    def nodes_for_affinity(self, rule: AffinityRule, limit: int) -> list[NodeInfo] | None:
         """Return the nodes near the rule's service, or None if there are more than `limit`.
 
         A node is near the service if it is in a zone where the service has tasks.

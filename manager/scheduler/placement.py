@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from common.model.task import Task
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule
 from manager.scheduler.filters import (
@@ -235,7 +235,7 @@ def _few(nodes: NodeSet, rules: Sequence[AffinityRule]) -> list[NodeInfo] | None
     Return None if there is no such rule, or if more than NEAR_MAX nodes are near the service.
     """
     for rule in rules:
-        if not rule.apart and (found := nodes.nodes_near_service(rule, NEAR_MAX)) is not None:
+        if not rule.apart and (found := nodes.nodes_for_affinity(rule, NEAR_MAX)) is not None:
             return found
     return None
 

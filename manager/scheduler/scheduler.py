@@ -21,10 +21,10 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.queries.cluster_volumes import cluster_mounts
-from manager.scheduler.data_locality import place_with_data, volume_writer_conflict
+from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeinfo import SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
@@ -358,7 +358,7 @@ class Scheduler:
     def _place_with_data(self, tx: Tx, task: Task, now: dt.datetime) -> bool:
         """Place `task` where its files are, or let it wait. Return False if any node will do."""
         service = tx.get(Service, task.service_id)
-        found = place_with_data(tx, self._nodes, service, task, now) if service else None
+        found = choose_node_with_data(tx, self._nodes, service, task, now) if service else None
         if found is None:
             return False
         node_id, reason = found

@@ -25,22 +25,22 @@ LINGER = dt.timedelta(seconds=5)
 NodeOf = Callable[[str], Node | None]
 
 
-class VolumeUse(NamedTuple):
+class TaskVolumeClaim(NamedTuple):
     """The use of a volume by one task."""
 
     node_id: str
     writes: bool
 
 
-class VolumeUsers:
+class TasksUsingVolume:
     """The tasks that use one volume, and their number on each node."""
 
     def __init__(self) -> None:
-        self.tasks: dict[str, VolumeUse] = {}
+        self.tasks: dict[str, TaskVolumeClaim] = {}
         self.nodes: dict[str, int] = {}
         self.writers = 0
 
-    def put(self, task_id: str, use: VolumeUse) -> None:
+    def put(self, task_id: str, use: TaskVolumeClaim) -> None:
         self.remove(task_id)
         self.tasks[task_id] = use
         self.nodes[use.node_id] = self.nodes.get(use.node_id, 0) + 1
@@ -55,7 +55,9 @@ class VolumeUsers:
                 del self.nodes[use.node_id]
 
 
-def can_use_volume(volume: ClusterVolume, users: VolumeUsers, node: Node, *, writes: bool) -> bool:
+def can_use_volume(
+    volume: ClusterVolume, users: TasksUsingVolume, node: Node, *, writes: bool
+) -> bool:
     """Whether one more task on `node` can use `volume`, in addition to the tasks in `users`."""
     if unavailable_reason(volume):
         return False
@@ -136,7 +138,7 @@ class VolumeSet:
     def __init__(self) -> None:
         self._volumes: dict[str, ClusterVolume] = {}
         self._ids: dict[str, str] = {}  # lower-case name -> volume id
-        self._users: dict[str, VolumeUsers] = {}
+        self._users: dict[str, TasksUsingVolume] = {}
         self._of: dict[str, tuple[str, ...]] = {}  # task id -> ids of its volumes
         # Ids of volumes whose publish status may have to change
         self._stirred: dict[str, None] = {}
@@ -146,7 +148,7 @@ class VolumeSet:
     def put(self, volume: ClusterVolume) -> None:
         self._volumes[volume.id] = volume
         self._ids[volume.name.lower()] = volume.id
-        self._users.setdefault(volume.id, VolumeUsers())
+        self._users.setdefault(volume.id, TasksUsingVolume())
         self._stirred[volume.id] = None
 
     def remove(self, volume: ClusterVolume) -> None:
@@ -185,7 +187,9 @@ class VolumeSet:
         for each in volumes:
             uses[each.id] = uses.get(each.id, False) or each.target in writable
         for id, writes in uses.items():
-            self._users.setdefault(id, VolumeUsers()).put(task.id, VolumeUse(node_id, writes))
+            self._users.setdefault(id, TasksUsingVolume()).put(
+                task.id, TaskVolumeClaim(node_id, writes)
+            )
             self._stirred[id] = None
         self._of[task.id] = tuple(uses)
 

@@ -4,7 +4,7 @@ import posixpath
 import re
 
 from common.errors import Invalid
-from common.model.access import ALL_STACKS, AccessRole, Caller
+from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from common.model.extension_labels import API, API_STACKS, STACK
 from common.model.service import ServiceSpec
 from common.model.task import CONFIGS, SECRETS, ContainerSpec

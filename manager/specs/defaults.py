@@ -126,7 +126,7 @@ def starts_first_by_default(spec: ServiceSpec) -> bool:
     )
 
 
-def with_default_order(spec: ServiceSpec) -> ServiceSpec:
+def with_default_update_order(spec: ServiceSpec) -> ServiceSpec:
     """Return `spec` with the order start-first, if that is its default and it names no other."""
     if not starts_first_by_default(spec):
         return spec
@@ -165,7 +165,7 @@ def host_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
 
 def with_defaults(service: Service) -> Service:
     """Return `service` with its default values filled in, as `inspect` shows it."""
-    spec = with_default_order(service.spec)
+    spec = with_default_update_order(service.spec)
     endpoint = spec.endpoint_spec or EndpointSpec()
     task = task_with_defaults(spec.task_template)
     attempts = service_restart_rules(spec).max_attempts

@@ -146,7 +146,7 @@ def mounts_of_volume(
     return [m for m in volume_mounts(spec) if _name(m.source, service, slot, None)[0] == name]
 
 
-def sources_by_target(service: Service) -> dict[str, str]:
+def sources_by_mount_path(service: Service) -> dict[str, str]:
     """Return path in the container -> volume or directory, for the first slot."""
     spec, slot = service.spec.task_template, initial_slots(service)[0]
     found = {m.target: _name(m.source, service, slot, None)[0] for m in volume_mounts(spec)}

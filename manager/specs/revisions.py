@@ -33,7 +33,7 @@ def initial_revision(by: str, now: dt.datetime) -> Revision | None:
     return Revision(number=1, at=now, cause="create", by=by) if by else None
 
 
-def with_revision(
+def with_new_revision(
     service: Service, spec: ServiceSpec, cause: str, now: dt.datetime, by: str = ""
 ) -> Service:
     """Return `service` with the new `spec`, and store the old one as a revision.
@@ -73,18 +73,18 @@ def since_last_change(service: Service) -> list[Revision]:
 
     Forced restarts, and new versions of secrets and configs, do not count as changes.
     """
-    wanted, found = strip_versions(service.spec.task_template), [current_revision(service)]
+    wanted, found = comparable_task_spec(service.spec.task_template), [current_revision(service)]
     for one in reversed(service.revisions):
         spec = _unpack(one)
         rest = replace(spec, task_template=service.spec.task_template, mode=service.spec.mode)
-        is_same = rest == service.spec and strip_versions(spec.task_template) == wanted
+        is_same = rest == service.spec and comparable_task_spec(spec.task_template) == wanted
         if not is_same or found[0].cause == FAILED_UPDATE:
             break
         found.insert(0, one)
     return found
 
 
-def strip_versions(spec: TaskSpec) -> TaskSpec:
+def comparable_task_spec(spec: TaskSpec) -> TaskSpec:
     """Return `spec` without its count of forced restarts, and the ids of secrets and configs."""
     if (container := spec.container_spec) is not None:
         container = replace(

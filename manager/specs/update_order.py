@@ -7,12 +7,12 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 from collections.abc import Iterator
 
 from common.model.service import Service, ServiceSpec
-from common.volumes import databases
+from common.volumes import db_detection
 from manager.specs import defaults, extensions, local_volumes
 
 
 def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
-    spec = defaults.with_default_order(spec)
+    spec = defaults.with_default_update_order(spec)
     config = spec.rollback_config if rollback else spec.update_config
     return not spec.mode.is_job and defaults.update_rules(config).start_first
 
@@ -39,4 +39,4 @@ def _database_sources(service: Service) -> Iterator[str]:
     # The previous spec counts, because the new one may have an image whose name says nothing.
     for spec in filter(None, (service.spec, service.previous_spec)):
         if (container := spec.task_template.container_spec) is not None:
-            yield from (mount.source for mount in databases.possible_data_mounts(container))
+            yield from (mount.source for mount in db_detection.possible_data_mounts(container))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import ShoalError, describe_error
 from common.model.cluster import Cluster
 from common.state_backups.backup_file import BackupReader
@@ -137,7 +137,7 @@ class AutomaticBackups:
         temporary.rename(self._directory / backup_file_name(now))
         for name in self._names(now)[:-KEPT]:
             (self._directory / name).unlink(missing_ok=True)
-        files.sync_directory(self._directory)
+        atomic_files.sync_directory(self._directory)
 
     def _names(self, now: dt.datetime) -> list[str]:
         """Return the names of the backups, the oldest first."""

@@ -11,7 +11,7 @@ from common.errors import Invalid
 from common.model.backups import BackupPlan
 from common.model.cluster import Cluster
 from common.model.node import Node
-from common.releases import is_older
+from common.release_versions import is_older
 from common.state_backups.backup_file import BackupReader, BackupSummary
 from common.state_backups.backup_key import parse_backup_key
 from common.version import VERSION

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, ShoalError
-from common.model.access import Access, AccessRoot
+from common.model.access_control import Access, AccessRoot
 from common.model.alert import Alert, Incident
 from common.model.audit import AuditPage
 from common.model.backups import BackupPlan, BackupStatus
@@ -27,7 +27,7 @@ from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
 from common.model.volume_move_result import VolumeOutcome
-from common.releases import is_older
+from common.release_versions import is_older
 from common.version import VERSION
 
 # The newest release that added stored fields.

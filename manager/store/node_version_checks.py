@@ -3,7 +3,7 @@
 from common.errors import Conflict
 from common.model.cluster import Cluster
 from common.model.node import Node
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.store.new_fields import upgrade_blocker
 from manager.store.view import View
 
@@ -31,7 +31,7 @@ EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume m
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 
-def check_release(node: Node, needed: str) -> None:
+def require_min_release(node: Node, needed: str) -> None:
     """Raise Conflict if the release on `node` is older than `needed`."""
     if is_older(node.description.engine.engine_version, needed):
         name = node.description.hostname or node.id

@@ -7,7 +7,7 @@ a branch with 64 children, except at the lowest level. At each level, the next s
 hash select the child. A change copies only one leaf and the branches above it, so it is fast even
 in a large mapping. The old mapping stays the same.
 
-A writer that makes many changes before other code sees the result can use a `TransientOwner`.
+A writer that makes many changes before other code sees the result can use a `MutationToken`.
 Branches that belong to this owner are changed in place, which saves copies.
 """
 
@@ -34,7 +34,7 @@ STEP = 500  # number of entries to process between two pauses
 _Node = Any
 
 
-class TransientOwner:
+class MutationToken:
     """Marks the branches that one writer has created, and that no other code has seen yet."""
 
     __slots__ = ()
@@ -101,7 +101,7 @@ class PersistentMap(msgspec.Struct, Generic[K, V], frozen=True, eq=False, gc=Fal
         found: V | None = node.get(key)
         return found
 
-    def put(self, key: K, value: V, own: TransientOwner | None = None) -> "PersistentMap[K, V]":
+    def put(self, key: K, value: V, own: MutationToken | None = None) -> "PersistentMap[K, V]":
         """Return a copy of this mapping with `key` set to `value`.
 
         `own` marks the branches that one writer has created. They are changed in place, not copied.
@@ -145,7 +145,7 @@ class PersistentMap(msgspec.Struct, Generic[K, V], frozen=True, eq=False, gc=Fal
         root, added = _merged(self._root, items, 0)
         return PersistentMap(root, self._count + added)
 
-    def without(self, key: K, own: TransientOwner | None = None) -> "PersistentMap[K, V]":
+    def without(self, key: K, own: MutationToken | None = None) -> "PersistentMap[K, V]":
         """Return a mapping with the same items except `key`. For `own`, see `put`."""
         if self.get(key) is None:
             return self
@@ -191,7 +191,7 @@ def _grown(leaf: dict[Any, Any], depth: int) -> _Node:
     return [None if child is None else _grown(child, depth + 1) for child in branch]
 
 
-def _split(leaf: dict[Any, Any], depth: int, own: TransientOwner | None) -> list[_Node]:
+def _split(leaf: dict[Any, Any], depth: int, own: MutationToken | None) -> list[_Node]:
     branch: list[_Node] = [None] * _WIDTH
     for key, value in leaf.items():
         place = (hash(key) >> (_BITS * depth)) & _MASK
@@ -204,7 +204,7 @@ def _split(leaf: dict[Any, Any], depth: int, own: TransientOwner | None) -> list
     return branch
 
 
-def _without(node: _Node, bits: int, key: Any, own: TransientOwner | None) -> _Node:
+def _without(node: _Node, bits: int, key: Any, own: MutationToken | None) -> _Node:
     if type(node) is not list:
         leaf = node.copy()
         del leaf[key]

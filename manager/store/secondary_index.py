@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Generator, Hashable, Iterable
 from typing import Any
 
 from common.model.base import Object
-from manager.store.persistent_map import STEP, PersistentMap, TransientOwner
+from manager.store.persistent_map import STEP, MutationToken, PersistentMap
 
 Keys = Collection[Hashable]
 # An immutable set of ids. Most sets are small. Up to some hundred ids, copying a dict is faster
@@ -31,7 +31,7 @@ class Index:
     __slots__ = ("_noted", "_state", "own")
 
     def __init__(
-        self, base: "PersistentMap[Hashable, Ids] | Index", own: TransientOwner | None = None
+        self, base: "PersistentMap[Hashable, Ids] | Index", own: MutationToken | None = None
     ) -> None:
         self.own = own
         self._noted = base.pending_change_count if isinstance(base, Index) else 0
@@ -65,7 +65,7 @@ class Index:
                 yield
         return cls((yield from PersistentMap.build_incrementally(tries)))
 
-    def fork(self, own: TransientOwner) -> "Index":
+    def fork(self, own: MutationToken) -> "Index":
         """Return a copy for the writer `own`.
 
         After that, no more changes may be recorded in the original index.
@@ -112,7 +112,7 @@ class Index:
                     changes[key] = {id: is_there}
                 else:
                     ids[id] = is_there
-        own = TransientOwner()
+        own = MutationToken()
         for key, ids in changes.items():
             left = _changed(trie.get(key), ids)
             trie = trie.put(key, left, own) if len(left) else trie.without(key, own)
@@ -136,7 +136,7 @@ def _changed(ids: Ids | None, changes: dict[str, bool]) -> Ids:
     come = {id: True for id, is_there in changes.items() if is_there}
     ids = ids.put_all(come)
     if len(come) < len(changes):
-        own = TransientOwner()
+        own = MutationToken()
         for id in changes.keys() - come.keys():
             ids = ids.without(id, own)
     return ids

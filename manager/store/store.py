@@ -19,7 +19,7 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.base import Object, Version
 from common.model.caller_context import current_caller
 from manager.store import snapshot_codec
@@ -124,7 +124,7 @@ class Store:
             while not is_so(self.view()):
                 await watcher.wait()
 
-    def drop_read_history(self) -> None:
+    def disable_watch_history(self) -> None:
         """Drop changes as soon as all watchers have read them: nobody will use `since` any more."""
         self._ring.keeps_read = False
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, has_exited
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 
 CRASHES = 3  # so many in a row, in one slot and within `WINDOW`, are a crash loop
 WINDOW = dt.timedelta(hours=1)

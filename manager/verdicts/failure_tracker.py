@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reasons import START_OVERDUE, UPDATE_HELD, Reason
+from common.reason_codes import START_OVERDUE, UPDATE_HELD, Reason
 from manager.orchestrator import update
 from manager.orchestrator.reconcile_state import SlotKey, has_exited, should_run, slot_key
 from manager.queries.cluster_volumes import cluster_mounts

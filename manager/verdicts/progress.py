@@ -15,8 +15,8 @@ from common.model.extension_labels import STACK
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
-from common.reasons import UPDATE_HELD, Reason
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.reason_codes import UPDATE_HELD, Reason
 from manager.control.chunked_iteration import by_age
 from manager.orchestrator import dependencies, job_time_limit, unavailable_nodes, update
 from manager.orchestrator.global_services import accepts_new_task
@@ -24,13 +24,13 @@ from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
     node_is_down,
-    pending_deadline,
     should_run,
     slot_key,
+    unexpired_deadline,
 )
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import defaults, extensions, revisions
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 from manager.verdicts import crash_loops
@@ -257,7 +257,7 @@ def _evaluate_long_running(
         return ServiceProgress(_with_task_error(text, tasks))
     unchecked = () if _has_check(service) else (t for t in running if not _is_healthy(t))
     if now is not None and any(
-        pending_deadline(now, task.updated_at, STABLE) for task in unchecked
+        unexpired_deadline(now, task.updated_at, STABLE) for task in unchecked
     ):
         return ServiceProgress(
             f"{text}; waiting {STABLE.seconds} s to see that they stay up", is_live=True
@@ -293,7 +293,7 @@ def _missing_files(view: View, service: Service, tasks: Sequence[Task]) -> str:
 
 def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
     """Count the replicas that do not run only because a node is away."""
-    nodes = unavailable_nodes.eligible_nodes(view, service.spec)
+    nodes = unavailable_nodes.eligible_if_available(view, service.spec)
     if not nodes:
         return 0
     down = {node.id for node in nodes if node_is_down(node)}
@@ -304,7 +304,7 @@ def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
         if task.status.reason is not Reason.VOLUME_MOVING
     }
     return min(
-        len(slots), sum(unavailable_nodes.task_capacity(node, service.spec) for node in nodes)
+        len(slots), sum(unavailable_nodes.max_tasks_on_node(node, service.spec) for node in nodes)
     )
 
 
@@ -316,7 +316,7 @@ def absent_node_warnings(view: View, names: Iterable[str]) -> list[str]:
         if cause := _absent_home(view, service, service.spec.name):
             outages.add(f"{cause}; see: shoal why")
             continue
-        nodes, mode = unavailable_nodes.eligible_nodes(view, service.spec), service.spec.mode
+        nodes, mode = unavailable_nodes.eligible_if_available(view, service.spec), service.spec.mode
         tasks = view.find(Task, service_id=service.id) if nodes else []
         if mode.global_ is not None or (not mode.is_job and _excused(view, service, tasks)):
             busy = {task.node_id for task in tasks if _runs(view, task)}
@@ -360,7 +360,7 @@ def tasks_not_restarted(tasks: Sequence[Task]) -> list[Task]:
     return [
         task
         for task in latest.values()
-        if job_time_limit.was_cut_short(task)
+        if job_time_limit.was_aborted(task)
         or (task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task))
     ]
 

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 from common.clock import Clock
 from common.model.task import Task
-from common.verdict import Verdict, VerdictState
+from common.readiness_verdict import Verdict, VerdictState
 from manager.store.store import Store, View
 from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ServiceProgress, is_scaled_to_zero

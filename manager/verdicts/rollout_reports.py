@@ -12,7 +12,7 @@ from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.orchestrator import dependencies, update
 from manager.orchestrator.reconcile_state import (
     has_completed,

@@ -2,7 +2,7 @@
 
 import enum
 
-from common.reasons import DEPENDENCIES, Reason
+from common.reason_codes import DEPENDENCIES, Reason
 
 ATTEMPTS = 3  # a slot must fail at least this often
 REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot

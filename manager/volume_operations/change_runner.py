@@ -21,19 +21,25 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
-from common.reasons import Reason
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
+from common.reason_codes import Reason
 from manager.orchestrator.dependencies import dependents
 from manager.queries.nodes import hostname_or_id
-from manager.specs.long_running import must_keep_running
+from manager.specs.long_running_services import must_keep_running
 from manager.store.store import Store, Tx, View
 from manager.verdicts.rollout_evaluator import RouteChecker
-from manager.volume_operations import change_state, change_types, move_plan, outcomes, system_jobs
+from manager.volume_operations import (
+    backup_restore_jobs,
+    change_state,
+    change_types,
+    move_plan,
+    outcomes,
+)
 from manager.volume_operations.change_types import COPYING, PLACING, SETTING_ASIDE, Change
 from manager.volume_operations.completion_hints import failed_service_hints
 from manager.volume_operations.finalizers import ChangeStuck, Finalizer, create_finalizer
 from manager.volume_operations.move_checks import bind_mount_warnings, job_warnings
-from manager.volume_operations.multi_node_changes import group_id, merge_progress
+from manager.volume_operations.multi_node_changes import merge_progress, parent_change_id
 from manager.volume_operations.node_volume_client import NodeVolumeClient
 from manager.volume_operations.prepared_change import PreparedChange, Progress
 from manager.volume_operations.progress_log import ProgressLog, replay_progress
@@ -56,7 +62,7 @@ class _RunningChange:
         self.can_be_cancelled = prepared.work is not None
 
 
-class ChangeRunner:
+class VolumeChangeRunner:
     """Runs changes of volumes while this manager leads, also those that earlier leaders began."""
 
     def __init__(
@@ -113,9 +119,11 @@ class ChangeRunner:
 
     def _parts(self, id: str) -> tuple[list[_RunningChange], list[VolumeOutcome]]:
         """Return the running and the ended changes of the command that has started `id`."""
-        runs = [run for key, run in self._runs.items() if group_id(key) == group_id(id)]
+        runs = [
+            run for key, run in self._runs.items() if parent_change_id(key) == parent_change_id(id)
+        ]
         ended = (one for one in self._store.view().all(VolumeOutcome) if one.id not in self._runs)
-        return runs, [one for one in ended if group_id(one.id) == group_id(id)]
+        return runs, [one for one in ended if parent_change_id(one.id) == parent_change_id(id)]
 
     def _reports(self, id: str) -> AsyncGenerator[Progress, None]:
         runs, ended = self._parts(id)
@@ -223,7 +231,9 @@ class ChangeRunner:
         )
         is_new = prepared.work is not None
         first = (
-            f"stopping {prepared.what_stops_text}" if prepared.affected_services and is_new else ""
+            f"stopping {prepared.affected_services_text}"
+            if prepared.affected_services and is_new
+            else ""
         )
         run.log.add(Progress(id=id, step=first))
         if is_new:  # the user can still cancel
@@ -285,7 +295,7 @@ class ChangeRunner:
             return replace(change, error=describe_error(error)[:ERROR_MAX])
         if prepared.affected_services:
             where = hostname_or_id(prepared.destination)
-            run.log.add(Progress(step=f"starting {prepared.what_stops_text} on {where}"))
+            run.log.add(Progress(step=f"starting {prepared.affected_services_text} on {where}"))
         return replace(change, state=PLACING)
 
     async def _work(
@@ -392,7 +402,7 @@ def _hold(prepared: PreparedChange, tx: Tx) -> set[str]:
     ):
         later = set()
     change_state.suspend_services(tx, prepared.services, prepared.change, later)
-    system_jobs.stop_backups(tx, prepared.affected_services, f"the {prepared.title}")
+    backup_restore_jobs.stop_backups(tx, prepared.affected_services, f"the {prepared.title}")
     outcomes.forget(tx, prepared.change.volume_names)
     return later
 
@@ -448,7 +458,7 @@ def _failure(view: View, prepared: PreparedChange, reason: str, more: list[str])
     """Return `reason`, followed by what has happened to the volumes and their services."""
     sentences, old = [prepared.insert_node_names(reason)], view.get(Node, prepared.source.id)
     if prepared.affected_services and old is not None and old.status.state is not NodeState.DOWN:
-        stopped = prepared.what_stops_text
+        stopped = prepared.affected_services_text
         sentences.append(f"{stopped[0].upper()}{stopped[1:]} starts again on {hostname_or_id(old)}")
     return ". ".join([*sentences, f"Nothing was {prepared.change.verb}", *more])
 

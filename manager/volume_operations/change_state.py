@@ -12,14 +12,14 @@ from common.model.task import Task, TaskState
 from manager.specs.local_volumes import volume_mounts
 from manager.store.view import Tx, View
 from manager.volume_operations.change_types import COPYING, PLACING, Change, Move
-from manager.volume_operations.move_plan import check_constraints, may_still_write, rebind_services
+from manager.volume_operations.move_plan import check_constraints, may_still_write, repin_services
 from manager.volume_rules import consumers, record_updates, records
-from manager.volume_rules.move_placeholder import create_placeholder
+from manager.volume_rules.move_placeholder import new_placeholder_service
 
 
 def placeholder_service(change: Change) -> Service:
     """Return a hidden service, to store the state of `change` if no service uses the volume."""
-    return create_placeholder(change.to_stored())
+    return new_placeholder_service(change.to_stored())
 
 
 def suspend_services(
@@ -123,7 +123,7 @@ def commit_move(tx: Tx, services: Iterable[Service], change: Move, now: dt.datet
         if found is None or found.volume_move != change.to_stored():
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
         check_constraints(found, source, destination)
-    rebind_services(tx, suspended_services(tx, change.id), change, now)
+    repin_services(tx, suspended_services(tx, change.id), change, now)
     advance_state(tx, change.id, replace(change, state=PLACING))
 
 

@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import msgspec
 
-from common.model.service import MovedVolume, VolumeMove, VolumeSwap
+from common.model.service import CompanionVolume, VolumeMove, VolumeSwap
 
 COPYING, PLACING, SETTING_ASIDE = "copying", "placing", "setting-aside"
 
@@ -32,7 +32,7 @@ class Move(_Change, frozen=True, kw_only=True):
     noun: ClassVar[str] = "move"
     verb: ClassVar[str] = "moved"
 
-    volumes: tuple[MovedVolume, ...]
+    volumes: tuple[CompanionVolume, ...]
     # True: the volumes belong to one slot, and the service's other slots keep running
     is_of_one_slot: bool = False
 
@@ -45,7 +45,7 @@ class Move(_Change, frozen=True, kw_only=True):
         """Return the id of the node without which the change cannot begin."""
         return self.source
 
-    def volumes_by_copy_id(self) -> dict[str, MovedVolume]:
+    def volumes_by_copy_id(self) -> dict[str, CompanionVolume]:
         """Return the volumes, by the ids with which the nodes tell their copies apart."""
         return {
             f"{self.id}{number if number > 1 else ''}": volume
@@ -129,7 +129,7 @@ def from_stored(stored: VolumeMove) -> Change:
         kind = Restore if first.new_name == staging_volume_name(first.name, id) else Revert
         change = kind(id=id, source=source, destination=destination, swaps=stored.swaps)
     else:
-        volumes = (MovedVolume(name=stored.volume, old_name=stored.old_name), *stored.more)
+        volumes = (CompanionVolume(name=stored.volume, old_name=stored.old_name), *stored.more)
         change = Move(id=id, source=source, destination=destination, volumes=volumes)
     return msgspec.structs.replace(
         change, state=stored.state, error=stored.error, is_of_one_slot=stored.is_of_one_slot

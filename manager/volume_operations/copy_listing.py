@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service

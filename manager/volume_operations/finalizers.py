@@ -18,7 +18,7 @@ from common.model.service import Service
 from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, REPLACE_PATH, SET_ASIDE, SWAP
 from manager.queries.nodes import hostname_or_id
 from manager.store.store import Store, Tx, View
-from manager.volume_operations import change_state, move_plan, system_jobs
+from manager.volume_operations import backup_restore_jobs, change_state, move_plan
 from manager.volume_operations.change_types import (
     PLACING,
     SETTING_ASIDE,
@@ -186,7 +186,7 @@ class _SwapFinalizer:
         return [*notes, *retained_copy_hints(view, old, names[0], {name: name for name in names})]
 
     def finish(self, tx: Tx, now: dt.datetime) -> None:
-        move_plan.rebind_services(
+        move_plan.repin_services(
             tx, change_state.suspended_services(tx, self._swap.id), self._swap, now
         )
         change_state.advance_state(tx, self._swap.id, None)
@@ -226,8 +226,8 @@ class _RestoreFinalizer(_SwapFinalizer):
         remove = volume_rm_command(
             tx, self._prepared.destination, (s.new_name for s in self._swap.swaps)
         )
-        job = system_jobs.restore_job_of(tx, self._swap.swaps)
-        if job is not None and not system_jobs.has_ended(tx, job):
+        job = backup_restore_jobs.find_restore_job(tx, self._swap.swaps)
+        if job is not None and not backup_restore_jobs.has_ended(tx, job):
             tx.put(replace(job, pending_delete=True))
             self._stopped_job = job.id
             return [f"The incomplete files are being removed; if {node} still has them: {remove}"]

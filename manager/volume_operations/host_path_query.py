@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, Unavailable
-from common.model.host_paths import PATHS_MAX, NodePaths
+from common.model.host_paths import PATHS_MAX, PathsFoundOnNode
 from common.model.node import Node, NodeState
 from common.model.project_mounts import RELEASE
 from common.protocol.local_volumes import FIND_PATHS, VolumeRequest
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.queries.nodes import hostname_or_id
 
@@ -22,14 +22,14 @@ _PATH_MAX, _NAME_MAX = 4095, 255  # the kernel's limits, in bytes
 
 async def query_host_paths(
     requests: VolumeRequests, nodes: Iterable[Node], paths: tuple[str, ...]
-) -> list[NodePaths]:
+) -> list[PathsFoundOnNode]:
     """Return a row for each node. Raises Invalid."""
     _check(paths)
     request = VolumeRequest(request_id="", action=FIND_PATHS, paths=paths)
     deadline, turn = asyncio.get_running_loop().time() + ANSWER_S, asyncio.Semaphore(_AT_ONCE)
 
-    async def ask(node: Node) -> NodePaths:
-        row = NodePaths(node_id=node.id, hostname=hostname_or_id(node))
+    async def ask(node: Node) -> PathsFoundOnNode:
+        row = PathsFoundOnNode(node_id=node.id, hostname=hostname_or_id(node))
         if node.status.state is NodeState.DOWN:
             return replace(row, unknown="absent")
         if is_older(node.description.engine.engine_version, RELEASE):

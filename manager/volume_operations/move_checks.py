@@ -12,9 +12,9 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.volume import ClusterVolume
 from common.protocol.local_volumes import LocalVolume
-from common.reasons import DEPENDENCIES, NO_SUITABLE_NODE, Reason
+from common.reason_codes import DEPENDENCIES, NO_SUITABLE_NODE, Reason
 from manager.dry_run.planner import Planner
-from manager.queries.nodes import hostname_or_id, node_reference, unmet_constraints
+from manager.queries.nodes import hostname_or_id, unique_name_or_id, unmet_constraints
 from manager.specs.local_volumes import (
     NamedVolume,
     VolumeScope,
@@ -45,7 +45,7 @@ async def check_placement(
         calm = [replace(service, update_status=None) for service in services]
         for service in calm:
             change_state.stop_tasks(tx, service, change)
-        move_plan.rebind_services(tx, calm, change, now)
+        move_plan.repin_services(tx, calm, change, now)
 
     names = {service.spec.name for service in services}
     # If the simulation takes too long, skip this check
@@ -105,7 +105,7 @@ def check_source_unambiguous(view: View, volume: str, node: Node) -> None:
     raise Conflict(
         f"volume {volume} {why}; see: shoal why. To go on with the files on "
         f"{hostname_or_id(node)}, first "
-        f"run: shoal volume set-home {volume} {node_reference(view, node.id)}"
+        f"run: shoal volume set-home {volume} {unique_name_or_id(view, node.id)}"
     )
 
 
@@ -166,7 +166,7 @@ def job_warnings(view: View, change: Change, new: Node) -> Iterator[str]:
         for name in (name for name in there if name not in names):
             yield (
                 f"job {own} also needs volume {name}, which stays; before its next run: "
-                f"shoal volume move {name} {node_reference(view, new.id)}"
+                f"shoal volume move {name} {unique_name_or_id(view, new.id)}"
             )
 
 

@@ -28,8 +28,8 @@ from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, VolumeScope, first_slot_mounting
 from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import Tx, View
+from manager.volume_operations.backup_restore_jobs import is_backup_job
 from manager.volume_operations.change_types import Change
-from manager.volume_operations.system_jobs import is_backup_job
 from manager.volume_rules import consumers, homes, legacy_format, record_updates, records, sharing
 from manager.volume_rules.sharing import SharingMode
 
@@ -235,7 +235,7 @@ def unfinished_move_hint(view: View, move: VolumeMove) -> str:
     )
 
 
-def check_name_portable(services: Iterable[Service], volume: str, source: Node) -> None:
+def check_name_not_per_node(services: Iterable[Service], volume: str, source: Node) -> None:
     """Raise Conflict if a service would look for `volume` under another name on another node."""
     for service in services:
         if VolumeScope.NODE in _scopes(service, (volume,), source):
@@ -281,7 +281,7 @@ def spec_after_move(
     return _bound(spec, source, destination, add=not has_home)
 
 
-def rebind_services(tx: Tx, services: Iterable[Service], move: Change, now: dt.datetime) -> None:
+def repin_services(tx: Tx, services: Iterable[Service], move: Change, now: dt.datetime) -> None:
     """Make the new node the home of the volumes, and correct the constraints of `services`."""
     source, destination = source_node(tx, move.source), tx.get(Node, move.destination)
     if destination is None:
@@ -301,7 +301,7 @@ def _respecify(
     changed, spec = service, follow(service.spec)
     if spec != service.spec:
         cause = f"{move.noun} of volume {move.volume_names[0]}"
-        changed = revisions.with_revision(service, spec, cause, now, current_author(tx))
+        changed = revisions.with_new_revision(service, spec, cause, now, current_author(tx))
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)

@@ -18,12 +18,12 @@ POLL_S = 0.5
 Reports = AsyncGenerator[Progress, None]
 
 
-def member_ids(id: str, count: int) -> list[str]:
+def per_node_change_ids(id: str, count: int) -> list[str]:
     """Return ids by which a later leader, too, sees that the changes belong together."""
     return [id, *(f"{id}_{number}" for number in range(2, count + 1))]
 
 
-def group_id(part_id: str) -> str:
+def parent_change_id(part_id: str) -> str:
     """Return the id that clients know."""
     return part_id.partition("_")[0]
 
@@ -83,7 +83,7 @@ async def _merge(streams: Sequence[Reports]) -> Reports:
                     total=sum(one.total for one in amounts.values()),
                 )
             if not report.has_begun or begun == len(streams):
-                yield replace(report, id=group_id(report.id))
+                yield replace(report, id=parent_change_id(report.id))
     finally:
         await cancel_and_wait(*reading)
         for stream in streams:

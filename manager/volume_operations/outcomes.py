@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.volume_move_result import VolumeOutcome
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, records
 

@@ -7,7 +7,7 @@ import msgspec
 from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.queries.nodes import hostname_or_id
 from manager.specs.local_volumes import first_slot_mounting
 from manager.volume_operations.change_types import Change
@@ -58,7 +58,7 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
         return f"{change.noun} of {volumes} {way} {hostname_or_id(self.destination)}"
 
     @property
-    def what_stops_text(self) -> str:
+    def affected_services_text(self) -> str:
         """Return what stops for the change, such as "service db" or "replica db.2"."""
         names, change = [service.spec.name for service in self.affected_services], self.change
         if change.is_of_one_slot:

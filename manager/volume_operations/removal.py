@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
 from common.errors import Conflict, NotFound, ShoalError, describe_error
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.base import Model
 from common.model.node import Node
 from common.model.service import Service
@@ -15,7 +15,11 @@ from common.waiting import at_most
 from manager.access.stack_ownership import admin_only_error
 from manager.api.nodes import find_node
 from manager.queries.nodes import node_removal_commands
-from manager.store.node_version_checks import VOLUME_RECORDS, check_manager_releases, check_release
+from manager.store.node_version_checks import (
+    VOLUME_RECORDS,
+    check_manager_releases,
+    require_min_release,
+)
 from manager.store.store import Store, Tx, View
 from manager.volume_operations import copy_listing, sizes
 from manager.volume_operations.copy_listing import VolumeCopyInfo
@@ -129,7 +133,7 @@ def _check_node(view: View, copy: VolumeCopyInfo) -> None:
             f"volume {copy.name} is on {copy.node}, which is {_away(copy)}, so nothing was "
             f"removed. Start {copy.node}; or, if it is gone for good: {node_removal_commands(node)}"
         )
-    check_release(node, VOLUME_RECORDS)
+    require_min_release(node, VOLUME_RECORDS)
     for task in view.find(Task, node_id=node.id):
         service = view.get(Service, task.service_id) if task.status.state.on_node else None
         if service is not None and consumers.task_mounts_volume(service, task, copy.name):

@@ -18,7 +18,7 @@ from manager.store.node_version_checks import (
     LOCAL_VOLUMES,
     VOLUME_HOMES,
     check_manager_releases,
-    check_release,
+    require_min_release,
 )
 from manager.store.store import Store, View
 from manager.volume_operations import change_state, move_checks, move_plan
@@ -26,8 +26,8 @@ from manager.volume_operations.change_types import Revert, placeholder_name
 from manager.volume_operations.prepared_change import PreparedChange, Progress
 from manager.volume_operations.volume_moves import VolumeMoves
 from manager.volume_rules import records
-from manager.volume_rules.nodes_with_copies import copy_node_reference
-from manager.volume_rules.old_copies import OldCopies
+from manager.volume_rules.nodes_with_copies import node_name_for_copy
+from manager.volume_rules.retained_copies import RetainedCopies
 
 
 class VolumeReverts:
@@ -58,13 +58,13 @@ class VolumeReverts:
         if not copies and not _may_undo(view, volume, new):
             return None
         move_plan.check_node_usable(new, is_new=False)
-        check_release(new, LOCAL_VOLUMES)
+        require_min_release(new, LOCAL_VOLUMES)
         # The node is asked, because its report of the last move may not be stored yet.
-        there = OldCopies(
+        there = RetainedCopies(
             hostname_or_id(new), (await self._moves.disks.request(new.id, LIST, "")).volumes
         )
         view = self._store.view()
-        is_set_aside = not there.has_volume(volume) and there.complete_copies(volume)
+        is_set_aside = not there.has_volume(volume) and there.intact_copies(volume)
         if not (
             copies or is_set_aside or (there.has_volume(volume) and _is_pinned(view, volume, new))
         ):
@@ -78,7 +78,7 @@ class VolumeReverts:
         volume: str,
         source: str,
         new: Node,
-        there: OldCopies,
+        there: RetainedCopies,
         copies: Sequence[str],
         command: str,
     ) -> PreparedChange:
@@ -88,7 +88,7 @@ class VolumeReverts:
         others = (other.name for other in load.volumes if move_plan.is_movable(other))
         names = [
             volume,
-            *(n for n in others if _has_files(view, n, old) or there.complete_copies(n)),
+            *(n for n in others if _has_files(view, n, old) or there.intact_copies(n)),
         ]
         chosen = _complete(there.choose_copies(names, copies), old, new)
         there.check_explicitly_chosen(chosen, copies)
@@ -127,7 +127,7 @@ class VolumeReverts:
             is_of_one_slot=load.is_of_one_slot,
         )
         if old.id != new.id:
-            move_plan.check_name_portable(load.services, volume, old)
+            move_plan.check_name_not_per_node(load.services, volume, old)
             staying = [other for other in load.volumes if not move_plan.is_movable(other)]
             notes = [*move_checks.uncopied_volume_warnings(view, staying, load.services, old, new)]
             await self._moves.check_placement(load.services, change, old, new)
@@ -192,7 +192,7 @@ def _present_home(view: View, volume: str, source: str, new: Node) -> Node:
     named = [c for c in used if source.lower() in ("", c.node_id, c.hostname.lower())]
     if len(named) > 1 or (source and not named):
         ways = (
-            " or ".join(f"--from {copy_node_reference(view, copy)}" for copy in used) or "no --from"
+            " or ".join(f"--from {node_name_for_copy(view, copy)}" for copy in used) or "no --from"
         )
         raise Conflict(f"it is not clear which home of volume {volume} is meant; give {ways}")
     return move_plan.source_node(view, named[0].node_id) if named else new

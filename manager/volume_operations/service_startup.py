@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from common.clock import Clock
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.orchestrator import dependencies, graceful_drain
 from manager.store.store import Store, View
 from manager.verdicts import progress

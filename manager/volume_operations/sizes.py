@@ -80,7 +80,7 @@ async def with_sizes(
     ], warnings
 
 
-def candidate_copies(view: View, name: str) -> set[Key]:
+def copies_to_measure(view: View, name: str) -> set[Key]:
     """Return the copies of the volume `name`, also those set aside, if there is more than one."""
     record, aside = view.get(VolumeRecord, name), view.find(VolumeRecord, origin=name)
     if not aside:
@@ -137,7 +137,7 @@ class VolumeSizeRecorder:
         view, new = self._store.view(), _Turn(0.0, FIRST_PAUSE_S)
         for count, name in enumerate({original_volume_name(name) or name for name in names}, 1):
             known = self._turns.pop(name, {})
-            if keys := candidate_copies(view, name):
+            if keys := copies_to_measure(view, name):
                 self._turns[name] = {key: known.get(key, new) for key in keys}
             if not count % STEP:
                 await asyncio.sleep(0)

@@ -18,10 +18,10 @@ from common.errors import Conflict, Invalid, ShoalError, describe_error
 from common.ids import IdGenerator
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
-from common.model.service import MovedVolume, Service
+from common.model.service import CompanionVolume, Service
 from common.model.volume import is_bind_record_name
 from common.protocol.local_volumes import FETCH, LIST, OFFER, ImagePull, LocalVolume, VolumeReply
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.api.nodes import find_node
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
@@ -32,12 +32,12 @@ from manager.store.node_version_checks import (
     EARLY_PULLS,
     LOCAL_VOLUMES,
     check_manager_releases,
-    check_release,
+    require_min_release,
 )
 from manager.store.store import Store, View
 from manager.verdicts.rollout_evaluator import RouteChecker
 from manager.volume_operations import change_state, move_checks, move_plan
-from manager.volume_operations.change_runner import ChangeRunner
+from manager.volume_operations.change_runner import VolumeChangeRunner
 from manager.volume_operations.change_types import Change, Move
 from manager.volume_operations.node_volume_client import NodeVolumeClient
 from manager.volume_operations.prepared_change import PreparedChange, Progress
@@ -73,7 +73,7 @@ class VolumeMoves:
         self._clock = clock
         self._ids = ids
         self.disks = NodeVolumeClient(asks)
-        self.runner = ChangeRunner(store, self.disks, clock, routes)
+        self.runner = VolumeChangeRunner(store, self.disks, clock, routes)
 
     async def run(self) -> None:
         """Run all changes of volumes, until cancelled. Errors of the store end this method."""
@@ -112,7 +112,7 @@ class VolumeMoves:
     def execute(
         self, prepared: PreparedChange, *, background: bool = False
     ) -> AsyncGenerator[Progress, None]:
-        """See `ChangeRunner.start_change`."""
+        """See `VolumeChangeRunner.start_change`."""
         return self.runner.start_change(prepared, background=background)
 
     async def prepare(self, volume: str, destination: str, source: str = "") -> PreparedChange:
@@ -130,11 +130,11 @@ class VolumeMoves:
                 f"run: {shlex.join(('shoal', 'volume', 'set-home', volume, destination))}"
             )
         move_plan.check_node_usable(new, is_new=True)
-        check_release(new, LOCAL_VOLUMES)
+        require_min_release(new, LOCAL_VOLUMES)
         check_manager_releases(view, LOCAL_VOLUMES, "moves of volumes")
         old, found = await self._find(view, volume, new, source or _home(view, volume, new))
         load = move_plan.find_move_group(view, volume, old)
-        move_plan.check_name_portable(load.services, volume, old)
+        move_plan.check_name_not_per_node(load.services, volume, old)
         going = [other.name for other in load.volumes if move_plan.is_movable(other)]
         for name in (volume, *going):  # also those that the node lacks, which may be lost
             move_checks.check_source_unambiguous(view, name, old)
@@ -146,7 +146,7 @@ class VolumeMoves:
             move_plan.check_services_movable(view, users, each.name, old)
         await self._check_room(volumes, old, new)
         moved = [
-            MovedVolume(
+            CompanionVolume(
                 name=each.name,
                 old_name=await self.disks.unused_volume_name(
                     old, f"{each.name}{MOVED}{hostname_or_id(new)}"
@@ -189,7 +189,7 @@ class VolumeMoves:
         if source:
             nodes = [find_node(view, source)]
             move_plan.check_node_usable(nodes[0], is_new=False)
-            check_release(nodes[0], LOCAL_VOLUMES)
+            require_min_release(nodes[0], LOCAL_VOLUMES)
         else:
             nodes = [n for n in view.find(Node) if n.status.state is NodeState.READY]
         if source and nodes[0].id == new.id:
@@ -200,7 +200,7 @@ class VolumeMoves:
 
         async def look(node: Node) -> LocalVolume | None:
             async with places:
-                check_release(node, LOCAL_VOLUMES)
+                require_min_release(node, LOCAL_VOLUMES)
                 return await self.disks.inspect_volume(node.id, volume)
 
         answers = await asyncio.gather(*map(look, nodes), return_exceptions=True)

@@ -12,7 +12,7 @@ from manager.specs import local_volumes
 from manager.specs.local_volumes import PER_NODE
 from manager.store.view import View
 from manager.volume_rules import consumers, data_risks, homes, records, sharing
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.remedies import (
     SHOWN_MAX,
     second_writer_remedy,
@@ -76,7 +76,7 @@ def _check_change(view: View, service: Service) -> Iterator[Problem]:
             yield Problem.for_service(
                 service,
                 f"starts without the files of volume {volume}, because its constraints exclude "
-                + format_copy_nodes(files[:SHOWN_MAX]),
+                + format_node_names(files[:SHOWN_MAX]),
                 "if it needs them, change the constraints",
             )
     yield from _check_first_start(view, service)
@@ -103,7 +103,7 @@ def _check_first_start(view: View, service: Service) -> Iterator[Problem]:
             yield Problem.for_service(
                 service,
                 f"starts without the files of volume {at.volume} on "
-                f"{format_copy_nodes(rest[:SHOWN_MAX])}, "
+                f"{format_node_names(rest[:SHOWN_MAX])}, "
                 f"and with those on {at.hostname}",
                 "if it needs the others: " + set_home_commands(view, at.volume, rest[0].node_id),
             )
@@ -131,7 +131,7 @@ def _check_other_owners(view: View, service: Service) -> Iterator[Problem]:
                 second_writer_remedy(service, twin),
             )
             continue
-        if records.existing_copies(record) or homes.inherited_copy(view, record, spec):
+        if records.existing_copies(record) or homes.adoptable_bind_dir(view, record, spec):
             continue
         for other in records.list_for_other_owners(view, record)[:1]:
             owner, _, path = other.id.partition(":")
@@ -141,7 +141,7 @@ def _check_other_owners(view: View, service: Service) -> Iterator[Problem]:
                 yield Problem.for_service(
                     service,
                     f"mounts {path}, where {owner} has files on "
-                    f"{format_copy_nodes(records.existing_copies(other))}"
+                    f"{format_node_names(records.existing_copies(other))}"
                     ": on another node it starts without them"
                     + (", and there it waits" if twins else ", and there it is a second writer")
                     * is_used,
@@ -206,7 +206,7 @@ def _check_sharing(
     if kind is SharingMode.EACH or any(
         sharing.have_disjoint_constraints(view, service.spec.task_template, o) for o in others
     ):
-        why = sharing.separating_setting(view, service, others) or "its replicas"
+        why = sharing.colocation_blocker(view, service, others) or "its replicas"
         whose = f" with {others[0].spec.name}" if others else ""
         yield Problem.for_service(
             service,
@@ -234,8 +234,8 @@ def _check_renamed_volumes(view: View, service: Service) -> Iterator[Problem]:
     if service.previous_spec is None:
         return
     before = Service(id=service.id, spec=service.previous_spec)
-    now = local_volumes.sources_by_target(service)
-    for target, name in local_volumes.sources_by_target(before).items():
+    now = local_volumes.sources_by_mount_path(service)
+    for target, name in local_volumes.sources_by_mount_path(before).items():
         old, new = records.get(view, name), now.get(target, "")
         own = [
             c for c in records.existing_copies(old) if consumers.consumer_name(service) in c.users
@@ -244,6 +244,6 @@ def _check_renamed_volumes(view: View, service: Service) -> Iterator[Problem]:
             yield Problem.for_service(
                 service,
                 f"gets volume {new} at {target}, without the files of {name}, which stay on "
-                f"{format_copy_nodes(own[:SHOWN_MAX])}",
+                f"{format_node_names(own[:SHOWN_MAX])}",
                 "if it needs them, use the old name",
             )

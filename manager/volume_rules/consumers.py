@@ -11,7 +11,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_bind_record_name
-from common.volumes import databases
+from common.volumes import db_detection
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
@@ -72,7 +72,7 @@ def services_mounting(
             service
             for service in view.find(Service, volume_template=True)
             if service not in found
-            and may_match_template(service, volume)
+            and matches_template_prefix(service, volume)
             and local_volumes.first_slot_mounting(service, volume, node) is not None
         ]
     return [s for s in found if (removed or not s.pending_delete) and not is_helper_job(s.spec)]
@@ -85,7 +85,7 @@ def owning_stack(view: View, record: VolumeRecord) -> str:
     return next(filter(None, labelled), "") or next(used, "")
 
 
-def may_match_template(service: Service, volume: str) -> bool:
+def matches_template_prefix(service: Service, volume: str) -> bool:
     """Whether a template of `service` begins like `volume`. That is faster than filling it in."""
     parts = (
         m.source.partition("{{") for m in local_volumes.volume_mounts(service.spec.task_template)
@@ -160,9 +160,9 @@ def classify_conflict(
     """
     spec, slot = (task.spec, task.slot) if task is not None else (other.spec.task_template, -1)
     a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, spec))
-    is_same_image = not image_identities(a.image).isdisjoint(image_identities(b.image))
-    database = databases.detect_database(a, b if is_same_image else None)
-    if database != databases.detect_database(b, a if is_same_image else None):
+    is_same_image = not image_repo_and_digest(a.image).isdisjoint(image_repo_and_digest(b.image))
+    database = db_detection.detect_database(a, b if is_same_image else None)
+    if database != db_detection.detect_database(b, a if is_same_image else None):
         database = None
     is_same = is_same_image and (a.command, a.args) == (b.command, b.args)
     if one.id == other.id or not (database or (is_same and not _are_siblings(one, other))):
@@ -172,8 +172,8 @@ def classify_conflict(
     if not ours or not theirs:
         return WriterConflict.NONE
     our_data, their_data = (
-        databases.find_data_directory(a, database),
-        databases.find_data_directory(b, database),
+        db_detection.find_data_directory(a, database),
+        db_detection.find_data_directory(b, database),
     )
     if our_data and their_data:
         if our_data.mount in ours and their_data.mount in theirs:
@@ -202,10 +202,10 @@ def _are_siblings(one: Service, other: Service) -> bool:
     )
 
 
-def has_database_in(service: Service, volume: str) -> bool:
+def has_database_on_volume(service: Service, volume: str) -> bool:
     """Whether `service` runs a known database server with its data in `volume`."""
     container = service.spec.task_template.container_spec or ContainerSpec()
-    data = databases.find_data_directory(container, databases.detect_database(container))
+    data = db_detection.find_data_directory(container, db_detection.detect_database(container))
     return data is not None and data.mount in writable_mounts(
         service, volume_record_name(service, volume)
     )
@@ -231,7 +231,7 @@ def _own_targets(a: ContainerSpec, b: ContainerSpec) -> list[str]:
     return [target for target, source in ours.items() if theirs.get(target, source) != source]
 
 
-def image_identities(image: str) -> set[str]:
+def image_repo_and_digest(image: str) -> set[str]:
     """Return the repository of `image`, and its digest: built images have their service's name."""
     name, _, digest = image.partition("@")
     directory, slash, last = name.rpartition("/")

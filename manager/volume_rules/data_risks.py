@@ -17,7 +17,7 @@ from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Volume
 from manager.store.view import View
 from manager.volume_rules import consumers, homes, records, sharing
 from manager.volume_rules.consumers import WriterConflict
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.remedies import (
     FINISH_UPGRADE,
     SHOWN_MAX,
@@ -145,7 +145,7 @@ def _split_problem(
 ) -> Problem:
     users_ = consumers.services_mounting(view, record.id)
     can_meet = not any(
-        sharing.separating_setting(view, one, [other for other in users_ if other is not one])
+        sharing.colocation_blocker(view, one, [other for other in users_ if other is not one])
         for one in users_
         if not allows_per_node_files(one)
     )
@@ -159,14 +159,14 @@ def _split_problem(
     ways: list[Words] = []
     if can_meet and allowed:
         choose = set_home_commands(view, record.id, allowed[0].node_id)
-        if not records.is_fully_supported(view) and FINISH_UPGRADE.parts[0] not in choose.parts:
+        if not records.stores_full_records(view) and FINISH_UPGRADE.parts[0] not in choose.parts:
             choose = (
                 FINISH_UPGRADE + "; " + choose
             )  # homes cannot hold the choice for several replicas
         ways.append("copy what you need to one node, and use only its files: " + choose)
     ways.append("if each node may have its own files: " + set_policy_remedy(service, PER_NODE))
     text = (
-        f"has different files in its volume {record.id} on {format_copy_nodes(copies[:SHOWN_MAX])}"
+        f"has different files in its volume {record.id} on {format_node_names(copies[:SHOWN_MAX])}"
     )
     reasons = tuple(map(describe_copy, copies[:SHOWN_MAX]))
     for at in homes.locate_all(view, service, 1):
@@ -239,7 +239,7 @@ def _stale_copy_problem(
     return Problem.for_service(
         service,
         text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "
-        f"{format_copy_nodes(left[:SHOWN_MAX])}",
+        f"{format_node_names(left[:SHOWN_MAX])}",
         reasons=(why, *map(describe_copy, (now, *left)[:SHOWN_MAX])),
         remedy=join_remedies(OR, ways if may_leave else reversed(ways))
         + (wait if may_leave else ""),
@@ -267,7 +267,7 @@ def _check_replicas(view: View, service: Service, record: VolumeRecord) -> Itera
             f"has several replicas with volume {volume}: on different nodes they do not share its "
             "files, and on one node they all write to them",
             own
-            if record.is_bind_mount or sharing.separating_setting(view, service, ())
+            if record.is_bind_mount or sharing.colocation_blocker(view, service, ())
             else "to keep them in one directory on one node: "
             + one
             + OR
@@ -308,7 +308,7 @@ def _check_options(view: View, service: Service) -> Iterator[Problem]:
             yield Problem.for_service(
                 service,
                 f"has options or a driver for volume {volume.name}, but it exists without them on "
-                + format_copy_nodes(plain),
+                + format_node_names(plain),
                 "give the volume a new name, and copy the files that you need"
                 + OR
                 + "remove the options",
@@ -332,7 +332,9 @@ def _check_writers(view: View, service: Service, record: VolumeRecord) -> Iterat
             continue  # one of them waits, and says why
         is_foreign = not stack or stack != consumers.service_stack(other.spec)
         if is_foreign and record.is_bind_mount:  # stacks often share a directory on purpose
-            is_foreign = any(consumers.has_database_in(one, volume) for one in (service, other))
+            is_foreign = any(
+                consumers.has_database_on_volume(one, volume) for one in (service, other)
+            )
         is_risky = is_foreign or rivalry is not WriterConflict.NONE
         if is_risky and _writes_beside(view, service, record, other):
             yield _two_writers(service, other, volume, is_same=rivalry is not WriterConflict.NONE)
@@ -346,9 +348,10 @@ def _check_mounted_databases(view: View, service: Service) -> Iterator[Problem]:
     """
     for volume in local_volumes.task_volumes(service, 1) if consumers.is_always_on(service) else ():
         name = volume.name
-        if volume.scope in (VolumeScope.NODE, VolumeScope.TASK) or not consumers.has_database_in(
-            service, name
-        ):
+        if volume.scope in (
+            VolumeScope.NODE,
+            VolumeScope.TASK,
+        ) or not consumers.has_database_on_volume(service, name):
             continue
         if not volume.is_plain or records.is_remote_storage(records.get(view, name)):
             others = filter(consumers.is_always_on, consumers.services_mounting(view, name))

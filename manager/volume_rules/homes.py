@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
@@ -22,7 +22,7 @@ from manager.specs.local_volumes import HOME, VolumeScope
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 from manager.volume_rules import consumers, records, sharing
-from manager.volume_rules.nodes_with_copies import format_copy_nodes
+from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.sharing import SharingMode
 
 
@@ -45,7 +45,7 @@ def locate_all(
 ) -> list[VolumeLocation]:
     """Return the locations of those volumes at whose home the task in `slot` has to run."""
     spec, found = spec or service.spec.task_template, []
-    for record, is_bound in sharing.tracked_records(view, service, slot, spec):
+    for record, is_bound in sharing.volume_records_for_slot(view, service, slot, spec):
         # Other slots wait for a choice, too, if their new files would take its place.
         if is_bound or record.is_outdated or not records.copies_in_use(view, record):
             at = locate(view, service, slot, record, spec)
@@ -101,7 +101,7 @@ def locate(
     volume, existing = record.id, tuple(records.existing_copies(record))
     if record.is_outdated:
         newest = [copy for copy in existing if copy.generation == record.latest]
-        where = format_copy_nodes(newest) or "a node that has not connected yet, or has lost them,"
+        where = format_node_names(newest) or "a node that has not connected yet, or has lost them,"
         doubt = f"has newer files on {where} than the cluster's backup knew"
         by_age = sorted(existing, key=lambda copy: -copy.generation)
         return VolumeLocation(volume=volume, doubt=doubt, copies=tuple(by_age))
@@ -112,7 +112,7 @@ def locate(
             )
         return VolumeLocation(volume=volume, node_id=copy.node_id, hostname=copy.hostname)
     if record.is_bind_mount:
-        heir = inherited_copy(view, record, spec)
+        heir = adoptable_bind_dir(view, record, spec)
         node_id, hostname = (heir.node_id, heir.hostname) if heir is not None else ("", "")
         return VolumeLocation(volume=volume, node_id=node_id, hostname=hostname)
     copies = tuple(copy for copy in existing if nodes.constraints_allow(view, copy.node_id, spec))
@@ -132,14 +132,14 @@ def locate(
         return None
     if deleted and copies:
         doubt = (
-            f"is gone from {deleted[0].hostname}, and may be older on {format_copy_nodes(copies)}"
+            f"is gone from {deleted[0].hostname}, and may be older on {format_node_names(copies)}"
         )
     elif not found:
         return VolumeLocation(volume=volume, copies=copies)
     elif mounted:
         doubt = (
-            f"is on {format_copy_nodes(copies)}, and has options or a driver on "
-            f"{format_copy_nodes(mounted)}"
+            f"is on {format_node_names(copies)}, and has options or a driver on "
+            f"{format_node_names(mounted)}"
         )
     elif (
         len(found) == 1 or sharing.sharing_mode(view, service, record, spec) is not SharingMode.ONE
@@ -148,11 +148,11 @@ def locate(
         first = (marked or found)[0]
         return VolumeLocation(volume=volume, node_id=first.node_id, hostname=first.hostname)
     else:
-        doubt = f"is on {format_copy_nodes(found)}"
+        doubt = f"is on {format_node_names(found)}"
     return VolumeLocation(volume=volume, doubt=doubt, copies=copies)
 
 
-def inherited_copy(view: View, record: VolumeRecord, spec: TaskSpec) -> VolumeCopy | None:
+def adoptable_bind_dir(view: View, record: VolumeRecord, spec: TaskSpec) -> VolumeCopy | None:
     """Return the directory that a stack or service has left, such as one with an earlier name."""
     others = [] if record.key else records.list_for_other_owners(view, record)
     if any(consumers.services_mounting(view, other.id, removed=True) for other in others):
@@ -165,7 +165,7 @@ def inherited_copy(view: View, record: VolumeRecord, spec: TaskSpec) -> VolumeCo
     return None
 
 
-def is_exclusive_to(view: View, service: Service, record: VolumeRecord, copy: VolumeCopy) -> bool:
+def is_sole_consumer(view: View, service: Service, record: VolumeRecord, copy: VolumeCopy) -> bool:
     """Whether no service but `service` uses `copy`, or would get it for lack of another one."""
     elsewhere = {user for one in record.copies for user in one.users} - set(copy.users)
     others = (one for one in consumers.services_mounting(view, record.id) if one.id != service.id)
@@ -183,7 +183,7 @@ def _copy_for(
         if c.node_id == record.home and consumers.consumer_name(service) in c.users
     ]
     home = home or [
-        c for c in copies if c.node_id == record.home and is_exclusive_to(view, service, record, c)
+        c for c in copies if c.node_id == record.home and is_sole_consumer(view, service, record, c)
     ]
     # Another node may have got a task, but no files yet.
     copies = [c for c in copies if c in home or c.is_lost or not c.is_missing] or copies
@@ -212,7 +212,7 @@ def _candidates(
         home = [
             c
             for c in used[:1]
-            if c.node_id == record.home and is_exclusive_to(view, service, record, c)
+            if c.node_id == record.home and is_sole_consumer(view, service, record, c)
         ]
         return [*home, *(copy for copy in own if copy not in home)]
 
@@ -342,7 +342,7 @@ def check_constraints(view: View, service: Service) -> None:
     spec, replicated = service.spec.task_template, service.spec.mode.replicated
     if not constraints(spec) or (replicated is not None and replicated.replicas == 0):
         return
-    caller = restricted_caller()
+    caller = non_admin_caller()
     for record, copy in excluded_by_constraints(view, service):
         node = view.get(Node, copy.node_id)
         is_stale = any(
@@ -376,7 +376,7 @@ def excluded_by_constraints(
     spec = service.spec.task_template
     by_slot = any(v.scope is VolumeScope.SLOT for v in local_volumes.task_volumes(service, 1))
     for slot in local_volumes.initial_slots(service)[: None if by_slot else 1]:
-        for record, is_bound in sharing.tracked_records(view, service, slot):
+        for record, is_bound in sharing.volume_records_for_slot(view, service, slot):
             copies = list(filter(None, [_copy_for(view, service, slot, record, spec)]))
             if not record.home and record.moved_from:  # moved by a release that stored no homes
                 copies = [c for c in records.existing_copies(record) if c.state is CopyState.FOUND]

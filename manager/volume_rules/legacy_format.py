@@ -15,7 +15,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord
 from common.protocol.local_volumes import VolumeReport, fits_size_limit
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.queries import nodes
 from manager.specs import extensions, local_volumes
 from manager.store.node_version_checks import VOLUME_HOMES, VOLUME_RECORDS

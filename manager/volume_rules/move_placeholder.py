@@ -6,7 +6,7 @@ from common.model.service import ReplicatedService, Service, ServiceMode, Servic
 from manager.store.view import Tx
 
 
-def create_placeholder(move: VolumeMove) -> Service:
+def new_placeholder_service(move: VolumeMove) -> Service:
     """Return a service without tasks. It is marked as removed, so that users do not see it."""
     return Service(
         id=move.id,
@@ -27,4 +27,4 @@ def preserve_move_state(tx: Tx, move: VolumeMove) -> None:
     if move.swaps or move.state == "copying":
         return
     if not any(one.volume_move == move for one in tx.find(Service, moved_volume=move.volume)):
-        tx.put(replace(create_placeholder(move), volume_move=move))
+        tx.put(replace(new_placeholder_service(move), volume_move=move))

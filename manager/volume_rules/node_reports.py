@@ -168,7 +168,7 @@ def _adopted(view: View, record: VolumeRecord) -> VolumeRecord:
     return replace(record, generation=record.latest, latest=0)
 
 
-def desired_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeCopyMetadata:
+def desired_copy_metadata(view: View, node: Node, reported: ReportedVolume) -> VolumeCopyMetadata:
     """Return the mark that `node` should store with a volume. An empty one is as good as none."""
     record, mark = records.get(view, reported.name), reported.mark or VolumeCopyMetadata()
     copy = record.find_copy(node.id)
@@ -176,7 +176,7 @@ def desired_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeCopy
     is_kept |= _is_chosen(view, record.id, node)
     if copy is None or copy.state in (FOUND, MOUNTED) or copy.is_lost or record.is_outdated:
         return replace(mark, is_kept=is_kept)
-    if not records.is_fully_supported(view):
+    if not records.stores_full_records(view):
         return replace(mark, is_kept=is_kept)
     return VolumeCopyMetadata(
         is_kept=is_kept,

@@ -5,20 +5,20 @@ from collections.abc import Iterable
 from common.model.node import Node
 from common.model.task import Task
 from common.model.volume import VolumeCopy
-from manager.queries.nodes import node_reference, unmet_constraints
+from manager.queries.nodes import unique_name_or_id, unmet_constraints
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 
 
-def format_copy_nodes(copies: Iterable[VolumeCopy]) -> str:
+def format_node_names(copies: Iterable[VolumeCopy]) -> str:
     """Return the nodes of `copies`, such as "m1, m2 and m3"."""
     names = sorted(copy.hostname for copy in copies)
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def copy_node_reference(view: View, copy: VolumeCopy) -> str:
+def node_name_for_copy(view: View, copy: VolumeCopy) -> str:
     """Return what to type for the node of `copy`: its id, if its name is ambiguous."""
-    return node_reference(view, copy.node_id)
+    return unique_name_or_id(view, copy.node_id)
 
 
 def is_moved_by_constraints(view: View, node_id: str, task: Task) -> bool:

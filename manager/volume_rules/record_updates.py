@@ -26,7 +26,7 @@ def record_placement(
         {location.volume: location for location in found},
         consumers.consumer_name(service),
     )
-    for record, is_bound in sharing.tracked_records(tx, service, task.slot, task.spec):
+    for record, is_bound in sharing.volume_records_for_slot(tx, service, task.slot, task.spec):
         copy, at = record.find_copy(node.id), before.get(record.id)
         if record.is_bind_mount and at is None:  # a volume has decided, and may lead away from it
             is_own = not homes.is_used_only_by_others(tx, service, record)
@@ -56,7 +56,7 @@ def record_running_task(tx: Tx, service: Service, task: Task) -> None:
     """Store that `task` runs, in case its service has changed, or it is older than the records."""
     node = tx.get(Node, task.node_id)
     for record, is_bound in (
-        sharing.tracked_records(tx, service, task.slot, task.spec) if node else ()
+        sharing.volume_records_for_slot(tx, service, task.slot, task.spec) if node else ()
     ):
         copy = record.find_copy(task.node_id)
         if node is None or record.is_outdated:
@@ -88,7 +88,7 @@ def _used(
     is_free = home is None or home.state is not USED
     # Of a split volume, the first replica has the home, unless another service counts on it.
     if home is not None and task.slot == 1 and consumers.consumer_name(service) in home.users:
-        is_free |= homes.is_exclusive_to(view, service, record, home)
+        is_free |= homes.is_sole_consumer(view, service, record, home)
     return replace(
         record,
         home=node.id if may_be_home and is_free else record.home,

@@ -13,7 +13,7 @@ from common.model.volume import (
     VolumeRecord,
     original_volume_name,
 )
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.store.node_version_checks import VOLUME_RECORDS
@@ -21,7 +21,7 @@ from manager.store.view import Tx, View
 from manager.volume_rules import consumers, legacy_format
 
 
-def is_fully_supported(view: View) -> bool:
+def stores_full_records(view: View) -> bool:
     """Whether records are stored whole. Until then, generations and bind mounts are left out."""
     return all(not is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
 
@@ -33,7 +33,7 @@ def get(view: View, name: str) -> VolumeRecord:
 
 def put(tx: Tx, record: VolumeRecord) -> None:
     """Store `record`, or delete it if it says nothing. Writes nothing if nothing changes."""
-    if not is_fully_supported(tx):
+    if not stores_full_records(tx):
         legacy_format.write(tx, record)
         return
     for home in tx.find(VolumeHome, volume=record.id):

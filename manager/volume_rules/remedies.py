@@ -124,7 +124,7 @@ def set_home_commands(view: View, volume: str, node_id: str, *copies: str) -> Re
             flags = (word for text in unmet for word in ("--constraint-rm", text))
             steps.append(command("service", "update", "--detach", *flags, service.spec.name))
     named = [word for copy in copies for word in ("--copy", copy)]
-    to = nodes.node_reference(view, node_id)
+    to = nodes.unique_name_or_id(view, node_id)
     return join_remedies("; ", (*steps, command("volume", "set-home", *named, volume, to)))
 
 

@@ -68,10 +68,10 @@ def sharing_mode(
     if record.is_bind_mount:  # only a directory that one replica had to itself has a home
         return SharingMode.UNSAID if own else SharingMode.EACH
     others = services_sharing(view, service, record.id)
-    if others and separating_setting(view, service, others):
+    if others and colocation_blocker(view, service, others):
         return SharingMode.EACH
     is_shared = others or record.is_shared
-    if is_shared and len(own) <= 1 and not separating_setting(view, service, ()):
+    if is_shared and len(own) <= 1 and not colocation_blocker(view, service, ()):
         return SharingMode.ONE
     is_written = others or consumers.writable_mounts(service, record.id, spec=spec)
     return SharingMode.UNSAID if is_written else SharingMode.EACH
@@ -92,7 +92,7 @@ def services_sharing(view: View, service: Service, volume: str) -> list[Service]
     ]
 
 
-def separating_setting(view: View, service: Service, others: Sequence[Service]) -> str:
+def colocation_blocker(view: View, service: Service, others: Sequence[Service]) -> str:
     """Return the setting that keeps the tasks of `service` and `others` from one node, or ""."""
     spec, most = service.spec, local_volumes.max_concurrent_tasks(service)
     placement = spec.task_template.placement or Placement()
@@ -131,7 +131,7 @@ def have_disjoint_constraints(view: View, spec: TaskSpec, other: Service) -> boo
     )
 
 
-def tracked_records(
+def volume_records_for_slot(
     view: View, service: Service, slot: int, spec: TaskSpec | None = None
 ) -> list[tuple[VolumeRecord, bool]]:
     """Return the records that note the task in `slot`, each with whether it runs at the home."""
@@ -157,7 +157,9 @@ def pinned_volumes(
 ) -> list[str]:
     """Return the volumes at whose home the task in `slot` has to run."""
     return [
-        record.id for record, is_bound in tracked_records(view, service, slot, spec) if is_bound
+        record.id
+        for record, is_bound in volume_records_for_slot(view, service, slot, spec)
+        if is_bound
     ]
 
 
@@ -185,7 +187,7 @@ def shared_during_update(view: View, service: Service, *, rollback: bool = False
         name
         for name in names
         if (name in bound and consumers.writable_mounts(service, name))
-        or consumers.has_database_in(service, name)
+        or consumers.has_database_on_volume(service, name)
     ]
 
 
@@ -195,6 +197,6 @@ def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
     volumes = (volume for service in services for volume in local_volumes.task_volumes(service, 1))
     counts = Counter(v.name for v in volumes if v.is_plain and v.scope is VolumeScope.SERVICE)
     for name in sorted(
-        name for name in counts if counts[name] > 1 and records.is_fully_supported(tx)
+        name for name in counts if counts[name] > 1 and records.stores_full_records(tx)
     ):
         records.put(tx, replace(records.get(tx, name), is_shared=True))

@@ -12,19 +12,19 @@ from msgspec.structs import replace
 from common.model.extension_labels import VOLUMES_WITH
 from common.model.service import ServiceSpec
 from common.model.task import ContainerSpec
-from common.volumes import databases
-from manager.volume_rules.consumers import image_identities
+from common.volumes import db_detection
+from manager.volume_rules.consumers import image_repo_and_digest
 
 
-def mark_siblings(specs: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+def label_sibling_services(specs: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
     """Label the services that have one command and one volume, but different environments."""
     groups: dict[object, dict[str, frozenset[str]]] = defaultdict(dict)
     for spec in specs:
         container = spec.task_template.container_spec or ContainerSpec()
-        data = databases.possible_data_mounts(container)
+        data = db_detection.possible_data_mounts(container)
         for mount in container.mounts:
             if mount.source and not mount.read_only and not data:
-                for image in image_identities(container.image):
+                for image in image_repo_and_digest(container.image):
                     program = image, container.command, container.args, mount.source.rstrip("/")
                     groups[program][spec.name.lower()] = frozenset(container.env)
     siblings: dict[str, set[str]] = defaultdict(set)

@@ -11,21 +11,21 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from common import reasons
+from common import reason_codes
 from common.errors import NotLeader, ShoalError, error_reason_code, wrap_system_errors
-from common.reasons import Reason
+from common.reason_codes import Reason
 from node.api.access.authorization import with_authentication, with_authorization
 from node.api.audit.middleware import with_audit_log
 from node.api.audit.routes import AuditRoutes
 from node.api.cluster.alerts import AlertRoutes
 from node.api.cluster.backups import BackupRepositoryRoutes
 from node.api.cluster.certificates import CertificateRoutes
-from node.api.cluster.client_access import AccessRoutes
+from node.api.cluster.client_certificates import AccessRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
 from node.api.cluster.disaster_recovery import RecoveryRoutes
 from node.api.cluster.leader_routing import route_to_leader
 from node.api.cluster.nodes import NodeRoutes
-from node.api.cluster.proxy_routes import ProxyRoutes
+from node.api.cluster.proxy_routes import ReverseProxyRoutes
 from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.cluster.services import ServiceRoutes
@@ -43,10 +43,10 @@ from node.api.images.images import ImageRoutes
 from node.api.images.registries import RegistryRoutes
 from node.api.networks import NetworkRoutes
 from node.api.server import api_versions, csrf
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import CLIENT_API_VERSION, Handler, printable_path
 from node.api.server.streaming import cancel_on_disconnect
-from node.api.server.version_prefix import VersionedPaths
+from node.api.server.version_prefix import VersionPrefixResource
 from node.api.system.disk_usage import DiskUsageRoutes
 from node.api.system.metrics import MetricsRoutes
 from node.api.system.prune import PruneRoutes
@@ -55,7 +55,7 @@ from node.api.system.unsupported import UnsupportedRoutes
 from node.api.volume_copies import VolumeCopyRoutes
 from node.api.volume_moves import VolumeMoveRoutes
 from node.api.volumes import VolumeRoutes
-from node.host.limits import API_BODY_LIMIT
+from node.host.daemon_limits import API_BODY_LIMIT
 from node.listeners.leader_proxy import NOT_LEADER
 
 log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         config_routes(daemon),
         StackRoutes(daemon),
         StackRunRoutes(daemon),
-        ProxyRoutes(daemon),
+        ReverseProxyRoutes(daemon),
         TaskRoutes(daemon),
         CertificateRoutes(daemon),
         DiagnosisRoutes(daemon),
@@ -125,7 +125,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
             handler = with_authentication(daemon, route, handler, forwarded=forwarded)
             handler = with_audit_log(daemon, route, handler)
             app.router.add_route(route.method, route.path, handler)
-    app.router.register_resource(VersionedPaths(app.router))
+    app.router.register_resource(VersionPrefixResource(app.router))
     app.on_response_prepare.append(_add_headers)
     return app
 
@@ -173,7 +173,9 @@ def error_response(message: str, status: int, reason: Reason = Reason.OTHER) -> 
     return web.Response(
         body=msgspec.json.encode({"message": printable_path(message)}),
         status=status,
-        headers={reasons.HEADER: str(reason if reason in reasons.API_ERRORS else Reason.OTHER)},
+        headers={
+            reason_codes.HEADER: str(reason if reason in reason_codes.API_ERRORS else Reason.OTHER)
+        },
         content_type="application/json",
     )
 

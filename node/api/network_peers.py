@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from common.model.attachment import ContainerAttachment
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState

@@ -17,7 +17,7 @@ from common.docker.list_filters import (
 )
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from common.model.base import to_builtins
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.container import EndpointConfig, NetworkConnect, NetworkDisconnect
 from common.model.extension_labels import STACK
 from common.model.network import (
@@ -34,7 +34,7 @@ from common.protocol.endpoint_table import OverlayNetwork
 from node.api.cluster.leader_routing import (
     READ_WAIT_S,
     manager_or_none,
-    mark_stale,
+    mark_response_stale,
     route_to_leader,
     sync_with_leader,
 )
@@ -42,7 +42,7 @@ from node.api.cluster.services import leading_manager
 from node.api.network_peers import network_peers_json, used_addresses
 from node.api.server import params
 from node.api.server.api_versions import NETWORK, NETWORK_ROW
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
 
@@ -80,7 +80,7 @@ class NetworkRoutes:
             NETWORK_ROW.adapt_response(request, row) for row in rows if matches_filters(row, wanted)
         ]
         answer = json_response(found)
-        return answer if here is None or fresh else mark_stale(answer, here)
+        return answer if here is None or fresh else mark_response_stale(answer, here)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         ref, scope = request.match_info["id"], request.query.get("scope", "")
@@ -121,7 +121,7 @@ class NetworkRoutes:
         view, row = here.store.view(), self._network_json(network)
         more = {"Status": ipam_status(row, used_addresses(view, network.id))}
         answer = shown(row | more | network_peers_json(view, network.id, verbose=verbose))
-        return answer if fresh else mark_stale(answer, here)
+        return answer if fresh else mark_response_stale(answer, here)
 
     async def _ask_leader_if_paused(
         self, request: web.Request, **query: str
@@ -139,7 +139,7 @@ class NetworkRoutes:
     async def create(self, request: web.Request) -> web.StreamResponse:
         spec = await params.read_body(request, NetworkSpec)
         shared = spec.driver == OVERLAY or spec.scope == "swarm"
-        if not shared and (caller := restricted_caller()):
+        if not shared and (caller := non_admin_caller()):
             raise Forbidden(
                 f"{caller.permission_summary}; a network of one node needs the role admin, so "
                 "use the driver "
@@ -231,7 +231,7 @@ class NetworkRoutes:
 
     def _own(self) -> list[dict[str, Any]]:
         """Return this node's networks, which only admins see."""
-        return [] if restricted_caller() else self._daemon.networks.list()
+        return [] if non_admin_caller() else self._daemon.networks.list()
 
     def _of_node(self, ref: str) -> dict[str, Any]:
         """Return this node's network with the name or id `ref`. Raises NotFound."""
@@ -279,7 +279,7 @@ class NetworkRoutes:
 
     def _network_json(self, network: Network) -> dict[str, Any]:
         # A network that is open to several stacks has containers of others.
-        here = {} if restricted_caller() else self._daemon.networks.containers(network.id)
+        here = {} if non_admin_caller() else self._daemon.networks.containers(network.id)
         return overlay_network_json(network) | {"Containers": here}
 
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from common.cpu_offload import run_cpu_bound
 from common.errors import Invalid
 from common.model.base import Model, to_builtins
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.volume import VolumeHome, VolumeRecord
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import stream_json_objects
 
@@ -35,7 +35,7 @@ class VolumeCopyRoutes:
         # Imported on first use, because only managers need them.
         from manager.volume_operations import copy_listing, sizes
 
-        manager, caller = leading_manager(self._daemon), restricted_caller()
+        manager, caller = leading_manager(self._daemon), non_admin_caller()
         filters, is_live = params.filters(request), params.strict_flag(request, "size")
         with acting_as(
             None
@@ -62,7 +62,7 @@ class VolumeCopyRoutes:
         if bool(node) == params.strict_flag(request, "all"):
             raise Invalid("give one of the parameters node=NODE and all=1")
         manager, force = leading_manager(self._daemon), params.strict_flag(request, "force")
-        caller = restricted_caller()
+        caller = non_admin_caller()
         removal = VolumeRemoval(manager.store, manager.dispatcher.local_volumes, caller)
         with acting_as(None):  # services of other stacks count, too; `removal` checks the rights
             try:

@@ -8,7 +8,7 @@ from common.errors import Conflict, Invalid
 from node.api.cluster.backups import restore_from_repository
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
 

@@ -7,20 +7,20 @@ from msgspec.structs import replace
 
 from common.audit_context import current_audit_context
 from common.errors import Hidden, NoLeader, NotFound
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.base import Model, to_builtins
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.extension_labels import STACK
 from common.model.volume import ClusterVolume, ClusterVolumeSpec
 from node.api.cluster.leader_routing import (
-    mark_stale,
+    mark_response_stale,
     require_manager,
     route_to_leader,
     sync_with_leader,
 )
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.volumes.api_json import VolumeJson
@@ -72,7 +72,7 @@ class VolumeRoutes:
         fresh = await sync_with_leader(here)
         volumes += [_cluster_volume_json(volume) for volume in here.api.volumes.list(wanted)]
         answer = json_response({"Volumes": volumes, "Warnings": troubles or None})
-        return answer if fresh else mark_stale(answer, here)
+        return answer if fresh else mark_response_stale(answer, here)
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         spec = await params.read_body(request, VolumeCreate)
@@ -119,7 +119,7 @@ class VolumeRoutes:
             answer = json_response(_cluster_volume_json(here.api.volumes.get(name)))
         except NotFound:
             raise missing from None  # scripts look for Docker's error text
-        return answer if fresh else mark_stale(answer, here)
+        return answer if fresh else mark_response_stale(answer, here)
 
     async def _of_node(self, name: str) -> VolumeJson:
         volume = await self._daemon.engine.volumes.inspect(name)
@@ -134,7 +134,7 @@ class VolumeRoutes:
         return web.Response(status=200)
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        if caller := restricted_caller():
+        if caller := non_admin_caller():
             await self._remove_own(request, caller)
             return web.Response(status=204)
         if FORWARDED_HEADER not in request.headers:
@@ -193,7 +193,7 @@ class VolumeRoutes:
 
 
 def _is_visible(volume: VolumeJson) -> bool:
-    caller = restricted_caller()
+    caller = non_admin_caller()
     return caller is None or caller.can_access_stack((volume.get("Labels") or {}).get(STACK, ""))
 
 

@@ -4,13 +4,13 @@ from collections.abc import AsyncIterator, Collection, Mapping
 
 import msgspec
 
-from common.docker.dockerignore import ignore_file_names, parse_patterns
+from common.docker.dockerignore import dockerignore_names, parse_patterns
 from common.errors import Invalid
 from node.buildkit import filesync
 from node.buildkit.progress import BuildProgress
 from node.buildkit.session import BuildKitSession, BuildKitSessions
 from worker.builder.build_context import DEFAULT
-from worker.builder.build_request import Ask, named_context_key
+from worker.builder.build_request import Ask, normalize_context_name
 from worker.dockerfile.parser import decode_utf8
 
 # Clients use an address with this prefix for a tar that their user passed to the build command.
@@ -39,7 +39,7 @@ class ContextLocation(msgspec.Struct, frozen=True, kw_only=True):
         return await sessions.get(self.shared.get(directory) or self.own)
 
 
-async def uploaded_context(
+async def stream_uploaded_context(
     place: ContextLocation, sessions: BuildKitSessions
 ) -> AsyncIterator[bytes]:
     """Return the tar that contains all files. Raises Unavailable."""
@@ -68,7 +68,7 @@ async def named_contexts(place: ContextLocation, sessions: BuildKitSessions) -> 
     Raises Invalid, Unavailable.
     """
     return {
-        named_context_key(name): await _context_fetcher(
+        normalize_context_name(name): await _context_fetcher(
             await place.session(sessions, directory), directory
         )
         for name, directory in place.named.items()
@@ -90,7 +90,7 @@ async def _context_fetcher(
 
 async def _definition(session: BuildKitSession, file: str) -> tuple[str, list[str] | None]:
     """Return the Dockerfile's text, and the patterns of its own ignore file (None: it has none)."""
-    listing, other = ignore_file_names(file)[0], file.lower() if file == DEFAULT else file
+    listing, other = dockerignore_names(file)[0], file.lower() if file == DEFAULT else file
     found = await filesync.read_files(session, _DOCKERFILE, {file, other, listing})
     data = found.get(file, found.get(other))
     if data is None:
@@ -103,7 +103,7 @@ async def _definition(session: BuildKitSession, file: str) -> tuple[str, list[st
 
 async def _listing(session: BuildKitSession, directory: str) -> list[str]:
     """Return the patterns of the directory's .dockerignore file."""
-    (name,) = set(ignore_file_names(""))
+    (name,) = set(dockerignore_names(""))
     found = await filesync.read_files(session, directory, [name])
     return _patterns(name, found.get(name, b""))
 

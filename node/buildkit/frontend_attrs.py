@@ -13,7 +13,7 @@ from common.model.container import HostConfig
 from common.model.task import Ulimit
 from node.buildkit.build_context import UPLOADED, ContextLocation
 from worker.builder.build_context import DEFAULT
-from worker.builder.build_request import BuildRequest, named_context_key
+from worker.builder.build_request import BuildRequest, normalize_context_name
 from worker.builder.http_source import is_remote_context
 from worker.dockerfile.parser import check_syntax_directive
 from worker.engine.config.container_settings import HOST_GATEWAY
@@ -73,14 +73,16 @@ def parse_build_request(attrs: Mapping[str, str]) -> BuildRequest:
         target=get("target", ""),
         fresh="no-cache" in attrs,
         pull=get("image-resolve-mode") == "pull",
-        images={named_context_key(name): image for name, image in _contexts(attrs, _IMAGE).items()},
+        images={
+            normalize_context_name(name): image for name, image in _contexts(attrs, _IMAGE).items()
+        },
         cache_from=_sources(get("cache-imports", "")),
         platform=get("platform", ""),
         notes=_notes(attrs),
         host=_host(attrs),
         remote=attrs["context"] if _is_remote(attrs) else "",
         directories={
-            named_context_key(name): address
+            normalize_context_name(name): address
             for name, address in _named(attrs, _CONTEXT).items()
             if is_remote_context(address)
         },

@@ -12,7 +12,7 @@ from aiohttp import web
 from grpclib.protocol import H2Protocol
 
 from common.errors import Invalid
-from common.wire import transports
+from common.wire import transport_compat
 from node.listeners.http_connection import HijackedResponse
 
 _PROTOCOL = "h2c"
@@ -59,7 +59,7 @@ async def serve_http2(
     upgraded = _Upgraded(transport.get_protocol(), http2)
     transport.set_protocol(upgraded)
     try:
-        transports.write(transport, _HEAD)
+        transport_compat.write(transport, _HEAD)
         http2.connection_made(transport)
         begun()
         await upgraded.lost.wait()

@@ -14,7 +14,7 @@ from multidict import MultiMapping
 from common.docker.image_reference import DEFAULT_HOST, Reference
 from common.errors import Conflict, Invalid, Unavailable
 from common.model.image import RegistryAuth
-from common.wire import transports
+from common.wire import transport_compat
 from common.wire.build_session import (
     AGENT,
     AGENT_ID,
@@ -161,7 +161,7 @@ class BuildKitSession:
             sending = asyncio.get_running_loop().create_task(send(), name="to an SSH agent")
             try:
                 while (message := await stream.recv_message()) is not None:
-                    transports.write(writer, message["data"])
+                    transport_compat.write(writer, message["data"])
                     await writer.drain()
             finally:
                 sending.cancel()

@@ -72,7 +72,7 @@ class Solver:
             client = await self._sessions.get(place.own)
             text, ask = None, None
             if place.uploaded:
-                tar = await build_context.uploaded_context(place, self._sessions)
+                tar = await build_context.stream_uploaded_context(place, self._sessions)
             if tar is None and not wanted.remote:
                 text, ask = await build_context.fetch_build_inputs(
                     place, wanted.dockerfile, self._sessions, progress

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.host import port_owners
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,7 @@ def resolve_listen_addr(
     return resolve_advertise_addr(host, port, interfaces, "listen address")
 
 
-def prefer_address(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
+def drop_sibling_addresses(used: str, interfaces: Sequence[Interface]) -> list[Interface]:
     """Return `interfaces` without the addresses beside `used`, such as a floating IP."""
     return [replace(one, addresses=(used,)) if used in one.addresses else one for one in interfaces]
 

@@ -69,7 +69,8 @@ class DiskSpaceMonitor:
             return
         of_state = sorted(low.keys() & own.keys())
         of_data = [
-            disk_space.data_disk_warning(at, low[at]) for at in sorted(low.keys() - own.keys())
+            disk_space.low_volume_space_warning(at, low[at])
+            for at in sorted(low.keys() - own.keys())
         ]
 
         def warn_briefly() -> None:

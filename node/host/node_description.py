@@ -11,7 +11,7 @@ from pathlib import Path
 from common import generic_resources
 from common.config import DaemonConfig
 from common.crypto.der import subject_and_key
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import Unavailable
 from common.model.container import LOG_DRIVERS
 from common.model.node import EngineDescription, EnginePlugin, NodeDescription, TLSInfo
@@ -81,7 +81,7 @@ def boot_id(run_dir: Path, rng: random.Random) -> tuple[str, bool]:
         ) from error
     own = f"{rng.getrandbits(64):016x}"
     try:
-        files.replace(path, f"{kernel} {own}\n".encode(), mode=0o600)
+        atomic_files.replace(path, f"{kernel} {own}\n".encode(), mode=0o600)
     except OSError as error:
         raise Unavailable(
             f"cannot write {path}: {error.strerror}; free some space there and restart shoald"

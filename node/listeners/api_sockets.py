@@ -78,11 +78,11 @@ def _open(host: str, group: str, secure: bool) -> socket.socket:
         except OSError as error:
             raise Invalid(f"cannot listen on {path}: {error.strerror}") from error
     if host.startswith(TCP):
-        return bind_tcp(*tcp_address(host, secure=secure), may_be_late=True)
+        return bind_tcp(*parse_tcp_url(host, secure=secure), may_be_late=True)
     raise Invalid(f"host {host!r} is neither unix://PATH nor tcp://ADDRESS:PORT")
 
 
-def tcp_address(host: str, *, secure: bool) -> tuple[str, int]:
+def parse_tcp_url(host: str, *, secure: bool) -> tuple[str, int]:
     """Return the address and port of `host`, which begins with tcp://.
 
     Raises Invalid if `host` is malformed, or not on loopback without `secure` (TLS).

@@ -12,8 +12,8 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 from common.errors import Forbidden, Invalid, ShoalError, Unavailable
-from common.model.access import Caller
-from node.host.limits import HEAD_LIMIT
+from common.model.access_control import Caller
+from node.host.daemon_limits import HEAD_LIMIT
 
 HEAD_BYTES_MAX = 2 * HEAD_LIMIT  # of a request's first line and all its headers
 HEAD_S = 30.0  # from the start of a connection, or from the first byte of a later request
@@ -47,7 +47,7 @@ class MeteredClient(NamedTuple):
     allowance: Callable[[], ClientQuota]
 
 
-def client_for_task(caller: Caller) -> MeteredClient:
+def metered_task_client(caller: Caller) -> MeteredClient:
     """Return the client for a socket of the label shoal.api. Managers count its connections."""
     allowance = ADMIN if caller.is_admin else RESTRICTED._replace(connections=math.inf)
     return MeteredClient((caller.role, caller.stacks), lambda: allowance)

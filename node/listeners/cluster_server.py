@@ -20,14 +20,14 @@ from common.errors import describe_error
 from common.fd_ready import wait_fd_ready
 from common.log import rate_limited_logger
 from common.wire import rpc
-from common.wire.transports import abort
-from node.host.limits import HEAD_LIMIT
+from common.wire.transport_compat import abort
+from node.host.daemon_limits import HEAD_LIMIT
 from node.listeners import tls_accept
 from node.listeners.tls_transport import TlsServerProtocol
 from node.listeners.unauthenticated_limits import (
     UnauthenticatedConnection,
     UnauthenticatedLimiter,
-    connections_max,
+    max_connections,
 )
 
 log = rate_limited_logger(__name__)
@@ -49,7 +49,7 @@ class ClusterServer:
     def __init__(self, app: web.Application, role_of: RoleOf, close_s: float) -> None:
         self._runner = web.AppRunner(app, shutdown_timeout=close_s, handle_signals=False)
         self._role_of = role_of
-        self._strangers = UnauthenticatedLimiter(connections_max())
+        self._strangers = UnauthenticatedLimiter(max_connections())
         self._listening: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
         self._context: ssl.SSLContext | None = None

@@ -10,13 +10,13 @@ from typing import cast
 from node.listeners.unauthenticated_limits import (
     UnauthenticatedConnection,
     UnauthenticatedLimiter,
-    connections_max,
+    max_connections,
 )
 
 
-def new_connection_cap() -> UnauthenticatedLimiter:
+def new_connection_limiter() -> UnauthenticatedLimiter:
     """Return the table of one port. It gets a quarter of what the cluster's port gets."""
-    return UnauthenticatedLimiter(max(connections_max() // 4, 2))
+    return UnauthenticatedLimiter(max(max_connections() // 4, 2))
 
 
 class CappedConnection(asyncio.Protocol):

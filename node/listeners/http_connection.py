@@ -19,10 +19,10 @@ from aiohttp import StreamReader, web
 from aiohttp.abc import AbstractStreamWriter
 
 from common.errors import ShoalError
-from common.model.access import Caller
+from common.model.access_control import Caller
 from node.listeners.api_sockets import BACKLOG
 from node.listeners.client_limits import ADMIN, ConnectionMeter, MeteredClient
-from node.listeners.connection_cap import CappedConnection, new_connection_cap
+from node.listeners.connection_cap import CappedConnection, new_connection_limiter
 from node.listeners.tls_transport import TlsServerProtocol
 
 # Seconds that aiohttp gets to read a request after the client has stopped sending. If the request
@@ -167,7 +167,7 @@ async def serve_http(
         assert tls is not None
         return TlsServerProtocol(tls, trusted)
 
-    make = connect if tls is None else partial(CappedConnection, new_connection_cap(), secure)
+    make = connect if tls is None else partial(CappedConnection, new_connection_limiter(), secure)
     return await loop.create_server(make, sock=listening, backlog=BACKLOG)
 
 

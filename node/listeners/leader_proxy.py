@@ -24,10 +24,10 @@ from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
 from common.model.caller_context import current_caller
-from common.reasons import HEADER, Reason
+from common.reason_codes import HEADER, Reason
 from common.waiting import at_most
 from common.wire import rpc
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 from node.listeners.http_connection import IS_ENDLESS, is_disconnected
 
 FORWARDED_HEADER = "X-Shoal-Forwarded"  # marks a forwarded request, which is not forwarded again

@@ -18,19 +18,19 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.crypto.tls import Credentials, load_credentials
 from common.errors import Forbidden, NoLeader, ShoalError, Unavailable
-from common.model.access import ROOT_ID, ROOT_NAME, Access, AccessRoot, Caller
+from common.model.access_control import ROOT_ID, ROOT_NAME, Access, AccessRoot, Caller
 from common.model.caller_context import acting_as
 from common.to_process import run_in_process
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 from node.host.address import (
     bind_tcp,
+    drop_sibling_addresses,
     join_host_port,
     machine_interfaces,
-    prefer_address,
     resolve_listen_addr,
 )
-from node.host.machine_watch import MachineWatch
-from node.listeners.api_sockets import TCP, tcp_address
+from node.host.host_change_watcher import HostChangeWatcher
+from node.listeners.api_sockets import TCP, parse_tcp_url
 from node.listeners.client_limits import (
     ADMIN,
     RESTRICTED,
@@ -60,7 +60,7 @@ class RemoteAccessListener:
     """`trouble` says why the port is not open although it is needed."""
 
     def __init__(
-        self, config: DaemonConfig, clock: Clock, serve: Serve, machine: MachineWatch
+        self, config: DaemonConfig, clock: Clock, serve: Serve, machine: HostChangeWatcher
     ) -> None:
         self._config = config
         self._clock = clock
@@ -200,13 +200,15 @@ class RemoteAccessListener:
 
         config, interfaces = self._config, await read_in_thread(machine_interfaces)
         given = config.access_addr or self._listen().rpartition(":")[0]
-        choices = prefer_address(self.address.rpartition(":")[0], interfaces)
+        choices = drop_sibling_addresses(self.address.rpartition(":")[0], interfaces)
         host, self.port = resolve_listen_addr(given, PORT, choices)
         if self.address not in ("", join_host_port(host, self.port)):
             self._close()
         if self.own_context is not None:
             self.own_context.load_verify_locations(cadata=root.certificate.decode())
-            tcp = (tcp_address(one, secure=True) for one in config.api_hosts if one.startswith(TCP))
+            tcp = (
+                parse_tcp_url(one, secure=True) for one in config.api_hosts if one.startswith(TCP)
+            )
             if any(at == host or "0.0.0.0" in (at, host) for at, port in tcp if port == self.port):
                 return
         remedy = "stop what uses it, or set access_addr in shoald.toml"

@@ -25,7 +25,7 @@ TURNS_MAX = 128  # in all; one address gets half of them
 TURN_S = 1.0
 
 
-def connections_max() -> int:
+def max_connections() -> int:
     """Return the limit of strangers' connections. They get at most a quarter of the descriptors."""
     return min(CONNECTIONS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 

@@ -16,7 +16,7 @@ from common.docker.image_reference import Reference, parse
 from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.backups import BackupPlan
 from manager.manager import Manager
-from manager.queries.shared_images import NeededImages
+from manager.queries.needed_images import NeededImages
 from manager.state_backups.online_backup import live_backup
 from manager.state_backups.restore import StateBackup, read_backup
 from worker.images.shared_image_backup import SharedImageBackup

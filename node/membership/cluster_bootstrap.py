@@ -11,8 +11,8 @@ from common.errors import Invalid
 from common.ids import IdGenerator
 from common.model.cluster import USUAL_RAFT, Cluster, EncryptionConfig, RootCA
 from common.model.node import Availability, Node, NodeSpec, Role
-from common.protocol.dispatcher import Manager
-from manager.api.cluster import merge_raft_settings, spec_to_store, validate_cluster_spec
+from common.protocol.dispatcher import ManagerAddress
+from manager.api.cluster import merge_raft_settings, normalize_cluster_spec, validate_cluster_spec
 from manager.raft.keyring import new_unlock_key
 from manager.store.new_fields import NEWEST
 from node.host.address import Interface
@@ -20,7 +20,7 @@ from node.membership.addresses.address_pools import check_address_pools
 from node.membership.addresses.address_selection import select_addresses
 from node.membership.addresses.init_join_requests import InitRequest
 from node.membership.credentials.identity import NodeIdentity
-from node.membership.credentials.root_ca import requested_root_ca
+from node.membership.credentials.root_ca import user_supplied_root_ca
 
 
 def check_init_request(asked: InitRequest, config: DaemonConfig) -> None:
@@ -29,7 +29,7 @@ def check_init_request(asked: InitRequest, config: DaemonConfig) -> None:
     Raises NotSupported or Invalid if a setting in the request cannot be used.
     """
     validate_cluster_spec(asked.spec)
-    requested_root_ca(asked.spec.ca_config)
+    user_supplied_root_ca(asked.spec.ca_config)
     merge_raft_settings(USUAL_RAFT, asked.spec.raft)
     parse_availability(asked.availability)
     if asked.data_path_port and not 1024 <= asked.data_path_port <= 49151:
@@ -55,7 +55,7 @@ def initial_identity(
         raft_id=ids.new(),
         **select_addresses(asked, config, interfaces)._asdict(),
     )
-    own = Manager(node_id=state.node_id, address=state.address)
+    own = ManagerAddress(node_id=state.node_id, address=state.address)
     return msgspec.structs.replace(state, managers=(own,))
 
 
@@ -78,7 +78,7 @@ def initial_cluster(
     return Cluster(
         id=state.cluster_id,
         spec=msgspec.structs.replace(
-            spec_to_store(asked.spec, USUAL_RAFT, root.certificate),
+            normalize_cluster_spec(asked.spec, USUAL_RAFT, root.certificate),
             name=asked.spec.name or "default",
             encryption_config=EncryptionConfig(auto_lock_managers=bool(unlock_key)),
         ),

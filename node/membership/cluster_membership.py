@@ -32,7 +32,7 @@ from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import Node
 from common.protocol.dispatcher import RevokedNodes, SessionUpdate, Welcome
-from common.protocol.manager_addresses import ManagerNotice
+from common.protocol.manager_addresses import ManagerListNotice
 from common.protocol.timeouts import retry_backoff
 from common.protocol.usage_history import RouteTraffic
 from common.wire import rpc
@@ -45,8 +45,8 @@ from manager.manager import Manager
 from manager.raft.errors import StorageFailed
 from manager.state_backups.automatic_backups import AutomaticBackups
 from node.host.address import self_connect_address
-from node.host.machine_watch import MachineFactKind, MachineWatch
-from node.membership.addresses.address_change import host_of, with_own_address
+from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
+from node.membership.addresses.address_change import strip_port, update_own_manager_address
 from node.membership.addresses.address_selection import bind_in_thread
 from node.membership.addresses.address_tracker import AddressTracker, MachineIsClone
 from node.membership.addresses.clone_detection import CloneDetector
@@ -55,12 +55,12 @@ from node.membership.credentials import revoked_certificates
 from node.membership.credentials.autolock import AutolockWatcher
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity, StoredIdentity
 from node.membership.credentials.security_config import SecurityConfig
-from node.membership.paused_manager import PausedManager
+from node.membership.disk_full_manager import DiskFullManager
 from node.membership.peer_api import task_api_relay, volume_transfer
 from node.membership.peer_api.authorization import CallerAuthorizer
-from node.membership.peer_api.cluster_listener import ClusterListener, ListenerServices
+from node.membership.peer_api.cluster_listener import ClusterListener, PeerApiHandlers
 from node.membership.peer_api.image_replication import ImageReplicator
-from node.membership.peer_api.layer_transfer import LayerDownloadHandler, ReadLayer
+from node.membership.peer_api.layer_transfer import LayerDownloadHandler, LayerReader
 from node.membership.raft_membership import RaftMembership
 from worker.agent.agent import Agent
 from worker.agent.usage_history import UsageHistory
@@ -72,7 +72,7 @@ PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 30.0
 MANAGER_WAIT_S = 15.0  # how long to wait for this node's manager to start, and for a leader
 # A cluster that was restored from a backup skips at least twice this many entries of the Raft log.
-# So if the index in a `ManagerNotice` is this much higher than this manager's own, the notice
+# So if the index in a `ManagerListNotice` is this much higher than this manager's own, the notice
 # probably comes from a restored cluster.
 SUCCESSOR_ENTRIES = 500_000
 # Highest size of a manager's message to an agent, in bytes. The first assignment of a session
@@ -92,12 +92,12 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     make_api: Callable[[], web.Application]
     serve_api: task_api_relay.ServeApi
     make_parts: MakeComponents
-    read_layer: ReadLayer
+    read_layer: LayerReader
     make_image_holder: Callable[[rpc.Client, str], ImageReplicator]
-    read_volume: volume_transfer.ReadVolume
+    read_volume: volume_transfer.VolumeReader
     usage: UsageHistory
     traffic: Callable[[], Awaitable[list[RouteTraffic]]]
-    machine: MachineWatch
+    machine: HostChangeWatcher
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
     # Serves the certificates of `shoal access`, until cancelled. Gets the listen address.
@@ -135,7 +135,7 @@ class ClusterMembership:
             revoked=self._revoked,
         )
         self.raft = RaftMembership(self._identity, deps.files, self.trust)
-        self._manager: Manager | PausedManager | None = None
+        self._manager: Manager | DiskFullManager | None = None
         self._manager_started = asyncio.Event()
         self._pauses = Backoff(PAUSE_MIN_S, PAUSE_MAX_S)
         self.audit = AuditOutbox(
@@ -162,7 +162,7 @@ class ClusterMembership:
             use=self._use_addresses,
         )
         self.images = deps.make_image_holder(self.trust.client, state.node_id)
-        self._services = ListenerServices(
+        self._services = PeerApiHandlers(
             root=lambda: self.trust.issuer,
             api=deps.make_api,
             layers=LayerDownloadHandler(deps.read_layer),
@@ -187,9 +187,9 @@ class ClusterMembership:
         return self._manager if isinstance(self._manager, Manager) else None
 
     @property
-    def paused_manager(self) -> PausedManager | None:
+    def paused_manager(self) -> DiskFullManager | None:
         """Takes the place of `manager` while the disk is full."""
-        return self._manager if isinstance(self._manager, PausedManager) else None
+        return self._manager if isinstance(self._manager, DiskFullManager) else None
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -416,7 +416,7 @@ class ClusterMembership:
 
     async def _pause(self, listener: ClusterListener) -> None:
         """Wait until the Raft log has room again. Meanwhile, `listener` serves what workers do."""
-        self._manager = paused = PausedManager(self._deps.files.raft_directory, self._leader)
+        self._manager = paused = DiskFullManager(self._deps.files.raft_directory, self._leader)
         log.error("%s", paused.warning)
         try:
             await listener.abort_streams()  # they would still lead to the manager that has ended
@@ -486,7 +486,7 @@ class ClusterMembership:
         if self.manager is not None:
             self.manager.address = found.address
         if self._listener is not None and found.address != before.address:
-            self._listener.abort_streams_to_host(host_of(before.address))
+            self._listener.abort_streams_to_host(strip_port(before.address))
         if self._agent is not None:
             self._agent.reconnect()
         self.raft.news.set()
@@ -527,7 +527,7 @@ class ClusterMembership:
         self._role_wanted = update.role
         self._role_news.set()
         # The leader may not know yet that this node's address has changed.
-        managers = with_own_address(
+        managers = update_own_manager_address(
             update.managers or self.state.managers, self.state.node_id, self.state.address
         )
         revoked = revoked_certificates.apply_revocations(
@@ -552,7 +552,7 @@ class ClusterMembership:
         """Whether the cluster takes another machine for this node."""
         return bool(self.follower.original or self.twin_reason)
 
-    def _take_notice(self, notice: ManagerNotice) -> str:
+    def _take_notice(self, notice: ManagerListNotice) -> str:
         """Make the agent try the managers in `notice` next, unless it has a session with a manager.
 
         If this node is a manager of a cluster that was restored elsewhere, the agent ends an
@@ -604,7 +604,7 @@ def _with_addresses(state: NodeIdentity, found: NodeIdentity) -> NodeIdentity:
         listen=found.listen,
         has_own_address=found.has_own_address,
         behind_nat=found.behind_nat,
-        managers=with_own_address(state.managers, state.node_id, found.address),
+        managers=update_own_manager_address(state.managers, state.node_id, found.address),
         first_address=found.first_address,
         interface=found.interface,
         beside=found.beside,

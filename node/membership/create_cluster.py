@@ -28,7 +28,7 @@ from node.membership.cluster_bootstrap import (
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.credentials.root_ca import bootstrap_certificates
-from node.membership.swarm import WELCOME_S, Swarm
+from node.membership.swarm_lifecycle import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.disk import state_files
-from common.disk.files import sync_directory
+from common.disk.atomic_files import sync_directory
 from common.errors import Invalid
-from common.protocol.dispatcher import Manager
-from manager.force_new_cluster import lost_autolock_entry, make_sole_member
+from common.protocol.dispatcher import ManagerAddress
+from manager.force_new_cluster import autolock_repair_entry, make_sole_member
 from manager.raft.message import Member
 from manager.raft.recover_cluster import salvage_log
 from manager.raft.storage import FileStorage
@@ -24,7 +24,7 @@ from node.host.address import (
     resolve_data_path_addr,
     split_host_port,
 )
-from node.membership.addresses.address_change import host_of
+from node.membership.addresses.address_change import strip_port
 from node.membership.addresses.address_selection import (
     check_advertised_port,
     has_explicit_listen_addr,
@@ -71,10 +71,10 @@ def with_requested_addresses(
         check_advertised_port(
             host, port, split_host_port(state.listen, 1, "listen address")[1], interfaces
         )
-        is_same = state.data_path and state.data_path == host_of(state.advertise)
+        is_same = state.data_path and state.data_path == strip_port(state.advertise)
         # The same address for both moves for both.
         if is_same and is_local_address(host, interfaces):
-            state = replace(state, data_address=host, data_path=host_of(asked.advertise_addr))
+            state = replace(state, data_address=host, data_path=strip_port(asked.advertise_addr))
         state = replace(
             state,
             address=join_host_port(host, port),
@@ -91,7 +91,7 @@ def with_requested_addresses(
         overlay = resolve_data_path_addr(asked.data_path_addr, host, interfaces)
         state = replace(state, data_address=overlay, data_path=asked.data_path_addr)
         state = replace(state, behind_nat=not is_local_address(overlay, interfaces))
-    return replace(state, managers=(Manager(node_id=state.node_id, address=state.address),))
+    return replace(state, managers=(ManagerAddress(node_id=state.node_id, address=state.address),))
 
 
 async def become_sole_manager(files: IdentityFiles, state: NodeIdentity, clock: Clock) -> None:
@@ -122,7 +122,7 @@ async def salvage_raft_log(files: IdentityFiles, state: NodeIdentity, clock: Clo
         own = Member(state.raft_id, state.node_id, state.address)
         store = Store(clock)
         last = await salvage_log(
-            damaged, fresh, own, store, lambda: lost_autolock_entry(store.view(), files.keyring)
+            damaged, fresh, own, store, lambda: autolock_repair_entry(store.view(), files.keyring)
         )
     finally:
         await damaged.close()

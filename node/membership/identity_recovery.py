@@ -5,7 +5,7 @@ from common.clock import Clock
 from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.node import Node
-from common.protocol.dispatcher import Manager
+from common.protocol.dispatcher import ManagerAddress
 from manager.raft.errors import EncryptionKeyMissing, IntegrityCheckFailed, LogCorrupted
 from manager.raft.recover_cluster import load_state
 from manager.raft.storage import FileStorage
@@ -51,7 +51,8 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
         listen=join_host_port(host if is_own else "0.0.0.0", port),
         data_address=data_address,
         managers=tuple(
-            Manager(node_id=one.node_id, address=one.address) for one in configuration.members
+            ManagerAddress(node_id=one.node_id, address=one.address)
+            for one in configuration.members
         ),
         raft_id=raft_id,
         behind_nat=behind_nat,

@@ -15,7 +15,7 @@ from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials
 from common.errors import Invalid, ShoalError, Unavailable
 from common.protocol.ca import IssueCertRequest
-from common.protocol.dispatcher import Manager as ManagerAddress
+from common.protocol.dispatcher import ManagerAddress
 from common.to_process import run_in_process
 from common.waiting import at_most
 from common.wire import rpc
@@ -36,7 +36,7 @@ from node.membership.cluster_bootstrap import parse_availability
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.join_certificate import request_certificate
-from node.membership.swarm import WELCOME_S, Swarm
+from node.membership.swarm_lifecycle import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.local_state import AwaitingUnlock
 from node.membership.notify_managers import announce_leaving, notify_any_manager
-from node.membership.swarm import WELCOME_S, Swarm
+from node.membership.swarm_lifecycle import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
 

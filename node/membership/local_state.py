@@ -10,7 +10,7 @@ from common.errors import Locked
 if TYPE_CHECKING:
     from manager.raft.errors import LogCorrupted
     from node.membership.cluster_membership import ClusterMembership
-    from node.membership.paused_manager import PausedManager
+    from node.membership.disk_full_manager import DiskFullManager
 
 
 class Inactive(msgspec.Struct, frozen=True):
@@ -97,7 +97,7 @@ class LocalNodeState:
         return self.member is not None and self.member.manager is not None
 
     @property
-    def paused_manager(self) -> "PausedManager | None":
+    def paused_manager(self) -> "DiskFullManager | None":
         """This node's manager while it waits for space on its disk."""
         return self.member.paused_manager if self.member else None
 

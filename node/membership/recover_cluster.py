@@ -31,7 +31,7 @@ from node.membership.force_new_cluster import (
 )
 from node.membership.local_state import Inactive
 from node.membership.restore_from_backup import RestorePlan, prepare_restore, write_restored_files
-from node.membership.swarm import Swarm
+from node.membership.swarm_lifecycle import Swarm
 
 log = logging.getLogger(__name__)
 

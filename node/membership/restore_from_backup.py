@@ -9,7 +9,7 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from common.crypto import der, tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Identity, fingerprint
@@ -17,12 +17,12 @@ from common.errors import Invalid, ShoalError
 from common.ids import IdGenerator
 from common.model.base import Model
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
-from common.protocol.manager_addresses import ManagerNotice
+from common.protocol.manager_addresses import ManagerListNotice
 from common.state_backups.backup_file import BackupSummary
 from common.to_process import run_in_process
-from common.wire import rpc, transports
+from common.wire import rpc, transport_compat
 from manager.ca.authority import sign_node_certificate
-from manager.ca.external import make_post_function
+from manager.ca.external import make_http_post
 from manager.dispatcher.manager_announcements import announce_managers
 from manager.force_new_cluster import LostManager
 from manager.raft.keyring import key_wrapper_for
@@ -85,7 +85,7 @@ async def prepare_restore(
 
 
 async def _make_credentials(
-    backup: StateBackup, state: NodeIdentity, clock: Clock, proxies: ProxyConfig
+    backup: StateBackup, state: NodeIdentity, clock: Clock, proxies: HttpProxyConfig
 ) -> Credentials:
     """Return a new manager certificate, signed by the cluster's CA. Raises ShoalError."""
     identity = Identity(state.node_id, MANAGER, state.cluster_id)
@@ -99,7 +99,7 @@ async def _make_credentials(
             identity,
             clock.now(),
             run=run_in_process,
-            post=make_post_function(client, proxies),
+            post=make_http_post(client, proxies),
         )
     finally:
         await client.close()
@@ -140,7 +140,9 @@ async def _still_running(
 
     async def answers(one: LostManager) -> str:
         """It may have been demoted since the backup, and then names its leader."""
-        notice = announce_managers(client, Node(id=one.node_id, listener=one.addr), ManagerNotice())
+        notice = announce_managers(
+            client, Node(id=one.node_id, listener=one.addr), ManagerListNotice()
+        )
         own, leader = await asyncio.gather(_or_nothing(ping(one)), _or_nothing(notice))
         return own or leader
 
@@ -153,7 +155,10 @@ async def _still_running(
     questions = [
         *(_claims_to_manage(address, backup.summary.cluster_id) for address in addresses),
         *map(answers, lost),
-        *(announce_managers(client, node, ManagerNotice()) for node in others[:QUERIED_NODES_MAX]),
+        *(
+            announce_managers(client, node, ManagerListNotice())
+            for node in others[:QUERIED_NODES_MAX]
+        ),
     ]
     try:
         found = await asyncio.gather(*map(_or_nothing, questions))
@@ -180,7 +185,7 @@ async def _claims_to_manage(address: str, cluster_id: str) -> str:
             await writer.start_tls(tls.unverified_context())
             shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         finally:
-            transports.abort(writer.transport)
+            transport_compat.abort(writer.transport)
     subject, _ = der.subject_and_key(ssl.DER_cert_to_PEM_cert(shown).encode())
     return address if cluster_id.encode() in subject and MANAGER.encode() in subject else ""
 

@@ -9,7 +9,7 @@ from common.errors import Conflict, Invalid, ShoalError, Unauthorized
 from common.model.backups import (
     CLUSTER,
     BackupPlan,
-    Recovery,
+    ClusterRestoreState,
     RecoveryKit,
     Snapshot,
     backup_version,
@@ -21,8 +21,8 @@ from manager.backups.snapshot_selection import LATEST
 from node.membership import cluster_backup_files
 from node.membership.addresses.init_join_requests import InitRequest
 from node.membership.recover_cluster import preview_restore, restore_cluster
-from node.membership.swarm import Swarm
-from worker.backups.cluster_state import extract_cluster_backup
+from node.membership.swarm_lifecycle import Swarm
+from worker.backups.cluster_backup import extract_cluster_backup
 from worker.backups.restic import Restic
 from worker.backups.restic_errors import ResticFailed
 from worker.images.shared_image_store import SharedImageStore
@@ -134,7 +134,7 @@ def _recovering(
 ) -> BackupPlan:
     """Return the plan for the restored cluster. The kit may have newer credentials than it."""
     for plan in found.backup.view.all(BackupPlan):
-        recovery = Recovery(
+        recovery = ClusterRestoreState(
             snapshot=snapshot,
             notes=cluster_backup_files.missing_image_warnings(found.lacking),
             is_drill=is_drill,

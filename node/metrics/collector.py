@@ -12,7 +12,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotLeader
 from node.host.address import bind_tcp, split_host_port
-from node.listeners.connection_cap import CappedConnection, new_connection_cap
+from node.listeners.connection_cap import CappedConnection, new_connection_limiter
 from node.membership.local_state import LocalNodeState
 from node.metrics import engine_metrics
 from node.metrics.prometheus_text import CONTENT_TYPE, Metric, gauge, render
@@ -148,7 +148,7 @@ async def serve_metrics(daemon: MetricsSource, address: str) -> AsyncIterator[No
     await runner.setup()
     try:
         listening = await read_in_thread(bind_tcp, host, port, may_be_late=True)
-        server, cap = runner.server, new_connection_cap()
+        server, cap = runner.server, new_connection_limiter()
         assert server is not None, "the runner has been set up"
         accepting = await asyncio.get_running_loop().create_server(
             lambda: CappedConnection(cap, lambda _: server()), sock=listening

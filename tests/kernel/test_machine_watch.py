@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from node.host import machine_watch
-from node.host.machine_watch import MachineFactKind, MachineWatch
+from node.host import host_change_watcher
+from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
 from worker.network.netlink import rtnl
 from worker.network.netlink.codec import decode
 from worker.network.netlink.notifications import watch_interfaces
@@ -36,8 +36,8 @@ def new_machine() -> None:
 def test_each_change_is_told_to_its_subscribers_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine_watch, "POLL_S", 0.02)
-    monkeypatch.setattr(machine_watch, "SETTLE_S", 0.0)
+    monkeypatch.setattr(host_change_watcher, "POLL_S", 0.02)
+    monkeypatch.setattr(host_change_watcher, "SETTLE_S", 0.0)
     resolv_conf, real = tmp_path / "resolv.conf", time.time
     steps = [
         (MachineFactKind.ADDRESSES, partial(ip, "address add 192.0.2.2/24 dev eth0")),
@@ -47,7 +47,7 @@ def test_each_change_is_told_to_its_subscribers_only(
     ]
 
     async def watch() -> None:
-        machine, told = MachineWatch(resolv_conf), asyncio.Queue[MachineFactKind | None]()
+        machine, told = HostChangeWatcher(resolv_conf), asyncio.Queue[MachineFactKind | None]()
         running = asyncio.get_running_loop().create_task(machine.run())
         with machine.subscribe(
             partial(told.put_nowait, MachineFactKind.CLOCK), MachineFactKind.CLOCK
@@ -103,7 +103,7 @@ def test_changes_are_still_told_after_the_kernel_has_dropped_notifications(tmp_p
     burst.write_text("".join(lines) * 3000 + "address add 192.0.2.2/24 dev eth0\n")
 
     async def watch() -> None:
-        machine, told = MachineWatch(tmp_path / "resolv.conf"), asyncio.Queue[None]()
+        machine, told = HostChangeWatcher(tmp_path / "resolv.conf"), asyncio.Queue[None]()
         running = asyncio.get_running_loop().create_task(machine.run())
         with machine.subscribe(partial(told.put_nowait, None), MachineFactKind.ADDRESSES):
             await told.get()

@@ -20,7 +20,7 @@ from common.model.task import (
     Task,
     TaskState,
 )
-from common.verdict import Verdict, VerdictState
+from common.readiness_verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot

@@ -15,7 +15,7 @@ from common.model.backups import (
     CLUSTER,
     BackupPlan,
     BackupStatus,
-    Recovery,
+    ClusterRestoreState,
     RecoveryKit,
     Repository,
     Snapshot,
@@ -28,7 +28,7 @@ from common.protocol.backups import LIST, BackupResult
 from common.protocol.local_volumes import BACKUPS, VolumeReply
 from manager.backups.recovery.cluster_recovery import ClusterRecovery
 from manager.backups.recovery.lost_volumes import RequestedVersions, choose_cluster_snapshot
-from manager.backups.recovery.report import cluster_progress
+from manager.backups.recovery.report import progress_by_service
 from manager.specs.outdated_tasks import constraints
 from tests.support import build
 from tests.support.fakes.memory_proposer import START, memory_store
@@ -73,7 +73,7 @@ class Lost(Cluster):
         await self.store.update(lambda tx: tx.put(plan))
         for machine in self.machines:
             machine.is_on = machine.name == survivor
-        recovery = Recovery(snapshot=snapshot(CLUSTER))
+        recovery = ClusterRestoreState(snapshot=snapshot(CLUSTER))
         await self.restore(self.store.view(), replace(plan, is_recovering=True, recovery=recovery))
         self.starts.clear()
         self.new = [Machine(name, self.witness) for name in names]
@@ -302,6 +302,6 @@ async def test_a_service_with_a_paused_update_is_awaited_until_it_runs(state: Ta
     web = replace(build.service(), update_status=UpdateStatus(state="paused"))
     objects = build.node("n1"), web, build.task(web, node="n1", state=state)
     await store.update(lambda tx: [tx.put(one) for one in objects])
-    left = cluster_progress(store.view(), START + dt.timedelta(minutes=1), START)
+    left = progress_by_service(store.view(), START + dt.timedelta(minutes=1), START)
     assert left["web"].state == ("unverified" if state is TaskState.RUNNING else "waiting")
     await store.close()

@@ -14,9 +14,9 @@ from common.model.task import Task, TaskState
 from manager.allocator import allocations, allocator
 from manager.allocator.id_pool import IdPool
 from manager.orchestrator import jobs, orchestrator, update
-from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
 from manager.orchestrator.slot_tracker import SlotTracker
+from manager.orchestrator.task_reaper import Reaper
 from manager.scheduler import task_resources
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx

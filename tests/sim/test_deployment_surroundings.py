@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import Cluster
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK

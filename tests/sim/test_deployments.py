@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid
 from common.ids import IdGenerator
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
 from common.model.deployment import Deployment

@@ -18,8 +18,8 @@ from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, Unavailable
 from common.ids import IdGenerator
 from common.model import extension_labels
-from common.model.attachment import ContainerAttachment
 from common.model.cluster import Cluster
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Availability, Node, NodeState
 from common.model.service import (
     ReplicatedJob,

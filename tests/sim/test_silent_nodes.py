@@ -15,8 +15,8 @@ from common.model.mounts import Mount
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig
 from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskState
-from common.protocol.data_path_checks import PathCheck, PathReport
-from common.protocol.dispatcher import Manager, Redirect
+from common.protocol.dispatcher import ManagerAddress, Redirect
+from common.protocol.overlay_probes import PathCheck, PathReport
 from tests.support import build
 from tests.support.simulation.agents_world import MANAGER, Machine
 from tests.support.simulation.cluster_chaos import ClusterWorld, live
@@ -243,7 +243,7 @@ async def test_an_agent_follows_a_redirect_to_the_leader_that_closed_its_session
     machine = world.machines[0]
     machine.cut()
     await world.until(lambda: not machine.agent.leader_address)
-    redirect = Redirect(leader=Manager(node_id="leader", address=MANAGER))
+    redirect = Redirect(leader=ManagerAddress(node_id="leader", address=MANAGER))
     assert machine.agent._leader(redirect) == MANAGER
 
 

@@ -11,8 +11,8 @@ from common.ids import IdGenerator
 from common.model.node import Availability, Node, NodeState
 from common.model.service import GlobalJob, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
-from common.reasons import Reason
-from common.verdict import Verdict, VerdictState
+from common.readiness_verdict import Verdict, VerdictState
+from common.reason_codes import Reason
 from manager.allocator.allocator import Allocator
 from manager.dispatcher import status_updates
 from manager.dispatcher.assignments.endpoint_entries import is_serving

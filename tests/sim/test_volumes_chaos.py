@@ -23,7 +23,7 @@ from common.model.volume import ClusterVolume, TopologyRequirement, VolumeInfo
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
 from manager.csi.provisioner import Provisioner
-from manager.orchestrator.volume_enforcer import VolumeEnforcer
+from manager.orchestrator.volume_drain import VolumeEnforcer
 from manager.scheduler.scheduler import Scheduler
 from tests.support import build
 from tests.support.fakes.fake_agents import Leader

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from cli.command_table import COMMANDS
-from cli.flags.docker_syntax import normalize_arguments
+from cli.flags.docker_compat import normalize_arguments
 from cli.main import shoal
 from tests.support.product_source import last_name
 

@@ -32,8 +32,8 @@ from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.raft.status import RaftStatus
 from manager.routes.traffic_history import TrafficHistory
-from manager.volume_operations.change_runner import ChangeRunner
-from node.api.server.backend import Backend
+from manager.volume_operations.change_runner import VolumeChangeRunner
+from node.api.server.daemon_interface import Backend
 from tests.support import build
 from tests.support.fakes.fake_kernel import FakeKernel
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
@@ -98,7 +98,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         ),
         leader_components=SimpleNamespace(
             volume_moves=SimpleNamespace(
-                move=_refuse, runner=ChangeRunner(store, None, LoopClock())
+                move=_refuse, runner=VolumeChangeRunner(store, None, LoopClock())
             ),
             routes=RouteChecks(store, "n1"),
             restores=SimpleNamespace(restore=_refuse, prepare_download=_refuse),

@@ -6,11 +6,11 @@ Other fields have defaults.
 from collections.abc import Iterable
 from typing import Any
 
-from common.model.attachment import ContainerAttachment
 from common.model.base import Annotations, Version
 from common.model.cluster import USUAL_RAFT, Cluster, ClusterSpec, RootCA
 from common.model.mounts import Mount
 from common.model.network import IPAM, IPAMConfig, Network, NetworkSpec
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import (
     Availability,
     EngineDescription,

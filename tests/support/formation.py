@@ -34,17 +34,17 @@ from manager.raft.node import RaftNode
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from node.api.cluster.events import relay_cluster_events
-from node.host.machine_watch import MachineWatch
+from node.host.host_change_watcher import HostChangeWatcher
 from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
 from node.membership.cluster_membership import ClusterMembership, MembershipDeps
 from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
-from node.membership.swarm import Swarm
+from node.membership.swarm_lifecycle import Swarm
 from tests.support.fakes.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.inline import run_inline
 from tests.support.ports import free_port
-from worker.agent.agent import Agent, AgentHost
+from worker.agent.agent import Agent, AgentEnvironment
 from worker.engine.events import EventBus
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -157,7 +157,7 @@ class Machine:
             make_image_holder=lambda *_: AsyncMock(),
             usage=Mock(run=AsyncMock(), series=lambda service_id: None),
             traffic=AsyncMock(return_value=[]),
-            machine=MachineWatch(),
+            machine=HostChangeWatcher(),
             serve_api=AsyncMock(),
             serve_access=AsyncMock(),
             relay=lambda manager: relay_cluster_events(manager, self.events),
@@ -171,7 +171,9 @@ class Machine:
         rng, task_db = random.SystemRandom(), self.directory / "tasks.db"
         engine, plugins = FakeEngine(rng), CSIPlugins(self.directory / "csi")
         engine.volumes = ClusterVolumes(self.directory / "volumes", plugins)
-        host = AgentHost(describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng)
+        host = AgentEnvironment(
+            describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng
+        )
         handlers = handlers_of(engine, RestlessNetworks(rng), NoLocalVolumes())
         return Agent(membership, host, engine, handlers)
 

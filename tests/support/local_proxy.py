@@ -31,7 +31,7 @@ from tests.support import build
 from tests.support.ports import free_port
 from worker.proxy import haproxy_config, haproxy_state
 from worker.proxy.haproxy_control import HAProxyControl
-from worker.proxy.route_table import RouteTable, ValidCertificates
+from worker.proxy.route_table import RouteTable, ValidCertificateCache
 
 PROGRAM = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin")
 
@@ -91,7 +91,7 @@ class LocalProxy:
         self._control = HAProxyControl(directory)
         self._services: dict[str, Service] = {}
         self._leader = leader.RouteTable(self._tasks)
-        self._table, self._checked = RouteTable(), ValidCertificates()
+        self._table, self._checked = RouteTable(), ValidCertificateCache()
         self._process: subprocess.Popen[bytes] | None = None
 
     def _tasks(self, id: str) -> list[Task]:
@@ -113,7 +113,7 @@ class LocalProxy:
         self._checked.update(self._table.certificates)
         wanted, old = self._table.desired_routes(self._checked.pems), self.state
         if old and not anew and (new := haproxy_state.next_state(old, wanted)):
-            for command in haproxy_state.update_commands(old, new, wanted, ()):
+            for command in haproxy_state.commands_for_update(old, new, wanted, ()):
                 asyncio.run(
                     self._control.run_command(command._replace(text=self._local(command.text)))
                 )

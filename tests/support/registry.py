@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from common.crypto.tls import public_client_context
+from common.crypto.tls import internet_client_context
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
 
@@ -136,7 +136,7 @@ class Registry:
             request.add_header("Authorization", f"Basic {pair}")
         handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
         if self.ca:
-            context = public_client_context(str(self.ca))
+            context = internet_client_context(str(self.ca))
             handlers.append(urllib.request.HTTPSHandler(context=context))
         return urllib.request.build_opener(*handlers).open(request, timeout=10)
 

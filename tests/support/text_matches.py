@@ -121,7 +121,9 @@ def _is_message(node: ast.expr, variables: dict[str, bool]) -> bool:
 def main() -> None:
     places = [f"{path}:{n}" for path, text in sources() if path != DECODER for n in find(text)]
     if places:
-        advice = f"use a code of common/reasons.py, or write `{EXEMPTION}WHOSE` above the statement"
+        advice = (
+            f"use a code of common/reason_codes.py, or write `{EXEMPTION}WHOSE` above the statement"
+        )
         sys.exit("\n".join(f"{place}: matches a message; {advice}" for place in places))
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from common.releases import FIRST
+from common.release_versions import FIRST
 from lab.machine import Machine
 from lab.release import COMMITS, LAST
 from lab.upgrade import PRESENT, Upgrade

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.client.status_reasons import task_reason
+from cli.client.status_reasons import task_reason_code
 from lab import images
 from lab.api import wait_until
 from lab.upgrade import PRESENT, Upgrade
@@ -43,7 +43,7 @@ def test_advice_is_the_same_with_and_without_codes(upgrade: Upgrade) -> None:
     def check(prefix: str, *, has_codes: bool) -> None:
         for code, (_, remedy) in FAULTS.items():
             task = tasks(prefix + code)[0]
-            assert (task_reason(task), "ReasonCode" in task["Status"]) == (code, has_codes)
+            assert (task_reason_code(task), "ReasonCode" in task["Status"]) == (code, has_codes)
             assert remedy in " ".join(upgrade.shoal(leader, "why", prefix + code).split())
 
     upgrade.up(OLD, machines=3, managers=1)

@@ -20,7 +20,6 @@ from common.asyncio_tasks import run_as_task
 from common.clock import Clock
 from common.errors import NodeRemoved, ShoalError, describe_error
 from common.model.node import NodeDescription
-from common.protocol.data_path_checks import PathCheck, PathReport
 from common.protocol.dispatcher import (
     Assign,
     Hello,
@@ -37,6 +36,7 @@ from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.network_attachments import AttachFailed, FromAgentAttach
+from common.protocol.overlay_probes import PathCheck, PathReport
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.timeouts import CONNECT_S, WORK_S, retry_backoff
@@ -55,7 +55,7 @@ from worker.agent.task_secrets import TaskSecrets
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
-from worker.volumes.leader_requests import VolumeRequestHandler
+from worker.volumes.request_handler import VolumeRequestHandler
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +101,7 @@ class Networks(Protocol):
     async def moved(self, timeout_s: float) -> None: ...
 
 
-class Addresses(Protocol):
+class NodeAndManagerAddresses(Protocol):
     """Where this node and its managers are. Other nodes connect to `address` (HOST:PORT).
 
     `data_address` is for overlay traffic. With `behind_nat`, it belongs to a router.
@@ -121,13 +121,13 @@ class Membership(Protocol):
     """The agent's link to its cluster (`node/membership/cluster_membership.py`)."""
 
     @property
-    def state(self) -> Addresses: ...
+    def state(self) -> NodeAndManagerAddresses: ...
     async def connect(self, address: str) -> Stream: ...
     def on_role(self, update: SessionUpdate | Welcome) -> None: ...
     def on_duplicate_node(self, reason: str) -> None: ...
 
 
-class AgentHost(msgspec.Struct, frozen=True, kw_only=True):
+class AgentEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     """The machine on which the agent runs. For `task_db` and `boot_id`, see `NodeTasks`."""
 
     describe: Callable[[], Awaitable[NodeDescription]]
@@ -137,7 +137,7 @@ class AgentHost(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
 
 
-class AgentHandlers(msgspec.Struct, frozen=True, kw_only=True):
+class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of the node that the agent runs, or to which it passes the leader's messages."""
 
     networks: Networks
@@ -161,7 +161,11 @@ class Agent:
     """Runs the tasks that managers assign to this node."""
 
     def __init__(
-        self, membership: Membership, host: AgentHost, executor: Executor, handlers: AgentHandlers
+        self,
+        membership: Membership,
+        host: AgentEnvironment,
+        executor: Executor,
+        handlers: AgentComponents,
     ) -> None:
         self._membership = membership
         self._host = host

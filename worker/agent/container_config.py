@@ -30,10 +30,10 @@ from common.model.task_template import (
     build_template_context,
     expand,
     expand_mount_source,
-    shared_budget,
+    shared_render_budget,
 )
-from common.numbers import is_whole_number
-from worker.agent.task_secrets import required_files
+from common.whole_numbers import is_whole_number
+from worker.agent.task_secrets import secret_and_config_files
 from worker.engine.config.device_requests import parse_device_mapping
 from worker.engine.model.container import TmpfsFile
 from worker.network.local.api_json import BRIDGE
@@ -46,7 +46,7 @@ _HOST = re.compile(r"""(?://|@|\s-h\s?|\s--host[=\s])["']?([\w.-]+)|[\s"']([\w.-
 _ID_MAX = 2**32 - 1  # of users and groups
 
 
-class ContainerPlan(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerCreateArgs(msgspec.Struct, frozen=True, kw_only=True):
     """The arguments with which the engine creates a task's container."""
 
     name: str
@@ -72,10 +72,10 @@ def stop_grace_s(task: Task, default_s: float) -> float:
     return spec.stop_grace_period / SECOND
 
 
-@shared_budget(SERVICE)
-def container_plan(
+@shared_render_budget(SERVICE)
+def container_create_args(
     task: Task, node: NodeDescription, volumes: Mapping[str, MountedVolume] = _NONE
-) -> ContainerPlan:
+) -> ContainerCreateArgs:
     """Return the configuration for the container of `task` on this node.
 
     `volumes` are the task's cluster volumes, by their paths in the container. Raises Invalid,
@@ -101,14 +101,14 @@ def container_plan(
         stop_timeout=_whole_seconds(spec.stop_grace_period),
         host_config=_host(task, spec, names, "host" if on_host else "default", volumes),
     )
-    return ContainerPlan(
+    return ContainerCreateArgs(
         name=task.name or task.id,
         body=body,
         attachments=None if on_host else _attachments(task),
         host_ports=() if on_host else _host_ports(task),
         files=tuple(
             TmpfsFile(path, _owner(path, target.uid), _owner(path, target.gid), target.mode)
-            for _, target, path in required_files(task)
+            for _, target, path in secret_and_config_files(task)
         ),
     )
 

@@ -34,7 +34,7 @@ _CONNECT_S = 10.0
 Chunks = AsyncGenerator[bytes, None]
 
 
-class TransferProcess:
+class CopyOrForwardProcess:
     """Presents `work`, which turns input into output, as a `Process`.
 
     Its exit code is 0 if `work` raises no error. It fails if the client pauses for `idle_s`.
@@ -95,16 +95,18 @@ class TransferProcess:
         return 0
 
 
-def start_transfer(files: "ContainerFiles", container: "Container", transfer: Transfer) -> Process:
+def start_copy_or_forward(
+    files: "ContainerFiles", container: "Container", transfer: Transfer
+) -> Process:
     """Raises Conflict if the container does not run."""
     _check_running(container)
     match transfer:
         case Download():
-            return TransferProcess(lambda _: _download(files, container, transfer.path))
+            return CopyOrForwardProcess(lambda _: _download(files, container, transfer.path))
         case Upload():
-            return TransferProcess(partial(_upload, files, container, transfer))
+            return CopyOrForwardProcess(partial(_upload, files, container, transfer))
         case Tunnel():
-            return TransferProcess(partial(_tunnel, container, transfer.port), idle_s=None)
+            return CopyOrForwardProcess(partial(_tunnel, container, transfer.port), idle_s=None)
 
 
 def _check_running(container: "Container") -> None:

@@ -30,19 +30,19 @@ from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
-from worker.agent import container_config, routed_ports
+from worker.agent import container_config, routed_port_check
 from worker.agent.connection_draining import drain_connections
-from worker.agent.copy_and_port_forward import start_transfer
+from worker.agent.copy_and_port_forward import start_copy_or_forward
 from worker.agent.exec_runner import ExecStartFailed, Process
-from worker.agent.one_off_clients import OneOffRunClients
+from worker.agent.one_off_attach import OneOffRunClients
 from worker.agent.port_checker import PortChecker, RunningContainer
 from worker.agent.project_mounts import ProjectMounts
+from worker.agent.system_bind_mounts import adapt_mounts_to_node
 from worker.agent.task_api_sockets import TARGET, TaskApiSockets
 from worker.agent.task_images import TaskImages
-from worker.agent.task_secrets import TaskSecrets, required_files
-from worker.agent.task_states import ObservedContainer, VolumeUser
-from worker.agent.well_known_mounts import adapt_mounts
-from worker.engine.config.device_requests import add_assigned_resources
+from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
+from worker.agent.task_states import ContainerUsingVolume, ObservedContainer
+from worker.engine.config.device_requests import add_generic_resources
 from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.logs import driver_options
 from worker.engine.logs.container_logs import LogQuery
@@ -96,7 +96,7 @@ class Executor(Protocol):
         """Whether the task may write to a volume that other nodes can mount, too."""
         ...
 
-    def volume_users(self, task_id: str) -> list[VolumeUser]:
+    def volume_users(self, task_id: str) -> list[ContainerUsingVolume]:
         """Return the other containers that mount a volume of the task's container."""
         ...
 
@@ -262,11 +262,11 @@ class EngineExecutor:
             if point.type == "volume" and not point.read_only
         )
 
-    def volume_users(self, task_id: str) -> list[VolumeUser]:
+    def volume_users(self, task_id: str) -> list[ContainerUsingVolume]:
         own = self._find(task_id)
         names = {point.name for point in own.record.mounts if point.type == "volume"} if own else ()
         return [
-            VolumeUser(
+            ContainerUsingVolume(
                 volume=point.name,
                 name=other.name,
                 task_id=other.task_id,
@@ -306,9 +306,9 @@ class EngineExecutor:
     async def create(self, task: Task) -> None:
         given = task, self._describe(), self._volumes.mounts_for_task(task)
         plan = await run_cpu_bound(
-            estimate_render_cost(task.spec), lambda: container_config.container_plan(*given)
+            estimate_render_cost(task.spec), lambda: container_config.container_create_args(*given)
         )
-        body = self._runs.with_client_stdio(task, adapt_mounts(plan.body, self._sockets))
+        body = self._runs.with_client_stdio(task, adapt_mounts_to_node(plan.body, self._sockets))
         if routes.is_proxy_task(task):
             await run_in_thread_shielded(self._proxy.control.prepare_directory)
             body = haproxy_container.haproxy_container_config(body, self._proxy.control.directory)
@@ -320,7 +320,7 @@ class EngineExecutor:
             body = await self._projects.stage_files(task, body, self._files.project_archives(task))
         try:
             created = await self._engine.create(
-                add_assigned_resources(body, task.assigned_generic_resources, self._access),
+                add_generic_resources(body, task.assigned_generic_resources, self._access),
                 plan.name,
                 attachments=plan.attachments,
                 host_ports=plan.host_ports,
@@ -381,7 +381,7 @@ class EngineExecutor:
         for point in self._engine.find(container).record.mounts:
             if point.type == "volume" and not point.anonymous:
                 await self._engine.volumes.protect_from_prune(point.name)
-        if required_files(task):
+        if secret_and_config_files(task):
             await self._engine.write_tmpfs_files(
                 container, await self._files.file_contents(task, self._describe())
             )
@@ -391,7 +391,7 @@ class EngineExecutor:
         return container
 
     async def open_routed_ports(self, task: Task) -> str:
-        container, own = self._find(task.id), routed_ports.proxy_network_address(task)
+        container, own = self._find(task.id), routed_port_check.proxy_network_address(task)
         ports = route_label.target_ports(task.service_annotations.labels)
         if not (ports and own and container and container.sandbox):
             return ""
@@ -399,11 +399,11 @@ class EngineExecutor:
             return ""
         netns = container.sandbox.netns
         return await read_in_thread(
-            routed_ports.make_ports_reachable, container.pid, netns, own.ip, ports
+            routed_port_check.make_ports_reachable, container.pid, netns, own.ip, ports
         )
 
     async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
-        if (own := routed_ports.proxy_network_address(task)) is None:
+        if (own := routed_port_check.proxy_network_address(task)) is None:
             return None
         return await self._proxy.check_http_status(task, str(own.ip), has_failed=has_failed)
 
@@ -432,7 +432,7 @@ class EngineExecutor:
         is_balanced = task.networks_attachments or self._is_backend(task.id)
         if is_balanced and not task.desired_state.to_run and container and container.pid:
             await drain_connections(
-                container.pid, routed_ports.proxy_network_address(task), grace_s
+                container.pid, routed_port_check.proxy_network_address(task), grace_s
             )
         try:
             await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
@@ -512,7 +512,7 @@ class EngineExecutor:
             sample = await self._engine.statistics.stats(container.id)
         except OSError:  # ENODEV if the container ends meanwhile, which must not end the session
             return None
-        return task_usage(task_id, sample) if sample["memory_stats"] else None
+        return task_resource_usage(task_id, sample) if sample["memory_stats"] else None
 
     async def exec(self, request: ExecRequest) -> Process:
         if isinstance(request.transfer, BackupDownload):
@@ -520,7 +520,7 @@ class EngineExecutor:
             return self._download(request.transfer)
         if request.transfer is not None:
             container = self._engine.find(self._must_find(request.task_id))
-            return start_transfer(self._engine.files, container, request.transfer)
+            return start_copy_or_forward(self._engine.files, container, request.transfer)
         if not request.command:
             return await self._runs.connect(request)
         config = ExecConfig(
@@ -608,7 +608,7 @@ def _log_query(task_id: str, request: LogRequest) -> LogQuery:
     )
 
 
-def task_usage(task_id: str, sample: Mapping[str, Any]) -> TaskUsage:
+def task_resource_usage(task_id: str, sample: Mapping[str, Any]) -> TaskUsage:
     """Return the CPU time and memory of a task from the engine's statistics.
 
     File caches that the kernel can drop do not count as the task's memory.

@@ -14,11 +14,11 @@ from typing import Any
 from common.clock import Clock
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign, task_fingerprint
-from common.protocol.endpoint_table import SetDigest
+from common.protocol.endpoint_table import UnorderedDigest
 from common.protocol.task_usage import TaskUsage
 from common.protocol.timeouts import WORK_S
 from worker.agent.executor import Executor
-from worker.agent.status_reporter import StatusReporter, can_batch_status, is_in_transition
+from worker.agent.status_reporter import StatusReporter, can_batch_status, is_starting_or_stopping
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import TaskManager, remove_orphaned_container
 from worker.agent.volume_fence import VolumeFence
@@ -71,7 +71,7 @@ class NodeTasks:
         # The newest work for each task, which waits for earlier work for the same task.
         self._running: dict[str, asyncio.Task[None]] = {}
         self._fingerprints: dict[str, tuple[str, str]] = {}
-        self._digest = SetDigest()
+        self._digest = UnorderedDigest()
         # Set when a manager has sent this node's tasks, or after `OFFLINE_START_S` seconds. Before
         # that, no container is started.
         self._may_start = asyncio.Event()
@@ -254,7 +254,7 @@ class NodeTasks:
             return
         self._database.put(task, status)
         waits = can_batch_status(task, status) and any(
-            one.task.service_id == task.service_id and is_in_transition(one.task, one.status)
+            one.task.service_id == task.service_id and is_starting_or_stopping(one.task, one.status)
             for one in reversed(self._task_managers.values())
         )
         self.reporter.record(task.id, status, waits=waits)

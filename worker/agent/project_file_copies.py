@@ -4,7 +4,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from common.disk.files import sync_directory
+from common.disk.atomic_files import sync_directory
 from common.errors import Invalid
 from common.model.project_mounts import ProjectFile
 from worker.engine.config.etc_files import FILES
@@ -28,7 +28,7 @@ def resolve_uid_gid(layers: tuple[Path, ...], user: str) -> tuple[int, int]:
         os.close(root)
 
 
-def write_entry(path: Path, entry: Tree | ProjectFile, owner: tuple[int, int]) -> None:
+def write_file_or_dir(path: Path, entry: Tree | ProjectFile, owner: tuple[int, int]) -> None:
     """Create a file or directory. It is synced, because a task starts again after a power cut."""
     if isinstance(entry, ProjectFile):
         with path.open("xb") as file:
@@ -36,7 +36,7 @@ def write_entry(path: Path, entry: Tree | ProjectFile, owner: tuple[int, int]) -
         return
     path.mkdir()
     for name, below in entry.items():
-        write_entry(path / name, below, owner)
+        write_file_or_dir(path / name, below, owner)
     os.chown(path, *owner)
     path.chmod(0o755)
     sync_directory(path)
@@ -63,7 +63,7 @@ def make_mount_points(directory: Path, record: ContainerRecord) -> None:
             os.close(root)
 
 
-def make_host_directory(path: str, owner: tuple[int, int]) -> None:
+def ensure_bind_source(path: str, owner: tuple[int, int]) -> None:
     """Create the source of a bind mount for `owner`, unless it exists."""
     if not os.path.lexists(path):
         with contextlib.suppress(FileExistsError):  # another task was faster

@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
-from common.disk import files
+from common.disk import atomic_files
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, describe_error
 from common.model import project_mounts
@@ -90,7 +90,7 @@ class ProjectMounts:
             await run_in_thread_shielded(_write, directory, mounts, archives, owner, on_host)
             for path in task.new_directories:
                 await run_in_own_thread(
-                    partial(project_file_copies.make_host_directory, path, on_host)
+                    partial(project_file_copies.ensure_bind_source, path, on_host)
                 )
         copies = (
             Mount(type="bind", source=f"{directory}/{n}", target=m.target, read_only=m.read_only)
@@ -207,9 +207,13 @@ def _write(
             by_target[normalize_target(mount.target)] = given
         elif mount.kind == "copy":
             tree = project_file_sync.build_file_tree(given)
-            project_file_copies.write_entry(directory / str(number), tree.get("", tree), on_host)
-    files.replace(directory / _VOLUMES, msgspec.msgpack.encode(_VolumeFiles(owner, by_target)))
-    files.sync_directory(directory.parent)
+            project_file_copies.write_file_or_dir(
+                directory / str(number), tree.get("", tree), on_host
+            )
+    atomic_files.replace(
+        directory / _VOLUMES, msgspec.msgpack.encode(_VolumeFiles(owner, by_target))
+    )
+    atomic_files.sync_directory(directory.parent)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ from common.protocol.timeouts import GATHER_S
 UPDATES_MAX = 1024  # maximum number of tasks in one report
 
 
-def is_in_transition(task: Task, status: TaskStatus) -> bool:
+def is_starting_or_stopping(task: Task, status: TaskStatus) -> bool:
     """Whether this node still has to prepare, start or stop `task`."""
     if task.desired_state.to_run:
         return status.state < min(task.desired_state, TaskState.RUNNING)

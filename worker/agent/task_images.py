@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.agent.polling import BRIEF_S
 from worker.images.store.manifest import parse_platform
 from worker.images.store.singleflight import SingleFlight
@@ -61,7 +61,7 @@ class TaskImages:
             return
         self._images.on_use(image.id)  # so that the image cleaner does not remove it now
         is_foreign = self._is_foreign(name, image)
-        tag = parse(name) if is_foreign and "@" in name else registry_tag(name, image)
+        tag = parse(name) if is_foreign and "@" in name else tag_to_look_up(name, image)
         if tag is None:
             return
         # A task must not get the answer to another task's credentials.
@@ -128,7 +128,7 @@ class TaskImages:
             raise Unavailable(f"registry {tag.host} did not answer within {limit_s:g} s") from None
 
 
-def registry_tag(name: str, image: "Image") -> Reference | None:
+def tag_to_look_up(name: str, image: "Image") -> Reference | None:
     """Return the tag to look up for the local `image` that `name` refers to, or None.
 
     Ids and digests cannot move. An image without a digest in the tag's repository was neither

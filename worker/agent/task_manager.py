@@ -22,11 +22,11 @@ from common.errors import PortTaken, ShoalError, Unavailable, describe_error, er
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timeouts import retry_backoff
-from common.reasons import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from common.waiting import at_most, wait_for_event
-from worker.agent import error_grace_period
+from worker.agent import http_error_grace
 from worker.agent.executor import Executor
-from worker.agent.local_restart import restart_delay_s
+from worker.agent.offline_task_restart import restart_delay_s
 from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
 from worker.agent.task_states import (
     ObservedContainer,
@@ -77,7 +77,8 @@ class TaskManager:
         `boot_id` is the machine's current boot id. With `revive`, the machine has rebooted since
         `status` was reported. A different boot id in `status` means the same.
 
-        While `has_leader` returns False, a task that ends is restarted here (`local_restart.py`).
+        While `has_leader` returns False, a task that ends is restarted here
+        (`offline_task_restart.py`).
         """
         self.task = task
         self.status = status
@@ -315,7 +316,7 @@ class TaskManager:
         has_failed = before is Reason.BAD_RESPONSE
         try:
             bad = await self._executor.check_http_status(self.task, has_failed=has_failed)
-            cause = error_grace_period.not_ready_cause(bad, now() - since, has_failed=has_failed)
+            cause = http_error_grace.not_ready_cause(bad, now() - since, has_failed=has_failed)
         except Unavailable:  # without a proxy, nothing new is known
             is_held = has_failed or before is Reason.AWAITING_RESPONSE
             cause = Cause(before, self.status.err) if is_held else NO_CAUSE
@@ -327,9 +328,9 @@ class TaskManager:
             return
         if (cause.reason, cause.text) != (before, self.status.err):
             self._set_state(
-                TaskState.STARTING, error_grace_period.MESSAGE, seen, cause.text, cause.reason
+                TaskState.STARTING, http_error_grace.MESSAGE, seen, cause.text, cause.reason
             )
-        await wait_for_event(self._news, error_grace_period.retry_delay_s(now() - since))
+        await wait_for_event(self._news, http_error_grace.retry_delay_s(now() - since))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:

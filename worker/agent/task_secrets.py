@@ -25,7 +25,7 @@ from common.model.task_template import (
     build_template_context,
     estimate_render_cost,
     expand,
-    shared_budget,
+    shared_render_budget,
 )
 from common.protocol.dispatcher import Assign
 from worker.agent.polling import HANGS_S
@@ -33,7 +33,7 @@ from worker.agent.polling import HANGS_S
 _Specs = Mapping[str, SecretSpec | ConfigSpec]  # by id
 
 
-class RequiredFile(NamedTuple):
+class SecretOrConfigFile(NamedTuple):
     """A secret or config that a task needs as a file: the object's id and the file's path."""
 
     id: str
@@ -41,12 +41,12 @@ class RequiredFile(NamedTuple):
     path: str
 
 
-def required_files(task: Task) -> list[RequiredFile]:
+def secret_and_config_files(task: Task) -> list[SecretOrConfigFile]:
     """Return the secrets and configs that `task` gets as files, in a fixed order."""
     return [file for file in _needed(task) if not file.target.name.startswith(ARCHIVES)]
 
 
-def _needed(task: Task) -> list[RequiredFile]:
+def _needed(task: Task) -> list[SecretOrConfigFile]:
     """Return all secrets and configs of `task`, with the archives of its project mounts."""
     spec = task.spec.container_spec
     if spec is None:
@@ -54,7 +54,7 @@ def _needed(task: Task) -> list[RequiredFile]:
     secrets = [(item.secret_id, item.file, SECRETS) for item in spec.secrets]
     configs = [(item.config_id, item.file, CONFIGS) for item in spec.configs]
     return [
-        RequiredFile(id, file, file.path(directory))
+        SecretOrConfigFile(id, file, file.path(directory))
         for id, file, directory in (*secrets, *configs)
         if file is not None
     ]
@@ -111,7 +111,7 @@ class TaskSecrets:
         Raises NotFound if the managers cannot get a secret, and Conflict if a file does not arrive
         in time.
         """
-        files = _needed(task) if archives else required_files(task)
+        files = _needed(task) if archives else secret_and_config_files(task)
         if not self._lacking(files):
             return
         await self._told.wait()
@@ -127,7 +127,7 @@ class TaskSecrets:
                 path = lacking[0].path
                 raise Conflict(f"no manager sent the file {path} within {HANGS_S:g} s") from error
 
-    def _lacking(self, files: list[RequiredFile]) -> list[RequiredFile]:
+    def _lacking(self, files: list[SecretOrConfigFile]) -> list[SecretOrConfigFile]:
         return [file for file in files if file.id not in self._found]
 
     def project_archives(self, task: Task) -> dict[str, bytes]:
@@ -139,11 +139,11 @@ class TaskSecrets:
         }
 
     async def file_contents(self, task: Task, node: NodeDescription) -> list[bytes]:
-        """Return the contents of the task's files in the order of `required_files`.
+        """Return the contents of the task's files in the order of `secret_and_config_files`.
 
         Templates are filled in. Raises Invalid if that fails. Call `wait_ready` first.
         """
-        specs = {file.id: self._found[file.id].spec for file in required_files(task)}
+        specs = {file.id: self._found[file.id].spec for file in secret_and_config_files(task)}
         templates = list(filter(_is_template, specs.values()))
         steps = estimate_render_cost(task.spec, *templates) if templates else 0
         return await run_cpu_bound(steps, lambda: _contents(task, node, specs))
@@ -153,11 +153,11 @@ def _is_template(spec: SecretSpec | ConfigSpec) -> bool:
     return spec.templating is not None and bool(spec.templating.name)
 
 
-@shared_budget(FILES)
+@shared_render_budget(FILES)
 def _contents(task: Task, node: NodeDescription, specs: _Specs) -> list[bytes]:
     names: TemplateContext | None = None
     found = []
-    for spec in (specs[file.id] for file in required_files(task)):
+    for spec in (specs[file.id] for file in secret_and_config_files(task)):
         if not _is_template(spec):
             found.append(spec.data)
             continue

@@ -15,7 +15,7 @@ import enum
 import msgspec
 
 from common.model.task import PortStatus, TaskState, TaskStatus
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.engine.config.oom_messages import OUT_OF_MEMORY
 
 
@@ -39,7 +39,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ("running", "paused", "restarting")
 
 
-class VolumeUser(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerUsingVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A container that mounts `volume`."""
 
     volume: str

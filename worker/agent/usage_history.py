@@ -18,7 +18,7 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.disk.disk_space import read_disk_space
 from common.protocol.usage_history import DAY_STEP_S, LENGTH, OF_DAY, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
@@ -210,7 +210,7 @@ class UsageHistory:
         for path, ring in self._files.items():
             try:
                 await run_in_thread_shielded(
-                    files.replace, path, ring.serialize(), sync=False, mode=0o600
+                    atomic_files.replace, path, ring.serialize(), sync=False, mode=0o600
                 )
             except OSError as error:
                 log.warning("cannot write %s: %s", path, error.strerror)

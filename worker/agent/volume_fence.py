@@ -13,7 +13,7 @@ from common import volume_wait_status
 from common.model.task import Task
 from common.volumes.volume_sharing import may_run_concurrently
 from worker.agent.executor import Executor
-from worker.agent.task_states import VolumeUser
+from worker.agent.task_states import ContainerUsingVolume
 
 
 class VolumeFence:
@@ -61,7 +61,7 @@ class VolumeFence:
         return ""
 
 
-def _is_leaving(user: VolumeUser, task: Task | None) -> bool:
+def _is_leaving(user: ContainerUsingVolume, task: Task | None) -> bool:
     """Whether a container was told to stop, or will be in a moment. `task` is its assignment."""
     if user.stopping:
         return True

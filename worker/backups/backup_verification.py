@@ -9,12 +9,11 @@ from common.errors import Conflict, NotFound, ShoalError
 from common.protocol.backups import BackupTask
 from common.waiting import at_most
 from worker.backups import writable_layer_data
-from worker.backups.data_coverage import (
+from worker.backups.missing_data_check import (
     describe_missing_data,
     describe_missing_layer_data,
     has_volume_data,
 )
-from worker.backups.extraction import check_disk_space
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticRunner, remove_container
 from worker.backups.restore_test_container import (
@@ -22,6 +21,7 @@ from worker.backups.restore_test_container import (
     copy_permissions,
     restore_test_config,
 )
+from worker.backups.snapshot_extraction import check_disk_space
 from worker.backups.volume_restores import restore_to_scratch
 from worker.engine.engine import Engine
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
@@ -39,7 +39,7 @@ async def check_volume_backups(restic: Restic, task: BackupTask) -> tuple[str, .
     host, snapshots = restic.host, {v.name: v.snapshot for v in task.volumes if v.snapshot}
     sizes = {name: one.size for name, one in snapshots.items()}
     meant = {*task.task_ids, *task.unstarted_task_ids}
-    in_layers = await writable_layer_data.find_data_by_task(host.engine, meant)
+    in_layers = await writable_layer_data.data_paths_by_task(host.engine, meant)
     for container in (one for one in host.engine.list(all=True) if one.task_id in meant):
         lack = await read_in_thread(describe_missing_data, container.record, sizes)
         in_layer = in_layers.get(container.task_id, {})

@@ -32,7 +32,7 @@ class PauseInterrupted(Conflict):
     """The volumes may have changed during the pause. Another attempt can succeed."""
 
 
-class PauseTooShort(ShoalError):
+class PauseLimitExceeded(ShoalError):
     """`needed_s` is the estimate for a pause that was not begun."""
 
     def __init__(self, limit_s: float, needed_s: float = 0.0) -> None:
@@ -48,7 +48,7 @@ class PauseTooShort(ShoalError):
         )
 
 
-def writing_containers(engine: Engine, volumes: Sequence[str]) -> list[Container]:
+def containers_that_can_write(engine: Engine, volumes: Sequence[str]) -> list[Container]:
     """Return the containers that can write to one of `volumes`, also those that do not run."""
     directories = [engine.volumes.root / name for name in volumes]
 
@@ -70,14 +70,14 @@ async def run_while_paused(
 ) -> float:
     """Run `work` while no container writes to `volumes`, and return the seconds of the pause.
 
-    If the pause ends early, `work` is cancelled. Raises PauseInterrupted and PauseTooShort.
+    If the pause ends early, `work` is cancelled. Raises PauseInterrupted and PauseLimitExceeded.
     If no writer runs, there is no pause and no limit.
     """
 
     def unsettled() -> list[str]:
         return [
             one.name
-            for one in writing_containers(engine, volumes)
+            for one in containers_that_can_write(engine, volumes)
             if engine.freezer.are_backups_blocked(one)
             or (one.lock.locked() and not one.has_process)
         ]
@@ -86,7 +86,7 @@ async def run_while_paused(
         """Return a value that changes with each start, even of a container that is gone again."""
         pids = {
             one.id: (one.pid, one.exits)
-            for one in writing_containers(engine, volumes)
+            for one in containers_that_can_write(engine, volumes)
             if one.has_process
         }
         return pids, [engine.volumes.acquire_count(name) for name in volumes]
@@ -97,7 +97,10 @@ async def run_while_paused(
         await asyncio.sleep(_LOOK_S)
     else:
         raise PauseInterrupted(f"container {unsettled()[0]} is still starting or stopping")
-    before, live = starts(), [one for one in writing_containers(engine, volumes) if one.has_process]
+    before, live = (
+        starts(),
+        [one for one in containers_that_can_write(engine, volumes) if one.has_process],
+    )
     running = [one for one in live if one.state == "running"]
     with engine.freezer.reserve_for_backup(live) as wanted:
         pause = _pause(engine, running, limit_s, work)
@@ -133,7 +136,7 @@ async def _pause(engine: Engine, running: list[Container], limit_s: float, work:
     if word == pause_process.IN_TIME:
         return float(rest)
     if word == pause_process.LATE:
-        raise PauseTooShort(limit_s)
+        raise PauseLimitExceeded(limit_s)
     raise PauseInterrupted(
         f"its containers could not be paused: {rest or 'the pausing process has ended'}"
     )

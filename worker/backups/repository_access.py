@@ -30,7 +30,7 @@ ServerAliveCountMax 4
 """
 
 
-class RepositoryAccess(NamedTuple):
+class ResticSettings(NamedTuple):
     options: tuple[str, ...]
     variables: dict[str, str]
     files: dict[str, str]  # by their names in FILES
@@ -38,7 +38,7 @@ class RepositoryAccess(NamedTuple):
     needs_ssh: bool = False
 
 
-def restic_access(repository: Repository) -> RepositoryAccess:
+def build_restic_settings(repository: Repository) -> ResticSettings:
     """Return how restic opens `repository`. Raises Invalid."""
     address = repository.address
     if not repository.password.strip():
@@ -47,7 +47,7 @@ def restic_access(repository: Repository) -> RepositoryAccess:
     if not address.isprintable():
         pass
     elif address.startswith("/"):
-        found = RepositoryAccess(("--repo", DIRECTORY), {}, {}, directory=address)
+        found = ResticSettings(("--repo", DIRECTORY), {}, {}, directory=address)
     elif S3.fullmatch(address):
         found = _s3(repository)
     elif match := SFTP_URL.fullmatch(address):
@@ -65,7 +65,7 @@ def restic_access(repository: Repository) -> RepositoryAccess:
     )
 
 
-def _s3(repository: Repository) -> RepositoryAccess:
+def _s3(repository: Repository) -> ResticSettings:
     # Without both keys, restic would ask the cloud's metadata service for the machine's own.
     if not all(map(_KEY.fullmatch, (repository.access_key_id, repository.secret_access_key))):
         raise Invalid(
@@ -78,12 +78,12 @@ def _s3(repository: Repository) -> RepositoryAccess:
     }
     options = ("--repo", repository.address)
     if not repository.ca_certificate:
-        return RepositoryAccess(options, variables, {})
+        return ResticSettings(options, variables, {})
     files = {"ca.pem": repository.ca_certificate}
-    return RepositoryAccess((*options, "--cacert", f"{FILES}/ca.pem"), variables, files)
+    return ResticSettings((*options, "--cacert", f"{FILES}/ca.pem"), variables, files)
 
 
-def _sftp(repository: Repository, match: re.Match[str], path: str, port: str) -> RepositoryAccess:
+def _sftp(repository: Repository, match: re.Match[str], path: str, port: str) -> ResticSettings:
     if not (repository.ssh_key.strip() and repository.known_hosts.strip()):
         raise Invalid(f"{repository.address} needs an ssh key and the server's host key")
     if not path.isprintable():
@@ -97,7 +97,7 @@ def _sftp(repository: Repository, match: re.Match[str], path: str, port: str) ->
     }
     # Descriptor 3 is the container's stderr. restic may exit before it has passed on ssh's errors.
     command = f"sftp.command=/bin/sh -c 'exec ssh -F {FILES}/ssh_config server -s sftp 2>&3'"
-    return RepositoryAccess(
+    return ResticSettings(
         ("--repo", f"sftp:server:{path}", "-o", command), {}, files, needs_ssh=True
     )
 

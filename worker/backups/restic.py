@@ -23,10 +23,10 @@ from worker.backups.snapshot_tags import (
     UNFINISHED,
     ResticSnapshot,
     parse_snapshot,
-    path_in_snapshot,
     restic_backup_options,
+    volume_path_in_snapshot,
 )
-from worker.backups.sparse_files import HOLES_MIN, SparseLayout, measure_layout, parse_layout
+from worker.backups.sparse_files import HOLES_MIN, SparseLayout, layout_from_tags, measure_layout
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -112,7 +112,7 @@ class Restic:
         `verify`, all files are read, and so is the snapshot, which is left unfinished.
         """
         size = await run_in_own_thread(partial(disk_usage, directory))
-        path, summary = path_in_snapshot(snapshot.name), _Message()
+        path, summary = volume_path_in_snapshot(snapshot.name), _Message()
 
         def take(line: bytes) -> None:
             nonlocal summary
@@ -227,7 +227,7 @@ class Restic:
     async def sparse_layout(self, snapshot: Snapshot) -> SparseLayout:
         if snapshot.size >= HOLES_MIN and snapshot.id not in self._tags:
             self._tags = {listed.id: listed.tags or () for listed in await self._list()}
-        return parse_layout(self._tags.get(snapshot.id, ()), snapshot.size)
+        return layout_from_tags(self._tags.get(snapshot.id, ()), snapshot.size)
 
     async def run_with_output_mount(
         self, arguments: Sequence[str], mount: Mount, size: int

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from common.asyncio_tasks import race, read_in_thread, run_in_own_thread
 from common.config import DaemonConfig
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import Conflict, NotFound, ShoalError
 from common.host import restic
 from common.model.backups import Repository
@@ -30,9 +30,9 @@ from worker.backups import restic_errors
 from worker.backups.repository_access import (
     DIRECTORY,
     FILES,
-    RepositoryAccess,
+    ResticSettings,
+    build_restic_settings,
     redact_credentials,
-    restic_access,
 )
 from worker.backups.restic_errors import ResticFailed
 from worker.engine.engine import Engine
@@ -113,9 +113,9 @@ class ResticRunner:
         """Whether a restic that could not be killed may still use its lock."""
         return any(one.name.startswith(WRITER) for one in self.engine.list())
 
-    async def check_prerequisites(self, repository: Repository) -> RepositoryAccess:
+    async def check_prerequisites(self, repository: Repository) -> ResticSettings:
         """Raise ShoalError if this machine lacks a program, or the repository's directory."""
-        access = restic_access(repository)
+        access = build_restic_settings(repository)
         for program in ("restic", "ssh") if access.needs_ssh else ("restic",):
             if not await read_in_thread(restic.find_binary, program):
                 raise NotFound(f"this node has no program {program}; {restic.INSTALL}")
@@ -161,7 +161,7 @@ class ResticRunner:
         finally:
             await run_uninterrupted(remove_container(self.engine, name, "SIGINT"))
 
-    def _body(self, access: RepositoryAccess, command: ResticCommand) -> ContainerCreate:
+    def _body(self, access: ResticSettings, command: ResticCommand) -> ContainerCreate:
         """Return the container's settings. This function blocks."""
         cache = self._directory / "cache"
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -213,7 +213,7 @@ class ResticRunner:
         """
         path = self._directory / "id"
         if not path.exists():
-            files.replace(path, secrets.token_bytes(6))
+            atomic_files.replace(path, secrets.token_bytes(6))
         node = re.sub("[^A-Za-z0-9-]", "-", self.config.hostname or socket.gethostname())
         return f"shoal-{node[:40]}-{path.read_bytes()[:6].hex()}"
 

@@ -36,7 +36,7 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
         return tuple(tag.removeprefix(FINISHES) for tag in tags if _MARK.fullmatch(tag))
 
 
-def path_in_snapshot(name: str) -> str:
+def volume_path_in_snapshot(name: str) -> str:
     """Return the path that the files of the volume `name`, or of CLUSTER, have in snapshots."""
     return CLUSTER if name == CLUSTER else f"/volumes/{name}"
 

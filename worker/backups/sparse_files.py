@@ -47,7 +47,7 @@ class ResticLsEntry(msgspec.Struct, frozen=True):
     mtime: dt.datetime | None = None
 
 
-def parse_layout(tags: Iterable[str], size: int) -> SparseLayout:
+def layout_from_tags(tags: Iterable[str], size: int) -> SparseLayout:
     """Return the layout of a snapshot with `size` bytes. Release 0.4.0 has stored none."""
     room, holes = size, {}
     for tag in tags:

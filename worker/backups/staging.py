@@ -18,9 +18,9 @@ from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.errors import Conflict
 from worker.backups.container_pause import (
     PauseInterrupted,
-    PauseTooShort,
+    PauseLimitExceeded,
+    containers_that_can_write,
     run_while_paused,
-    writing_containers,
 )
 from worker.backups.open_files import FilesInUse, files_in_use
 from worker.backups.scratch_dirs import scratch_directory
@@ -86,7 +86,7 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: St
     """Make the passes, and return for how many seconds the containers were paused."""
 
     async def run(work: Callable[[FilesInUse], None]) -> None:
-        live = [one for one in writing_containers(engine, volumes) if one.has_process]
+        live = [one for one in containers_that_can_write(engine, volumes) if one.has_process]
         await _in_thread(copy, lambda: work(files_in_use(engine.freezer.pids(live))))
 
     await run(copy.plan_hard_links)
@@ -101,9 +101,9 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: St
             passes.append(time.monotonic() - begin)
         # The pass in the pause has the same work as the last one.
         if passes[-1] > pause_s and any(
-            one.state == "running" for one in writing_containers(engine, volumes)
+            one.state == "running" for one in containers_that_can_write(engine, volumes)
         ):
-            raise PauseTooShort(pause_s, passes[-1])
+            raise PauseLimitExceeded(pause_s, passes[-1])
         try:
             return await run_while_paused(engine, volumes, pause_s, lambda: run(copy.copy_changes))
         except PauseInterrupted as error:

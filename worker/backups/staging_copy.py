@@ -25,7 +25,7 @@ from common.disk.usage_breakdown import format_size
 from common.errors import ShoalError
 from worker.backups import file_copy
 from worker.backups.open_files import FilesInUse, inode_key
-from worker.backups.staging_tree import Directory, build_tree, walk_volume
+from worker.backups.staging_tree import ScannedDirectory, build_tree, walk_volume
 
 # A file is cold, and may be linked, if it is not expected to change while restic reads it. A
 # database changes its files in place, so there they must have been left alone for this long.
@@ -40,7 +40,7 @@ _ROOM_STEP = 8 << 20  # the free space is read again after so many bytes
 _UNSURE = -1
 
 
-class CopyStopped(Exception):
+class CopyCancelled(Exception):
     """`StagingCopy.stop` has ended the work."""
 
 
@@ -75,7 +75,7 @@ class StagingCopy:
     """A copy of the volumes `sources` (name -> path) in the empty `directory`.
 
     The files `also_copy`, whose paths begin with the volume's name, are never linked. All methods
-    raise OSError, ShoalError and CopyStopped.
+    raise OSError, ShoalError and CopyCancelled.
     """
 
     def __init__(
@@ -188,7 +188,7 @@ class StagingCopy:
             if key in self._changed
         }
 
-    def _listing(self) -> Iterator[Directory]:
+    def _listing(self) -> Iterator[ScannedDirectory]:
         with (self._directory / "listing").open("rb") as listing:
             while listing.peek(1):
                 yield pickle.load(listing)
@@ -230,7 +230,7 @@ class StagingCopy:
         if info.st_mtime_ns <= last.copied_ns and info.st_ctime_ns > (linked_ns or known_ns):
             del self.true_mtimes[volume]
 
-    def _check_inode(self, directory: Directory) -> None:
+    def _check_inode(self, directory: ScannedDirectory) -> None:
         """Note a directory that has taken the place of another. That changes no time of a file."""
         volume, key = directory.path.partition("/")[0], hash(directory.path)
         self.inodes[key] = inode = directory.inode
@@ -318,7 +318,7 @@ class StagingCopy:
     def _step(self, size: int) -> None:
         """Raise if the work is to stop, or if `size` more bytes may not fit."""
         if self.stop.is_set():
-            raise CopyStopped
+            raise CopyCancelled
         self._unchecked += size
         if self._unchecked >= _ROOM_STEP:
             self._unchecked = 0

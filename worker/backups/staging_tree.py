@@ -24,14 +24,14 @@ _REPLACED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 Visit = Callable[[int, str, str, os.stat_result], int | None]
 
 
-class Directory(NamedTuple):
+class ScannedDirectory(NamedTuple):
     path: str  # begins with the name of the volume
     attributes: FileAttributes
     files: dict[str, int]  # name -> key, for all entries that are no directories
     inode: int
 
 
-def walk_volume(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
+def walk_volume(volume: str, top: Path, visit: Visit) -> Iterator[ScannedDirectory]:
     """Yield each directory of a volume before those in it. Raises OSError and Invalid.
 
     What vanishes meanwhile is left out.
@@ -61,9 +61,9 @@ def walk_volume(volume: str, top: Path, visit: Visit) -> Iterator[Directory]:
             os.close(descriptor)
 
 
-def _read(descriptor: int, path: str, subdirectories: list[str], visit: Visit) -> Directory:
+def _read(descriptor: int, path: str, subdirectories: list[str], visit: Visit) -> ScannedDirectory:
     own = os.fstat(descriptor)
-    found = Directory(path, read_attributes(descriptor, own), {}, own.st_ino)
+    found = ScannedDirectory(path, read_attributes(descriptor, own), {}, own.st_ino)
     # A name that is removed and created again meanwhile can be listed twice.
     for name in sorted(set(os.listdir(descriptor))):
         try:
@@ -79,7 +79,7 @@ def _read(descriptor: int, path: str, subdirectories: list[str], visit: Visit) -
 
 def build_tree(
     top: Path,
-    directories: Iterable[Directory],
+    directories: Iterable[ScannedDirectory],
     put: Callable[[int, int, str], None],
     step: Callable[[], None],
 ) -> None:

@@ -9,8 +9,8 @@ from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask
 from worker.backups import restic_errors, writable_layer_data
 from worker.backups.backup_verification import check_volume_backups
-from worker.backups.cluster_state import ClusterStateFiles, back_up_cluster, check_cluster_backup
-from worker.backups.container_pause import PauseTooShort
+from worker.backups.cluster_backup import ClusterStateFiles, back_up_cluster, check_cluster_backup
+from worker.backups.container_pause import PauseLimitExceeded
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticRunner
 from worker.backups.staging_copy import LastBackup
@@ -30,7 +30,7 @@ class BackupTaskRunner:
         """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
         try:
             return await self._do(task, progress)
-        except (restic_errors.ResticFailed, PauseTooShort) as error:
+        except (restic_errors.ResticFailed, PauseLimitExceeded) as error:
             failure = backups.PAUSE_TOO_SHORT
             if isinstance(error, restic_errors.ResticFailed):
                 failure = _FAILURES.get(error.cause, "")
@@ -69,7 +69,7 @@ class BackupTaskRunner:
             case backups.UNLOCK:
                 await self._host.unlock(task.repository)
             case backups.FIND_DATA:
-                paths = await writable_layer_data.find_data_by_task(
+                paths = await writable_layer_data.data_paths_by_task(
                     self._host.engine, set(task.task_ids)
                 )
                 return BackupResult(layer_data={id: tuple(own) for id, own in paths.items()})

@@ -7,17 +7,17 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.errors import Conflict, Invalid, ShoalError
 from common.model.extension_labels import STACK
 from common.protocol.backups import BackupVolume
-from worker.backups.extraction import check_disk_space, extract_snapshot, required_space
 from worker.backups.restic import Restic
 from worker.backups.scratch_dirs import scratch_directory
+from worker.backups.snapshot_extraction import check_disk_space, extract_snapshot, required_space
 from worker.volumes import move_receiver, single_path_restore
 from worker.volumes.api_json import LOCAL, Volume
 from worker.volumes.cancellation_shield import run_uninterrupted
-from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
+from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_move_directory
 from worker.volumes.validation import check_new_volume
 from worker.volumes.volume_service import VolumeService
 
@@ -64,7 +64,7 @@ async def restore_volumes(restic: Restic, wanted: Sequence[BackupVolume]) -> Non
     ids = {volume.name: f"restore-{secrets.token_hex(8)}" for volume in wanted}
     try:
         async with restore_to_scratch(restic, wanted) as scratch:
-            await run_in_thread_shielded(files.sync_file_system, scratch)
+            await run_in_thread_shielded(atomic_files.sync_file_system, scratch)
             for volume in wanted:
                 id = ids[volume.name]
                 await run_in_thread_shielded(_offer, scratch, volume, volumes.root, id)
@@ -78,13 +78,13 @@ def _offer(scratch: Path, volume: BackupVolume, root: Path, id: str) -> None:
     """Make the restored files look like the complete copy that a `volume move` has brought."""
     directory = scratch / volume.name
     if volume.path:
-        single_path_restore.prepare(directory, volume.path)
+        single_path_restore.prepare_swap(directory, volume.path)
     labels = {STACK: volume.stack} if volume.stack else {}
     record = Volume(name=volume.name, created_at=dt.datetime.now(dt.UTC), labels=labels)
-    files.replace(directory / MOVED_BY, id.encode())
+    atomic_files.replace(directory / MOVED_BY, id.encode())
     state_files.create(directory / RECORD, state_files.encode(record))
-    files.sync_directory(directory)
-    directory.rename(incoming_directory(root, id))
+    atomic_files.sync_directory(directory)
+    directory.rename(incoming_move_directory(root, id))
 
 
 async def _undo(volumes: VolumeService, ids: dict[str, str]) -> None:

@@ -24,21 +24,21 @@ _SCRATCH = {
 }
 
 
-async def find_data_by_task(
+async def data_paths_by_task(
     engine: Engine, task_ids: Collection[str]
 ) -> dict[str, dict[str, bool]]:
-    """Return the result of `find_data` for each of these tasks that has any."""
+    """Return the result of `find_data_paths` for each of these tasks that has any."""
     found = {}
     for container in engine.list(all=True):
         if container.task_id in task_ids:
             with contextlib.suppress(NotFound):  # it was removed meanwhile
                 layer = engine.files.upper_dir(container.id)
-                if paths := await read_in_thread(find_data, layer):
+                if paths := await read_in_thread(find_data_paths, layer):
                     found[container.task_id] = paths
     return found
 
 
-def find_data(layer: Path) -> dict[str, bool]:
+def find_data_paths(layer: Path) -> dict[str, bool]:
     """Return paths in the container, and whether each is a database. This function blocks."""
     found = {}
     with contextlib.suppress(OSError):  # the container deletes files, or is removed

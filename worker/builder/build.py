@@ -16,14 +16,14 @@ from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, NotSupported, ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
 from worker.builder import build_context, entitlements
-from worker.builder.build_request import BuildRequest, Take, named_context_key
+from worker.builder.build_request import BuildRequest, Take, normalize_context_name
 from worker.builder.build_state import BuildState
 from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
 from worker.builder.image_state import (
     ImageState,
     load_from_store,
     scratch_image,
-    with_default_path,
+    with_default_path_env,
     with_platform,
 )
 from worker.builder.run_mounts import CacheMounts
@@ -392,7 +392,7 @@ class _Stages:
             wanted = planned.platform or self._shared.request.platform
             return StageResult(scratch_image(manifest.parse_platform(wanted)), scope)
         base = await self._shared.get_or_pull_image(planned.base, planned.platform, output)
-        return StageResult(with_default_path(base), scope)
+        return StageResult(with_default_path_env(base), scope)
 
 
 def _plan(request: BuildRequest, dockerfile: Dockerfile, platform: str) -> BuildPlan:
@@ -418,7 +418,7 @@ def _check_names(request: BuildRequest, dockerfile: Dockerfile, todo: BuildPlan)
                 f"--build-context {name} is not supported: a stage has this name, too"
             )
     for planned in todo.stages:
-        if named_context_key(planned.base) in request.directories:
+        if normalize_context_name(planned.base) in request.directories:
             raise NotSupported(
                 f"FROM {planned.base} is not supported, because it is a directory: use COPY --from"
             )

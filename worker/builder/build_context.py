@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import IO
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import ProxyConfig
-from common.docker.dockerignore import DockerIgnore, ignore_file_names
+from common.config import HttpProxyConfig
+from common.docker.dockerignore import DockerIgnore, dockerignore_names
 from common.errors import Invalid
 from worker.builder.build_request import Ask, BuildSession
 from worker.builder.context_paths import Used, clean_path, glob_base_directory, is_glob
@@ -26,7 +26,7 @@ from worker.engine.filesystem.tar_pipe import run_in_thread, stream_to_thread
 
 DEFAULT = "Dockerfile"
 _ALL = frozenset({"."})
-_NO_PROXIES = ProxyConfig()
+_NO_PROXIES = HttpProxyConfig()
 _CHUNK = 1024 * 1024
 
 
@@ -38,7 +38,7 @@ class BuildContext:
     """
 
     def __init__(
-        self, workspace: BuildTempDir, ask: Ask | None, proxies: ProxyConfig = _NO_PROXIES
+        self, workspace: BuildTempDir, ask: Ask | None, proxies: HttpProxyConfig = _NO_PROXIES
     ) -> None:
         self._workspace = workspace
         self._ask = ask
@@ -168,14 +168,14 @@ def read_dockerfile(root: int, name: str) -> str:
     this case, they are deleted from the directory here, so that COPY does not find them.
     """
     text, found = _read(root, name)
-    for listing in ignore_file_names(found):
+    for listing in dockerignore_names(found):
         try:
             patterns = DockerIgnore(decode_utf8(listing, read_file(root, listing, MAX_SIZE)))
         except FileNotFoundError:
             continue
         except ValueError as error:
             raise Invalid(f"{listing}: {error}") from error
-        for sent in (found, *ignore_file_names(found)):
+        for sent in (found, *dockerignore_names(found)):
             if sent in patterns:
                 _remove(root, sent)
         break

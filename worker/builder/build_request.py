@@ -14,7 +14,7 @@ from common.model.image import RegistryAuth
 HOST_NETWORK = "network.host"  # the entitlement for RUN --network=host
 
 
-def named_context_key(name: str) -> str:
+def normalize_context_name(name: str) -> str:
     """Return the key of a --build-context, which all spellings of an image's name share."""
     try:
         return parse(name.lower()).familiar_name.removesuffix(":latest")
@@ -106,7 +106,7 @@ class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     - `allowed`: the entitlements that the user has granted with --allow, such as network.host.
     - `take`: a function that receives the files of the built image.
     - `keep`: whether to store the result as an image.
-    - `images` and `directories`: the values of --build-context, by `named_context_key`. A value in
+    - `images` and `directories`: the values of --build-context, by normalized name. A value in
       `directories` is an address, or a function that requests the files.
     """
 

@@ -12,7 +12,7 @@ from common.docker.image_reference import is_digest, parse
 from common.errors import NotFound
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_context import BuildContext
-from worker.builder.build_request import BuildRequest, named_context_key
+from worker.builder.build_request import BuildRequest, normalize_context_name
 from worker.builder.builtin_build_args import BuiltInArgs
 from worker.builder.image_state import ImageState, load_from_store
 from worker.builder.run_mounts import CacheMounts, RunMounts
@@ -75,7 +75,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
         If several stages of a build use the same name and platform, they all get the same image.
         Raises NotFound, Forbidden, Unavailable, Invalid.
         """
-        name = self.request.images.get(named_context_key(name), name)
+        name = self.request.images.get(normalize_context_name(name), name)
         wanted = platform or self.request.platform
         async with self.choosing.setdefault((name, wanted), asyncio.Lock()):
             if (name, wanted) not in self.chosen:

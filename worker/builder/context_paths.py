@@ -6,7 +6,7 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator
 
-from worker.builder.build_request import named_context_key
+from worker.builder.build_request import normalize_context_name
 from worker.builder.http_source import is_url
 from worker.dockerfile.instructions import Copy, Run
 
@@ -31,7 +31,7 @@ def glob_base_directory(pattern: str) -> str:
     return "/".join(parts).replace("\\", "")
 
 
-def copy_source_paths(do: Copy) -> list[str]:
+def paths_needed_by_copy(do: Copy) -> list[str]:
     """Return the paths that the client has to send for a COPY or ADD.
 
     With --parents, `**` matches any number of directory levels. Clients do not know this, and take
@@ -51,14 +51,14 @@ def used_context_paths(instructions: Iterable[object], context: str) -> Iterator
     """
     for do in instructions:
         paths = []
-        if isinstance(do, Copy) and named_context_key(do.stage) == context:
-            paths = copy_source_paths(do)
+        if isinstance(do, Copy) and normalize_context_name(do.stage) == context:
+            paths = paths_needed_by_copy(do)
         elif isinstance(do, Run):
             binds = [one.options for one in do.mounts if one.kind == "bind"]
             paths = [
                 o.get("source", ".")
                 for o in binds
-                if named_context_key(o.get("from", "")) == context
+                if normalize_context_name(o.get("from", "")) == context
             ]
         for path in paths:
             known, *rest = _EXPANDED.split(path, maxsplit=1)

@@ -25,7 +25,7 @@ from worker.builder.file_tree import FileEntry, open_entry, open_file
 from worker.builder.layer_writer import LayerWriter, is_archive
 from worker.dockerfile.instructions import Copy
 from worker.engine.filesystem.tar_extractor import FileOwner, resolve_owner
-from worker.engine.filesystem.tar_writer import tar_stream
+from worker.engine.filesystem.tar_writer import open_tar_writer
 
 
 def write_copy_layer(
@@ -36,7 +36,7 @@ def write_copy_layer(
     `image`: file descriptor of the root directory of the unfinished image.
     """
     owner = resolve_chown(image, do.owner) if do.owner else None
-    with path.open("wb") as out, tar_stream(out) as tar:
+    with path.open("wb") as out, open_tar_writer(out) as tar:
         writer = LayerWriter(image, tar, now, owner, parse_chmod(do.mode))
         several = len(found) + len(do.inline) > 1
         if found and not (do.inline or do.parents):
@@ -83,7 +83,7 @@ def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
 
 def write_mkdir_layer(path: Path, image: int, wanted: Sequence[str], owner: str, now: int) -> None:
     """Write a layer with the directories in `wanted` that are missing in the image."""
-    with path.open("wb") as out, tar_stream(out) as tar:
+    with path.open("wb") as out, open_tar_writer(out) as tar:
         account = None
         with contextlib.suppress(Invalid):  # the user does not exist yet; a later RUN may create it
             account = resolve_chown(image, owner) if owner else None

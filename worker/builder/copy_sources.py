@@ -24,9 +24,9 @@ from worker.builder.context_paths import (
 )
 from worker.builder.file_tree import (
     FileEntry,
-    digest_entries,
     exists,
     glob_paths,
+    hash_entries,
     is_directory,
     open_entry,
     walk,
@@ -122,7 +122,7 @@ def _digest(found: Sequence[CopySource], do: Copy) -> str:
         try:
             with open_entry(source.root, source.path) as top:
                 kind, name = ("dir", "") if top.is_directory else ("file", source.name)
-                total = source.revision or digest_entries(
+                total = source.revision or hash_entries(
                     walk_source(source, top, do), bool(do.stage)
                 )
         except FileNotFoundError:

@@ -109,7 +109,7 @@ def open_entry(root: int, path: str) -> Iterator[FileEntry]:
         os.close(fd)
 
 
-def path_in_root(root: int, fd: int) -> str:
+def relative_path_of_fd(root: int, fd: int) -> str:
     """Return the path of an open file relative to `root`, without links; "" for `root` itself."""
     return path_in_container(fd).removeprefix(path_in_container(root).rstrip("/")).strip("/")
 
@@ -156,7 +156,7 @@ def _is_whiteout(info: os.stat_result) -> bool:
     return stat.S_ISCHR(info.st_mode) and info.st_rdev == 0
 
 
-def digest_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
+def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
     """Return a digest of the names, attributes and contents of files.
 
     The times of the files do not count, so that a new git checkout has the same digest.

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.docker import value_syntax
 from common.errors import Invalid, NotSupported, Unavailable
 from common.wire.http_proxies import proxy_environment
@@ -25,7 +25,7 @@ _LOGIN = re.compile(r"^(https?://)[^/]*@([^/]*/)")
 _GITHUB = "https://github.com/"
 _KEEP_TAG = "--refmap=+refs/tags/*:refs/tags/*"  # for `git describe` in a RUN
 _SSH = ("ssh://", "git@")
-_NO_PROXIES = ProxyConfig()
+_NO_PROXIES = HttpProxyConfig()
 _SILENT_S = 60
 _COMMIT = re.compile(r"[0-9a-fA-F]{7,64}")
 _YES_OR_NO = ("keep-git-dir", "submodules")
@@ -140,7 +140,7 @@ def _check_commit(checksum: str) -> None:
 
 
 async def check_out(
-    wanted: GitSource, into: Path, client: BuildSession, proxies: ProxyConfig = _NO_PROXIES
+    wanted: GitSource, into: Path, client: BuildSession, proxies: HttpProxyConfig = _NO_PROXIES
 ) -> Path:
     """Check a repository out into the empty directory `into`, and return the wanted directory.
 

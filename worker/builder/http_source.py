@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import ProxyConfig
-from common.crypto.tls import public_client_context
+from common.config import HttpProxyConfig
+from common.crypto.tls import internet_client_context
 from common.errors import Invalid, Unavailable, describe_error
 from common.wire.http_proxies import proxy_for
 from worker.builder.git_source import parse_git_url
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import aiohttp
     from yarl import URL
 
-_NO_PROXIES = ProxyConfig()
+_NO_PROXIES = HttpProxyConfig()
 _SILENT_S = 60.0  # maximum time in seconds without new data
 _MAX_REDIRECTS = 10
 _CHUNK = 1024 * 1024
@@ -46,7 +46,7 @@ async def download(
     directory: Path,
     checksum: str,
     target: str,
-    proxies: ProxyConfig = _NO_PROXIES,
+    proxies: HttpProxyConfig = _NO_PROXIES,
     login: str = "",
 ) -> str:
     """Download a file into `directory`, and return its name.
@@ -78,7 +78,9 @@ async def download(
     return name
 
 
-async def stream_url(url: str, proxies: ProxyConfig = _NO_PROXIES) -> AsyncGenerator[bytes, None]:
+async def stream_url(
+    url: str, proxies: HttpProxyConfig = _NO_PROXIES
+) -> AsyncGenerator[bytes, None]:
     """Yield the content at a URL. Raises Invalid, Unavailable."""
     async with _answer(url, proxies) as answer:
         async for chunk in answer.content.iter_chunked(_CHUNK):
@@ -87,12 +89,12 @@ async def stream_url(url: str, proxies: ProxyConfig = _NO_PROXIES) -> AsyncGener
 
 @contextlib.asynccontextmanager
 async def _answer(
-    url: str, proxies: ProxyConfig, login: str = ""
+    url: str, proxies: HttpProxyConfig, login: str = ""
 ) -> "AsyncIterator[aiohttp.ClientResponse]":
     import aiohttp  # imported on first use, to save memory
 
     timeout = aiohttp.ClientTimeout(total=None, connect=_SILENT_S, sock_read=_SILENT_S)
-    context = await read_in_thread(public_client_context)
+    context = await read_in_thread(internet_client_context)
     place = _exact(url)
     try:
         async with aiohttp.ClientSession(timeout=timeout) as session:

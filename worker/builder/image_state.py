@@ -46,7 +46,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return f"sha256:{hashlib.sha256(self.raw).hexdigest()}"
 
     @property
-    def store_record(self) -> ImageRecord:
+    def image_record(self) -> ImageRecord:
         return ImageRecord(id=self.id, layers=self.layers, size=self.size)
 
     @property
@@ -69,7 +69,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """
         text = self.raw.decode()
         return CachedStep(
-            key="", record=self.store_record, config=text, told="", created=0.0, used=0.0
+            key="", record=self.image_record, config=text, told="", created=0.0, used=0.0
         )
 
 
@@ -105,7 +105,7 @@ def non_native_platform(state: ImageState) -> str:
     return "" if own.match_rank(parse_platform()) is not None else str(own)
 
 
-def with_default_path(base: ImageState) -> ImageState:
+def with_default_path_env(base: ImageState) -> ImageState:
     """Return `base` with a default PATH if it has none, except for Windows.
 
     Without this, `ENV PATH=/opt/bin:$PATH` would remove the usual directories from the PATH.

@@ -14,7 +14,7 @@ from typing import IO
 
 from common.errors import Invalid
 from worker.builder.chmod_flag import Change
-from worker.builder.file_tree import FileEntry, open_entry, open_file, path_in_root
+from worker.builder.file_tree import FileEntry, open_entry, open_file, relative_path_of_fd
 from worker.engine.filesystem.tar_extractor import FileOwner
 from worker.engine.filesystem.tar_writer import FixedLengthReader, build_tar_header
 from worker.images.tar.fast_tar_writer import FastTarWriter
@@ -275,7 +275,7 @@ class LayerWriter:
     def _is_true_directory(self, path: str) -> bool:
         try:
             with open_entry(self._image, path) as found:
-                return found.is_directory and path_in_root(self._image, found.fd) == path
+                return found.is_directory and relative_path_of_fd(self._image, found.fd) == path
         except OSError:
             return False
 

@@ -13,7 +13,7 @@ from common.model.container import ContainerCreate, HostConfig, LogConfig
 from worker.background_tasks import BackgroundTasks
 from worker.builder.image_state import ImageState
 from worker.builder.run_secrets import RunSecrets
-from worker.dockerfile.image_config import command_line
+from worker.dockerfile.image_config import to_exec_form
 from worker.dockerfile.instructions import Run
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
@@ -33,26 +33,26 @@ class CommandFailed(Invalid):
         self.code = code
 
 
-def full_command(run: Run, settings: dict[str, object]) -> list[str]:
+def command_argv(run: Run, settings: dict[str, object]) -> list[str]:
     """Return the command line of a RUN. Does no I/O.
 
     If the RUN consists only of a here-document, its content is run as a script.
     """
     if not run.heredocs:
-        return command_line(run.command, settings)
+        return to_exec_form(run.command, settings)
     text, first = run.command.words[0], run.heredocs[0]
     name = text.removeprefix("<<").lstrip("- \t\\").strip("\"'")
     if len(run.heredocs) == 1 and name == first.name:
         text = first.content
     else:
         text += "".join(f"\n{document.text}{document.name}" for document in run.heredocs)
-    return command_line(msgspec.structs.replace(run.command, words=(text,)), settings)
+    return to_exec_form(msgspec.structs.replace(run.command, words=(text,)), settings)
 
 
 def heredoc_script(run: Run, line: Sequence[str]) -> str:
     """Return the here-document of a RUN if it is a script that begins with `#!`, or else "".
 
-    `line` is the result of `full_command`.
+    `line` is the result of `command_argv`.
     """
     return line[-1] if run.heredocs and line[-1].startswith("#!") else ""
 

@@ -18,7 +18,7 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
 from common.model.container import HostConfig
 from common.model.mounts import Mount as Bound
-from worker.builder.file_tree import digest_entries, open_entry, path_in_root, walk
+from worker.builder.file_tree import hash_entries, open_entry, relative_path_of_fd, walk
 from worker.builder.temp_directory import BuildTempDir
 from worker.dockerfile.instructions import Run
 from worker.dockerfile.run_mount import Mount, resolve_mount_options
@@ -254,13 +254,13 @@ class RunMounts:
         """
         if root in self._directories and not writable:
             with open_entry(root, source) as found:
-                return self._directories[root] / path_in_root(root, found.fd)
+                return self._directories[root] / relative_path_of_fd(root, found.fd)
         return self._copied(root, source)
 
     def _copied(self, root: int, source: str) -> Path:
         # The copy of a link would lead to files of this machine when it is mounted.
         with open_entry(root, source) as found:
-            source = path_in_root(root, found.fd)
+            source = relative_path_of_fd(root, found.fd)
         directory = self._workspace.create_directory()
         with (directory / "packed").open("w+b") as file:
             tar_writer.pack(root, source, file, frozenset())
@@ -277,6 +277,6 @@ class RunMounts:
 def _digest(root: int, source: str) -> str:
     try:
         with open_entry(root, source) as top:
-            return digest_entries(walk(top), with_owner=True)
+            return hash_entries(walk(top), with_owner=True)
     except FileNotFoundError:
         raise Invalid(f"RUN --mount: the source {source} does not exist") from None

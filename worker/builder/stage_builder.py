@@ -14,7 +14,7 @@ import msgspec
 
 from common.asyncio_tasks import read_in_thread
 from common.errors import Forbidden, Invalid, error_reason_code
-from common.reasons import Reason
+from common.reason_codes import Reason
 from common.redaction import redact_credentials
 from worker.builder import (
     context_paths,
@@ -24,7 +24,7 @@ from worker.builder import (
     image_state,
     run_instruction,
 )
-from worker.builder.build_request import named_context_key
+from worker.builder.build_request import normalize_context_name
 from worker.builder.build_state import BuildState
 from worker.builder.git_source import check_out, parse_git_url, read_revision
 from worker.builder.http_source import download, is_url
@@ -243,7 +243,7 @@ class StageBuilder:
         if do.target.endswith(("/", "/.")) or do.target == ".":
             target = f"{target.rstrip('/')}/"
         async with contextlib.AsyncExitStack() as stack:
-            root = await self._root(do.stage, context_paths.copy_source_paths(do), stack)
+            root = await self._root(do.stage, context_paths.paths_needed_by_copy(do), stack)
             try:
                 more = await self._downloads(do, target, stack)
                 used = partial(self._used, do.stage)
@@ -311,7 +311,7 @@ class StageBuilder:
         `source` is the name of a stage, an image or a --build-context. "" means the main build
         context; its directory has at least the files at `paths`.
         """
-        name = named_context_key(source)
+        name = normalize_context_name(source)
         context = self._shared.directories.get(name) if source else self._shared.context
         if context is not None:
             return await context.open_client_files(
@@ -325,7 +325,7 @@ class StageBuilder:
 
     def _used(self, source: str) -> list[str]:
         """Return the paths that the whole build reads in `source`; "." for all, or if unknown."""
-        shared, name = self._shared, named_context_key(source)
+        shared, name = self._shared, normalize_context_name(source)
         is_local = (
             callable(shared.request.directories.get(name)) if name else not shared.request.remote
         )
@@ -384,7 +384,7 @@ class StageBuilder:
         declared, variables = self._scope.declared, self._variables
         arguments = {name: variables.get(name, "") for name in declared}
         shown = sorted(f"{k}={v}" for k, v in self._scope.effective_args.items())
-        line = run_instruction.full_command(do, now)
+        line = run_instruction.command_argv(do, now)
         async with contextlib.AsyncExitStack() as stack:
             mounts = self._shared.new_run_mounts()
             directory = partial(image_config.absolute_path, now)

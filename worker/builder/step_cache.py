@@ -99,7 +99,7 @@ class StepCache:
         layer = made.layers[-1] if len(made.layers) > len(before.layers) else None
         step = CachedStep(
             key=self._key(before, told, depends),
-            record=made.store_record,
+            record=made.image_record,
             config=made.raw.decode(),
             told=told,
             layer=layer.diff_id if layer is not None else "",

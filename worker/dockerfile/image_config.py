@@ -62,7 +62,7 @@ def apply_instruction(
             after["Labels"] = {**(config.get("Labels") or {}), **dict(pairs)}
             return after, f"LABEL {_joined(pairs)}"
         case Start(command):
-            line = command_line(command, config)
+            line = to_exec_form(command, config)
             after["Cmd" if name == "CMD" else "Entrypoint"] = line
             after = {key: value for key, value in after.items() if value != []}
             if name == "ENTRYPOINT" and not own_command:
@@ -78,7 +78,7 @@ def apply_instruction(
     raise AssertionError(step.do)
 
 
-def command_line(command: Command, config: Config) -> list[str]:
+def to_exec_form(command: Command, config: Config) -> list[str]:
     """Return the command as a list of words. For a shell command, the shell comes first."""
     if command.shell and command.words:
         return [*(config.get("Shell") or DEFAULT_SHELL), *command.words]

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from common.errors import Invalid
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.dockerfile import shell_lexer
 
 MAX_SIZE = 4 * 1024 * 1024  # maximum size of a Dockerfile in bytes

@@ -65,7 +65,7 @@ def attach_program(program: int, cgroup: int, hook: int) -> None:
         _bpf("attach an eBPF program", _PROG_ATTACH, attributes)
 
 
-def create_link(program: int, cgroup: int, hook: int) -> int:
+def create_cgroup_link(program: int, cgroup: int, hook: int) -> int:
     """Attach an eBPF program to a cgroup until the returned descriptor is closed.
 
     Programs that other processes have attached stay attached.
@@ -73,8 +73,8 @@ def create_link(program: int, cgroup: int, hook: int) -> int:
     return _bpf("link an eBPF program", _LINK_CREATE, struct.pack("4I", program, cgroup, hook, 0))
 
 
-def update_link(link: int, program: int) -> None:
-    """Replace the eBPF program that `create_link` has attached."""
+def replace_link_program(link: int, program: int) -> None:
+    """Replace the eBPF program that `create_cgroup_link` has attached."""
     _bpf("replace an eBPF program", _LINK_UPDATE, struct.pack("4I", link, program, 0, 0))
 
 

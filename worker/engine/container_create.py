@@ -14,7 +14,7 @@ from common.clock import Clock
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.ids import IdGenerator
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.engine.config import (
     container_settings,
     cpuset,

@@ -10,7 +10,7 @@ from common.errors import Conflict, ShoalError
 from worker.engine.container_table import ContainerTable
 from worker.engine.events import EventBus
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
-from worker.engine.image_volume_users import ImageVolumeUsers
+from worker.engine.images_volumes_in_use import ImagesAndVolumesInUse
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.live_restore import ContainerRestorer
 from worker.engine.logs.container_logs import ContainerLogs
@@ -34,7 +34,7 @@ class ContainerRemover:
         memory: TmpfsFiles,
         events: EventBus,
         volumes: VolumeService,
-        references: ImageVolumeUsers,
+        references: ImagesAndVolumesInUse,
         lifecycle: Lifecycle,
         logs: ContainerLogs,
         forwarding: LogForwarders,

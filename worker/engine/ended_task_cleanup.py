@@ -8,7 +8,7 @@ from worker.engine.engine import Engine
 from worker.prune_protection import ResourcesUsedByTasks
 
 
-async def remove_ended_volume_users(
+async def remove_ended_tasks_on_volume(
     engine: Engine, needs: Callable[[], ResourcesUsedByTasks], name: str
 ) -> None:
     """Remove the containers of ended tasks that have the volume `name`.

@@ -42,7 +42,7 @@ from worker.engine.exec import ExecManager
 from worker.engine.filesystem.container_files import ContainerFiles
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
 from worker.engine.health import HealthCheckCounts, HealthMonitors
-from worker.engine.image_volume_users import ImageVolumeUsers
+from worker.engine.images_volumes_in_use import ImagesAndVolumesInUse
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.live_restore import ContainerRestorer
 from worker.engine.logs import driver_options
@@ -189,7 +189,7 @@ class Engine:
             available=available,
             connections=self._connections,
         )
-        self.references: ImageVolumeUsers = ImageVolumeUsers(
+        self.references: ImagesAndVolumesInUse = ImagesAndVolumesInUse(
             containers=self._containers, images=images, creation=self._creation
         )
 

@@ -217,7 +217,7 @@ class ExecManager:
             container=container.id,
             exec=entry.id,
             process=process,
-            notes=oci_spec.process_annotations(
+            notes=oci_spec.security_annotations(
                 own, container.host_config, seccomp, self._bundles.userns_annotation(container)
             ),
         )
@@ -225,7 +225,7 @@ class ExecManager:
 
     def _process(self, entry: Exec) -> dict[str, Any]:
         container, config = entry.container, entry.config
-        process = oci_spec.process_spec(
+        process = oci_spec.build_process_spec(
             container.config,
             container.host_config,
             config.privileged,
@@ -238,9 +238,7 @@ class ExecManager:
             **oci_spec.apparmor_fields(apparmor),
             "args": list(config.cmd or ()),
             "terminal": config.tty,
-            "env": container_settings.process_environment(
-                env, container.config.hostname, config.tty
-            ),
+            "env": container_settings.build_process_env(env, container.config.hostname, config.tty),
             "cwd": config.working_dir or container.config.working_dir or "/",
             "consoleSize": {"height": rows, "width": columns},
         }

@@ -121,7 +121,7 @@ class HealthTracker:
         return max(min(quick, left), 0.01)
 
 
-def load_timeout_factor(load: float, processors: int) -> float:
+def timeout_factor_for_load(load: float, processors: int) -> float:
     """Return the factor for a check's timeout: above 1 if the CPUs are overloaded, or else 1.
 
     `load` is the number of processes that share the CPUs.
@@ -192,7 +192,7 @@ class HealthMonitors:
             if container.state == "running":
                 began, pauses = loop.time(), container.backup_pauses
                 async with self._slots.acquire():
-                    times = load_timeout_factor(os.getloadavg()[0], os.cpu_count() or 1)
+                    times = timeout_factor_for_load(os.getloadavg()[0], os.cpu_count() or 1)
                     good = await self._probe(container, line, rules_.timeout * times, pauses)
                 if good is not None:
                     self.failures.clear(container.id)

@@ -186,7 +186,7 @@ class Lifecycle:
                 answer = await begin(None)
             else:
                 connect = partial(self._networks.open_sandbox, _sandbox_spec(container))
-                answer = await network_ready_gate.start_while_connecting(connect, begin)
+                answer = await network_ready_gate.start_during_network_setup(connect, begin)
         except (ShoalError, OSError) as error:
             await self._start_failed(container, error)
             raise

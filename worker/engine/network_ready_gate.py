@@ -41,7 +41,7 @@ class NetworkReadyGate:
         os.close(self.waiting)
 
 
-async def start_while_connecting(connect: Connect, begin: Begin) -> dict[str, Any]:
+async def start_during_network_setup(connect: Connect, begin: Begin) -> dict[str, Any]:
     """Connect the network and start the container at the same time. Return the answer of `begin`.
 
     `connect` gets a function, and can call it as soon as processes can enter the network sandbox.

@@ -108,7 +108,7 @@ class BundleBuilder:
     ) -> dict[str, Any]:
         directory, sandbox = self._disk.directory(container.id), container.sandbox
         self.apparmor.reload_if_missing()
-        around = oci_spec.NodeSpecInputs(
+        around = oci_spec.OciSpecInputs(
             directory=directory,
             lower=layers[container.image_id],
             images=layers,

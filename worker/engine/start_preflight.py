@@ -96,7 +96,7 @@ async def _ask(shim: ShimClient, question: bytes) -> bytes:
     """Return the trial's report, when its process has ended."""
     ours, theirs = socket.socketpair()
     with ours:
-        with theirs, subprocesses.memory_file(question) as file:
+        with theirs, subprocesses.open_memfd(question) as file:
             await shim.request("try", (file.fileno(), theirs.fileno()))
         ours.setblocking(False)
         report = b""

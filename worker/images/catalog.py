@@ -13,7 +13,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.images.store import tags
 from worker.images.store.build_cache import BuildCache
 from worker.images.store.content_store import ContentStore, DiskFull
@@ -121,7 +121,7 @@ class ImageCatalog:
     ) -> None:
         """Add or update an image whose files are in the store, and give it the names `named`."""
         self._on_use(record.id)
-        with translate_missing_files():
+        with explain_missing_files():
             raw = await read_in_thread(self._store.read_blob, record.id)
         found = parse_image_config(raw, named[0].familiar_name if named else record.id)
         async with self._writing:
@@ -155,7 +155,7 @@ class ImageCatalog:
             # meanwhile.
             self._store.index = removal.index
             try:
-                await run_in_thread_shielded(self._store.save_smaller_index, removal.index)
+                await run_in_thread_shielded(self._store.save_index_after_removal, removal.index)
             except (ShoalError, OSError):
                 self._store.index = before
                 raise
@@ -180,7 +180,7 @@ class ImageCatalog:
 
 
 @contextlib.contextmanager
-def translate_missing_files() -> Iterator[None]:
+def explain_missing_files() -> Iterator[None]:
     """Turn the error for a lost file of an image into an error that says what to do."""
     try:
         yield

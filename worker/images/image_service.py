@@ -9,12 +9,18 @@ from typing import Any
 import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.config import DaemonConfig, ProxyConfig
-from common.docker.image_reference import SHARED_HOST, Reference, is_shared_image, parse, with_tag
+from common.config import DaemonConfig, HttpProxyConfig
+from common.docker.image_reference import (
+    SHARED_HOST,
+    Reference,
+    from_repo_and_tag,
+    is_shared_image,
+    parse,
+)
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.image import RegistryAuth
 from common.protocol.layer_peers import ImagePeer
-from worker.images.catalog import AGAIN, Events, ImageCatalog, translate_missing_files
+from worker.images.catalog import AGAIN, Events, ImageCatalog, explain_missing_files
 from worker.images.load_and_save import ImageArchives
 from worker.images.registry.digest_resolver import ImageResolver, ResolvedImage, declared_volumes
 from worker.images.registry.peer_layer_fetcher import Ask, LayerPeers
@@ -87,7 +93,7 @@ class ImageService:
         await self._registries.close()
 
     @property
-    def http_proxies(self) -> ProxyConfig:
+    def http_proxies(self) -> HttpProxyConfig:
         """The proxies through which this node reaches web servers."""
         return self._registries.proxies
 
@@ -327,7 +333,7 @@ class ImageService:
         for reference in references:
             async with self.incoming.pause_gc():
                 record = tags.find_image(self._store.index, reference.full_name).record
-                with translate_missing_files():
+                with explain_missing_files():
                     index = await self._pusher.push_index(upload, reference, record, report)
                     if index:
                         await self._catalog.add(record, [reference.with_digest(index)])
@@ -401,7 +407,7 @@ class ImageService:
         """
         async with self.incoming.pause_gc():
             records = [self.get_record(self.get(ref).id) for ref in refs]
-            with translate_missing_files():
+            with explain_missing_files():
                 if len(refs) == 1 and refs[0] != records[0].id:
                     known = await read_in_thread(
                         multi_platform.read_index, self._store, records[0], self._key(refs[0])
@@ -442,7 +448,7 @@ class ImageService:
 
     async def tag(self, ref: str, repo: str, tag: str = "") -> None:
         """Give an image an additional name. Raises NotFound, Invalid, Unavailable."""
-        name = with_tag(repo, tag)
+        name = from_repo_and_tag(repo, tag)
         await self.add_tags(ref, [name], self._store.index.built.get(self._key(ref)))
 
     async def add_tags(self, ref: str, named: Sequence[Reference], built: str | None = "") -> None:

@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.docker.image_reference import Reference, parse, with_tag
+from common.docker.image_reference import Reference, from_repo_and_tag, parse
 from common.errors import Invalid
-from common.reasons import Reason
-from worker.images.catalog import ImageCatalog, translate_missing_files
-from worker.images.change_instructions import apply
+from common.reason_codes import Reason
+from worker.images.catalog import ImageCatalog, explain_missing_files
+from worker.images.commit_change_flag import apply
 from worker.images.store import archive_formats, tags
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import ContentStore, translate_disk_full
@@ -133,7 +133,7 @@ class ImageArchives:
         An empty `platform` stands for this machine's platform. Raises Invalid, Unavailable.
         """
         made_for = manifests.parse_platform(platform)
-        named = [with_tag(repository, tag)] if repository else []
+        named = [from_repo_and_tag(repository, tag)] if repository else []
         settings = apply(changes)
         async with self._incoming.pause_gc():
             with self._incoming.temporary_paths(1) as (path,):
@@ -196,7 +196,7 @@ class ImageArchives:
         # If an image is removed during the save, its files are deleted only after the save.
         async with self._incoming.pause_gc():
             chunks = archive_formats.save(self._store, chosen.values())
-            with translate_missing_files():
+            with explain_missing_files():
                 while (chunk := await run_in_thread_shielded(next, chunks, None)) is not None:
                     yield chunk
 

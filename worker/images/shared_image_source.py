@@ -13,7 +13,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.docker.image_reference import SHARED_LOST, Reference
 from common.errors import Invalid, NotFound, ShoalError, Unavailable, describe_error
 from common.protocol.layer_peers import ImagePeer
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.images.registry.blob_writer import open_partial_blob, receive_blob
 from worker.images.registry.peer_layer_fetcher import Ask
 from worker.images.registry.registry_client import read_limited_body

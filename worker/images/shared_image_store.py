@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import files
+from common.disk import atomic_files
 from common.disk.disk_space import read_disk_space
 from common.disk.remove_tree import remove_tree
 from common.docker.image_reference import Reference
@@ -129,7 +129,7 @@ class SharedImageStore:
             if not directory.is_dir():
                 with translate_disk_full(self._directory):
                     directory.mkdir(exist_ok=True)
-                files.sync_directory(directory.parent)
+                atomic_files.sync_directory(directory.parent)
 
     def _is_sound(self, path: Path, digest: str) -> bool:
         try:
@@ -162,13 +162,13 @@ class SharedImageStore:
         with translate_disk_full(self._directory), new.open("rb") as file:
             os.fsync(file.fileno())
             new.replace(path)
-            files.sync_directory(self._blobs)
+            atomic_files.sync_directory(self._blobs)
 
     def _note(self, digest: str, parts: list[Descriptor], now: float) -> None:
         path, text = self._kept / _hex(digest), " ".join(_hex(one.digest) for one in parts).encode()
         if not path.exists() or path.read_bytes() != text:
             with translate_disk_full(self._directory):
-                files.replace(path, text)
+                atomic_files.replace(path, text)
         os.utime(path, (now, now))
 
     def _expire(self, needed: Collection[str], now: float) -> list[str]:
@@ -181,7 +181,7 @@ class SharedImageStore:
                 path.unlink()
                 gone.append(digest)
         if gone or self._may_have_leftovers:
-            files.sync_directory(self._kept)
+            atomic_files.sync_directory(self._kept)
             lists = (path.read_text(errors="replace") for path in self._kept.iterdir())
             listed = {name for text in lists for name in text.split()}
             for name in set(os.listdir(self._blobs)) - listed:

@@ -14,9 +14,9 @@ from collections.abc import Callable
 
 from common.asyncio_tasks import read_in_thread
 from common.backoff import Backoff
-from common.crypto.tls import public_client_context
+from common.crypto.tls import internet_client_context
 from common.errors import describe_error
-from common.wire import transports
+from common.wire import transport_compat
 from worker.logdrivers.driver import TLS, Endpoint
 
 _CONNECT_S = 10.0
@@ -104,7 +104,7 @@ class LogServerConnection:
                     async with asyncio.timeout(_CLOSE_S):
                         await writer.wait_closed()
             finally:
-                transports.abort(writer.transport)
+                transport_compat.abort(writer.transport)
 
     async def _send(self, packets: list[bytes]) -> None:
         if self._endpoint.is_datagram:
@@ -132,7 +132,7 @@ class LogServerConnection:
         if reason := reader.exception():  # such as a refused certificate
             raise reason
         async with asyncio.timeout(_SEND_S):
-            transports.write(writer, b"".join(packets))
+            transport_compat.write(writer, b"".join(packets))
             await writer.drain()
             if self._answer is not None:
                 await _hear(reader, b"".join(map(self._answer, packets)))
@@ -198,7 +198,7 @@ async def _stream(endpoint: Endpoint) -> tuple[asyncio.StreamReader, asyncio.Str
 
 
 def _context(tls: TLS) -> ssl.SSLContext:
-    context = public_client_context(tls.ca)
+    context = internet_client_context(tls.ca)
     if not tls.verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from common.errors import Invalid
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 from worker.logdrivers.driver import TLS, Driver, Endpoint, parse_choice_option, parse_endpoint
 from worker.logdrivers.message import ContainerInfo, Message
 

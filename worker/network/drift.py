@@ -40,7 +40,7 @@ def diff_state(
     return sorted(lacking + stale, key=str)
 
 
-def backend_group_state(members: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
+def desired_balancer_state(members: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
     """Return load balancing groups in the form that `diff_state` needs.
 
     A group is a virtual IP, or a published port, with its backends. The order of the backends does
@@ -49,7 +49,7 @@ def backend_group_state(members: Mapping[bytes, Collection[bytes]]) -> set[Kerne
     return {("group", key, *sorted(backends)) for key, backends in members.items()}
 
 
-def kernel_map_state(
+def actual_balancer_state(
     backends: Mapping[bytes, bytes | str],
     counts: Mapping[bytes, bytes | str],
     dead: Mapping[bytes, bytes | str],

@@ -25,11 +25,11 @@ from common.protocol.endpoint_table import (
     Peer,
     PublishedPort,
     ServiceEntry,
-    SetDigest,
+    UnorderedDigest,
     entry_key,
 )
 from worker.network.drift import Drift, KernelFact, diff_state
-from worker.network.ipam import tunnel_address
+from worker.network.ipam import wireguard_address
 from worker.network.netlink.codec import encode_address
 
 Key = tuple[str, ...]
@@ -83,7 +83,7 @@ class EndpointTable:
         self._begin()
 
     def _begin(self) -> None:
-        self._digest = SetDigest()
+        self._digest = UnorderedDigest()
         self._endpoints: dict[str, dict[str, OverlayEndpoint]] = defaultdict(dict)
         self._members: dict[tuple[str, str], dict[str, OverlayEndpoint]] = defaultdict(dict)
         self._backends: dict[str, dict[str, IngressBackend]] = defaultdict(dict)
@@ -303,7 +303,7 @@ class EndpointTable:
             if endpoint.node_id == node_id or peer is None or peer.address == own:
                 continue
             if endpoint.mac:
-                vtep = str(tunnel_address(peer.index)) if encrypted else peer.address
+                vtep = str(wireguard_address(peer.index)) if encrypted else peer.address
                 remote = found[endpoint.address] = RemoteEndpoint(endpoint.mac, vtep)
                 if endpoint.address6:
                     found[endpoint.address6] = remote

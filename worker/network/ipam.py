@@ -50,7 +50,7 @@ def gateway(subnet: IPv4Network) -> IPv4Address:
     return subnet.network_address + 1
 
 
-def tunnel_address(index: int) -> IPv4Address:
+def wireguard_address(index: int) -> IPv4Address:
     """Return the address of node `index` inside the WireGuard tunnel."""
     return TUNNELS.network_address + index
 

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 
 T = TypeVar("T", bound=msgspec.Struct)
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ _REMEDIES = {
 }
 
 
-class RecordStore:
+class JsonFileStore:
     """A directory of records: DIRECTORY/KIND/ID.json."""
 
     def __init__(self, directory: Path) -> None:
@@ -64,7 +64,7 @@ class RecordStore:
         self._uncopied.pop(place, None)
         place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         if copy_later:
-            files.replace(place, data, sync=sync)
+            atomic_files.replace(place, data, sync=sync)
             self._uncopied[place] = data
         elif place.exists():
             state_files.replace(place, data, sync=sync)
@@ -79,7 +79,7 @@ class RecordStore:
         while self._uncopied:
             place, data = self._uncopied.popitem()
             try:
-                files.replace(_copy_of(place), data, sync=False)
+                atomic_files.replace(_copy_of(place), data, sync=False)
             except OSError as error:  # The record itself exists, so a missing copy is no error.
                 log.warning("cannot write the copy of %s: %s", place, error)
 
@@ -90,7 +90,7 @@ class RecordStore:
         state_files.remove(place)
         self._mark(kind, name).unlink(missing_ok=True)
         if sync:
-            files.sync_directory(place.parent)
+            atomic_files.sync_directory(place.parent)
 
     def try_remove(self, kind: str, name: str) -> None:
         """Remove a record whose kernel state is gone. If the disk refuses, only log a warning.

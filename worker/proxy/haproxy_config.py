@@ -230,7 +230,7 @@ def render_files(
     }
 
 
-def rules_digest() -> str:
+def config_template_digest() -> str:
     """Return a value that differs between releases that write different configurations."""
     digest = hashlib.sha256(SERVER_OPTIONS.encode())
     for wanted in (DesiredRoutes(), DesiredRoutes(trusted=("::1",))):

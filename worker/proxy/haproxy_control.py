@@ -13,7 +13,7 @@ from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET
 
 from common.errors import Unavailable
-from common.wire import transports
+from common.wire import transport_compat
 from worker.proxy.haproxy_state import HAProxyCommand
 
 ANSWER_S = 5.0
@@ -73,7 +73,7 @@ class HAProxyControl:
             async with asyncio.timeout(ANSWER_S):
                 reader, writer = await self._connect(socket)
                 with contextlib.closing(writer):
-                    transports.write(writer, f"{text}\n".encode())
+                    transport_compat.write(writer, f"{text}\n".encode())
                     if socket == "master" and not writer.is_closing():  # it would wait for more
                         writer.write_eof()
                     answer = bytearray()

@@ -32,7 +32,7 @@ STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the author
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 100ms"
 
 
-class Pem(NamedTuple):
+class CertificatePem(NamedTuple):
     digest: str
     data: bytes
 
@@ -44,7 +44,7 @@ class DesiredRoutes(msgspec.Struct, frozen=True, kw_only=True):
     """The route table, with only those certificates that work."""
 
     routes: tuple[RouteEntry, ...] = ()
-    certificates: Mapping[str, Pem] = {}  # by host
+    certificates: Mapping[str, CertificatePem] = {}  # by host
     thumbprint: str = ""
     trusted: tuple[str, ...] = ()
 
@@ -233,7 +233,7 @@ def added_servers(old: HAProxyState, new: HAProxyState) -> list[str]:
     ]
 
 
-def update_commands(
+def commands_for_update(
     old: HAProxyState, new: HAProxyState, wanted: DesiredRoutes, draining: Iterable[str]
 ) -> Iterator[HAProxyCommand]:
     """Yield the commands that change `old` into `new`, in an order that loses no request.
@@ -272,7 +272,7 @@ def update_commands(
         yield HAProxyCommand(f"del ssl cert {path}", "deleted")
 
 
-def _put_certificate(host: str, pem: Pem, *, is_new: bool) -> Iterator[HAProxyCommand]:
+def _put_certificate(host: str, pem: CertificatePem, *, is_new: bool) -> Iterator[HAProxyCommand]:
     path = f"{DIRECTORY}/files/{certificate_file_name(host)}"
     if is_new:
         yield HAProxyCommand(f"new ssl cert {path}", "New empty")

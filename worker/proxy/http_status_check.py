@@ -32,7 +32,7 @@ class BadResponse(NamedTuple):
     is_maintenance: bool = False
 
 
-async def find_regression(
+async def find_status_regression(
     entries: Iterable[RouteEntry],
     address: str,
     labels: Mapping[str, str],

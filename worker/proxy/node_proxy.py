@@ -30,9 +30,9 @@ from worker.failure_warnings import PersistentFailures
 from worker.proxy import haproxy_config, haproxy_container, haproxy_state, statistics
 from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
 from worker.proxy.haproxy_state import DesiredRoutes, HAProxyState
-from worker.proxy.http_status_check import BadResponse, find_regression, probe_task
+from worker.proxy.http_status_check import BadResponse, find_status_regression, probe_task
 from worker.proxy.reachability_checker import ReachabilityChecker
-from worker.proxy.route_table import RouteTable, ValidCertificates
+from worker.proxy.route_table import RouteTable, ValidCertificateCache
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
 
     token: str  # its description, which no other process has
     installed: tuple[int, ...]  # see `haproxy_container.haproxy_fingerprint`
-    rules: str  # see `haproxy_config.rules_digest`
+    rules: str  # see `haproxy_config.config_template_digest`
     state: HAProxyState
     draining: frozenset[str] = frozenset()  # removed servers that may have connections
 
@@ -63,7 +63,7 @@ class NodeProxy:
         self._failures = PersistentFailures()
         self._saved = directory / "state"
         self._table = RouteTable()
-        self._checked = ValidCertificates()
+        self._checked = ValidCertificateCache()
         self._worker: _Worker | None = None
         self._installed: tuple[int, ...] = ()  # as of the last two checks, if they agree
         self._lock = asyncio.Lock()
@@ -109,7 +109,7 @@ class NodeProxy:
     async def check_http_status(
         self, task: Task, address: str, *, has_failed: bool
     ) -> BadResponse | None:
-        """See `find_regression`. Raises Unavailable without a proxy or its table."""
+        """See `find_status_regression`. Raises Unavailable without a proxy or its table."""
 
         async def ask(route: RouteEntry, server: str) -> ProbeResponse:
             return await probe_task(
@@ -126,7 +126,7 @@ class NodeProxy:
             self._table.service_routes(task.service_id),
             task.service_annotations.labels,
         )
-        return await find_regression(entries, address, labels, ask, has_failed=has_failed)
+        return await find_status_regression(entries, address, labels, ask, has_failed=has_failed)
 
     async def run(self) -> None:
         """Send changes to HAProxy until cancelled."""
@@ -199,7 +199,9 @@ class NodeProxy:
             self._checks.track_servers(state, ())
             return
         await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
-        for command in haproxy_state.update_commands(worker.state, state, wanted, worker.draining):
+        for command in haproxy_state.commands_for_update(
+            worker.state, state, wanted, worker.draining
+        ):
             await self.control.run_command(command)
         draining = _draining(worker, state)
         avoided = {f"{backend}/{at}" for backend, some in state.avoided.items() for at in some}
@@ -270,7 +272,7 @@ class NodeProxy:
         finally:
             await run_in_thread_shielded(self.control.write_files, {})
         if has_loaded:
-            rules = haproxy_config.rules_digest()
+            rules = haproxy_config.config_template_digest()
             worker = _Worker(token=token, installed=installed, rules=rules, state=state)
             await self._set_worker(worker)
 
@@ -305,7 +307,7 @@ class NodeProxy:
             worker = msgspec.msgpack.decode(self._saved.read_bytes(), type=_Worker)
         except (OSError, msgspec.DecodeError):  # a reload replaces what is unknown
             return None
-        return worker if worker.rules == haproxy_config.rules_digest() else None
+        return worker if worker.rules == haproxy_config.config_template_digest() else None
 
 
 def _draining(worker: _Worker, state: HAProxyState) -> frozenset[str]:

@@ -13,7 +13,7 @@ from worker.proxy.haproxy_control import HAProxyControl
 from worker.proxy.haproxy_state import HAProxyState, server_address
 from worker.proxy.pinger import Pinger
 from worker.proxy.reachability import LOST_ROUNDS, ROUND_S, Reachability
-from worker.proxy.session_shutdown import end_sessions, end_streams
+from worker.proxy.session_shutdown import end_sessions, end_streaming_sessions
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class ReachabilityChecker:
         leaving, self._last_to_leave = self._last_to_leave - self.unreachable, set()
         try:
             if leaving:
-                await end_streams(control, leaving)
+                await end_streaming_sessions(control, leaving)
             if lost:
                 await end_sessions(control, lost)
         except Unavailable as error:

@@ -9,7 +9,7 @@ from common.crypto import server_certificate
 from common.errors import Invalid
 from common.model.routes import WILDCARD, wildcard_for_host
 from common.protocol.route_table import RouteChange, RouteEntry
-from worker.proxy.haproxy_state import STAND_IN, DesiredRoutes, Pem
+from worker.proxy.haproxy_state import STAND_IN, CertificatePem, DesiredRoutes
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ class RouteTable:
         self._last = RouteChange()
 
     def apply(self, change: RouteChange) -> None:
-        # New dicts, because `ValidCertificates.update` may be reading the old ones in a thread.
+        # New dicts, because `ValidCertificateCache.update` may be reading the old ones in a thread.
         sent = {id: tuple(map(_unguarded, entries)) for id, entries in change.routes.items()}
         routes = sent if change.complete else self._routes | sent
         self._routes = {id: entries for id, entries in routes.items() if entries}
@@ -60,7 +60,7 @@ class RouteTable:
     def has_certificate(self, host: str) -> bool:
         return host in self._given
 
-    def desired_routes(self, certificates: dict[str, Pem]) -> DesiredRoutes:
+    def desired_routes(self, certificates: dict[str, CertificatePem]) -> DesiredRoutes:
         return DesiredRoutes(
             routes=tuple(route for entries in self._routes.values() for route in entries),
             certificates=certificates,
@@ -75,26 +75,26 @@ def _unguarded(route: RouteEntry) -> RouteEntry:
     return replace(route, servers=route.guarded_servers, guarded_servers=())
 
 
-class ValidCertificates:
+class ValidCertificateCache:
     """The certificates that work. Each one is checked once, which takes some milliseconds."""
 
     def __init__(self) -> None:
         self.given: dict[str, bytes] = {}
-        self.pems: dict[str, Pem] = {}
+        self.pems: dict[str, CertificatePem] = {}
 
     def update(self, given: dict[str, bytes]) -> None:
         """Check the changed certificates. If one is unusable, its host keeps the earlier one."""
         pems = {host: pem for host, pem in self.pems.items() if host in given}
-        read: dict[bytes, Pem] = {}  # a wildcard certificate comes once for each host
+        read: dict[bytes, CertificatePem] = {}  # a wildcard certificate comes once for each host
         for host, data in given.items():
             if self.given.get(host) == data:
                 continue
             try:
                 if data not in read and data == _AWAITED:
-                    read[data] = Pem(STAND_IN, server_certificate.new_self_signed())
+                    read[data] = CertificatePem(STAND_IN, server_certificate.new_self_signed())
                 elif data not in read:
                     pem = server_certificate.read(data).pem
-                    read[data] = Pem(hashlib.sha256(pem).hexdigest()[:32], pem)
+                    read[data] = CertificatePem(hashlib.sha256(pem).hexdigest()[:32], pem)
                 pems[host] = read[data]
             except Invalid as error:
                 log.warning("cannot use the new certificate of %s: %s", host, error)

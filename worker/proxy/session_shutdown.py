@@ -23,7 +23,7 @@ async def end_sessions(control: HAProxyControl, addresses: Set[str]) -> None:
                 await control.request(f"{worker} shutdown session {id}", "master")
 
 
-async def end_streams(control: HAProxyControl, addresses: Set[str]) -> None:
+async def end_streaming_sessions(control: HAProxyControl, addresses: Set[str]) -> None:
     """End the WebSockets and event streams of the tasks at `addresses`, but no other request."""
     for (worker, server), ids in (await _list_sessions(control, addresses)).items():
         for id in ids:

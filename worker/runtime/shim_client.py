@@ -20,7 +20,7 @@ from typing import Any
 
 from common import legacy_messages
 from common.errors import ShoalError, Unavailable
-from common.reasons import Reason
+from common.reason_codes import Reason
 from common.waiting import at_most
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc

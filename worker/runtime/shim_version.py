@@ -8,7 +8,7 @@ import sys
 from enum import Enum
 from pathlib import Path
 
-from common.releases import is_older
+from common.release_versions import is_older
 from common.version import VERSION
 
 _PACKAGES = ("runtime", "ebpf")  # directories of `worker` with the code of the shim process

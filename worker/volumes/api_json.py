@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from common.docker.list_filters import check_filter_names, has_label, name_matches, parse_bool
-from worker.volumes.corrupt_metadata import LostMetadata, corruption_warning
+from worker.volumes.corrupt_metadata import MetadataLossKind, corruption_warning
 
 LOCAL = "local"  # name of the built-in driver; all other drivers are plugins
 ANONYMOUS = "com.docker.volume.anonymous"
@@ -26,7 +26,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = msgspec.field(default_factory=dict)
     options: dict[str, str] = msgspec.field(default_factory=dict)
     driver: str = LOCAL
-    lost: LostMetadata = LostMetadata.NOTHING
+    lost: MetadataLossKind = MetadataLossKind.NOTHING
 
     @property
     def is_plain_directory(self) -> bool:
@@ -39,10 +39,10 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
 
         Containers cannot use it if important parts of its record are lost.
         """
-        return self.lost in (LostMetadata.NOTHING, LostMetadata.LABELS)
+        return self.lost in (MetadataLossKind.NOTHING, MetadataLossKind.LABELS)
 
 
-class DriverVolume(msgspec.Struct, frozen=True, rename="pascal"):
+class DriverVolumeInfo(msgspec.Struct, frozen=True, rename="pascal"):
     """A driver's description of a volume."""
 
     name: str
@@ -76,7 +76,7 @@ def status_warnings(volumes: Iterable[VolumeJson]) -> tuple[str, ...]:
 
 
 def driver_volume_json(
-    known: Volume | None, driver: str, told: DriverVolume, scope: str
+    known: Volume | None, driver: str, told: DriverVolumeInfo, scope: str
 ) -> VolumeJson:
     """Return a driver's volume as Docker's API shows it.
 

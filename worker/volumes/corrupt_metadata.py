@@ -5,7 +5,7 @@ import enum
 import msgspec
 
 
-class LostMetadata(enum.StrEnum):
+class MetadataLossKind(enum.StrEnum):
     """The part of a volume's record that is lost, because the record was corrupt."""
 
     NOTHING = ""
@@ -27,7 +27,7 @@ class VolumeRemnants(msgspec.Struct, frozen=True, kw_only=True):
     is_used: bool  # a container uses the volume
 
 
-def assess_damage(traces: VolumeRemnants) -> LostMetadata | None:
+def assess_damage(traces: VolumeRemnants) -> MetadataLossKind | None:
     """Return the lost part of the record; None if the volume can be removed.
 
     If none of the `traces` exists, the volume's creation did not finish, so it can be removed.
@@ -35,24 +35,24 @@ def assess_damage(traces: VolumeRemnants) -> LostMetadata | None:
     if not any(msgspec.structs.astuple(traces)):
         return None
     is_plain = traces.has_data and not traces.has_mount and not traces.has_driver
-    return LostMetadata.LABELS if is_plain else LostMetadata.OPTIONS
+    return MetadataLossKind.LABELS if is_plain else MetadataLossKind.OPTIONS
 
 
-def corruption_warning(name: str, lost: LostMetadata) -> str:
+def corruption_warning(name: str, lost: MetadataLossKind) -> str:
     """Return a warning about the volume `name` that says what to do; "" if nothing is lost."""
     match lost:
-        case LostMetadata.LABELS:
+        case MetadataLossKind.LABELS:
             return (
                 f"the record of volume {name} was damaged: its data is there, its labels are lost; "
                 f"`shoal volume create --label NAME=VALUE {name}` sets them again and ends this "
                 "warning"
             )
-        case LostMetadata.OPTIONS:
+        case MetadataLossKind.OPTIONS:
             return (
                 f"the record of volume {name} was damaged: its options and driver are lost; give "
                 f"them again with `shoal volume create [--driver DRIVER] [-o NAME=VALUE] {name}`"
             )
-        case LostMetadata.UNREAD:
+        case MetadataLossKind.UNREAD:
             return (
                 f"the record of volume {name} cannot be read from the disk now; the daemon's log "
                 "says why; restart the daemon when the disk works again"

@@ -6,7 +6,7 @@ volumes/NAME/mounted.lost exists from the removal of a broken mount until it is 
 volumes/NAME/filling      exists while an image's files are copied into the empty volume
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
 volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/state_files.py`)
-volumes/NAME/mark.json    what the cluster knows of these files (`copy_metadata_file.py`)
+volumes/NAME/mark.json    what the cluster knows of these files (`per_copy_metadata_file.py`)
 volumes/.N.creating       a new volume until it has `_data`
 volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`move_receiver.py`)
@@ -28,12 +28,12 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.disk.remove_tree import remove_tree, rename_for_deletion
 from worker.volumes import mount
 from worker.volumes.api_json import Volume
 from worker.volumes.corrupt_metadata import (
-    LostMetadata,
+    MetadataLossKind,
     VolumeRemnants,
     assess_damage,
     corruption_warning,
@@ -88,7 +88,7 @@ class VolumeDirectories:
                 return self._restore(directory, error, bool(is_used(directory.name)))
         except OSError as error:
             _log.error("cannot read volume %s, which cannot be used now: %s", directory, error)
-            return _unknown(directory, LostMetadata.UNREAD)
+            return _unknown(directory, MetadataLossKind.UNREAD)
 
     def _restore(self, directory: Path, error: Exception, is_used: bool) -> Volume | None:
         """Write a new record for a volume without a readable record, and return the volume.
@@ -168,13 +168,13 @@ class VolumeDirectories:
 
         Raises CorruptFile, or OSError, for example if the volume already exists.
         """
-        directory = incoming_directory(self.root, move_id)
+        directory = incoming_move_directory(self.root, move_id)
         try:
             volume = state_files.read(directory / RECORD, _parse)
         except FileNotFoundError:
             return None
         directory.rename(self.root / volume.name)
-        files.sync_directory(self.root)
+        atomic_files.sync_directory(self.root)
         return volume
 
     def read_move_id(self, name: str) -> str:
@@ -193,7 +193,7 @@ class VolumeDirectories:
         old.rename(new)
         volume = msgspec.structs.replace(volume, name=name)
         try:
-            files.sync_directory(self.root)
+            atomic_files.sync_directory(self.root)
             state_files.replace(new / RECORD, state_files.encode(volume))
         except OSError:
             new.rename(old)
@@ -251,7 +251,7 @@ class VolumeDirectories:
         mark.unlink()
 
 
-def incoming_directory(root: Path, move_id: str) -> Path:
+def incoming_move_directory(root: Path, move_id: str) -> Path:
     """Return the directory into which a `volume move` copies a volume from another node."""
     return root / f".{move_id}.incoming"
 
@@ -262,7 +262,7 @@ def incoming_move_ids(root: Path) -> tuple[str, ...]:
     return tuple(name.split(".")[1] for name in names)
 
 
-def abandoned_copies(root: Path, name: str) -> list[Path]:
+def leftover_move_copies(root: Path, name: str) -> list[Path]:
     """Return the directories with complete copies of volume `name` that earlier moves have left."""
     found = []
     for directory in root.iterdir():
@@ -329,7 +329,7 @@ def _parse(data: bytes) -> Volume:
     return state_files.decode(data, Volume)
 
 
-def _unknown(directory: Path, lost: LostMetadata) -> Volume:
+def _unknown(directory: Path, lost: MetadataLossKind) -> Volume:
     """Return a volume of which only the name and the approximate time of creation are known."""
     seconds = 0.0
     with contextlib.suppress(OSError):

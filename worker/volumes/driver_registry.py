@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.errors import NotFound
 from common.ids import IdGenerator
 from worker.background_tasks import BackgroundTasks
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from worker.volumes.plugin_driver import PluginDrivers
 
 Action = Callable[[], Awaitable[None]]  # unmounts or removes a volume
-_NO_PROXIES = ProxyConfig()
+_NO_PROXIES = HttpProxyConfig()
 _UNMOUNT_WAIT_S = 5.0  # callers wait at most this many seconds for a driver to unmount a volume
 
 
@@ -34,7 +34,7 @@ class DriverRegistry:
         ids: IdGenerator,
         ours: Sequence[Path],
         background: BackgroundTasks,
-        proxies: ProxyConfig = _NO_PROXIES,
+        proxies: HttpProxyConfig = _NO_PROXIES,
     ) -> None:
         """Prepare the registry.
 

@@ -192,9 +192,9 @@ def _place(path: Path) -> bytes:
 
 def mount_points() -> set[bytes]:
     """Return all mount points of this process's mount namespace."""
-    return set(mount_types())
+    return set(fs_types_by_mount_point())
 
 
-def mount_types() -> dict[bytes, str]:
+def fs_types_by_mount_point() -> dict[bytes, str]:
     """Return the file system type of the topmost mount at each mount point."""
     return {os.fsencode(mount.point): mount.kind for mount in read_mounts()}

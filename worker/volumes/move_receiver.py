@@ -15,15 +15,15 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.errors import Conflict, Invalid
 from worker.volumes import api_json, local_driver_options
 from worker.volumes.directories import (
     DATA,
     MOVED_BY,
     RECORD,
-    abandoned_copies,
-    incoming_directory,
+    incoming_move_directory,
+    leftover_move_copies,
 )
 from worker.volumes.transfer.stream_format import (
     Data,
@@ -51,7 +51,7 @@ class VolumeMoveReceiver:
         self._root = root
         self._name = name
         self._move_id = move_id
-        self._directory = incoming_directory(root, move_id)
+        self._directory = incoming_move_directory(root, move_id)
         self._items: BinaryIO | None = None
         self._parser = StreamParser()
         self._writer = TreeWriter(self._directory / DATA)
@@ -63,7 +63,7 @@ class VolumeMoveReceiver:
     def begin(self) -> None:
         """Create the copy's directory. Remove complete copies from earlier moves of the volume."""
         remove_received_copy(self._root, self._move_id)
-        for directory in abandoned_copies(self._root, self._name):
+        for directory in leftover_move_copies(self._root, self._name):
             _remove(directory)
         self._directory.mkdir()
         self._directory.chmod(0o700)
@@ -111,7 +111,7 @@ class VolumeMoveReceiver:
             raise Conflict("the other node stopped sending before all files had come; try again")
         if self._items is not None:
             self._items.flush()
-        files.sync_file_system(self._directory)
+        atomic_files.sync_file_system(self._directory)
         for size in verify_tree(self._directory / DATA, self._told()):
             self.bytes += size
             yield
@@ -123,10 +123,10 @@ class VolumeMoveReceiver:
             labels=self._volume.labels,
             options=self._volume.options,
         )
-        files.replace(self._directory / MOVED_BY, self._move_id.encode())
+        atomic_files.replace(self._directory / MOVED_BY, self._move_id.encode())
         state_files.create(self._directory / RECORD, state_files.encode(record))
-        files.sync_directory(self._directory)
-        files.sync_directory(self._directory.parent)
+        atomic_files.sync_directory(self._directory)
+        atomic_files.sync_directory(self._directory.parent)
 
     def _told(self) -> Iterator[TreeItem]:
         parser = StreamParser()
@@ -145,7 +145,7 @@ class VolumeMoveReceiver:
 
 def remove_received_copy(root: Path, move_id: str) -> None:
     """Remove the copy that a `volume move` has made, if it exists."""
-    _remove(incoming_directory(root, move_id))
+    _remove(incoming_move_directory(root, move_id))
 
 
 def _remove(directory: Path) -> None:

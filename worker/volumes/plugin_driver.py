@@ -27,7 +27,7 @@ from common.errors import Invalid, ShoalError, Unavailable
 from common.ids import IdGenerator
 from common.to_process import run_in_process
 from worker.volumes import mount
-from worker.volumes.api_json import DriverVolume
+from worker.volumes.api_json import DriverVolumeInfo
 from worker.volumes.mount_refcounts import MountSource
 
 _MARK = "mounted"
@@ -52,11 +52,11 @@ class _EmptyResponse(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class _GetResponse(msgspec.Struct, frozen=True, rename="pascal"):
-    volume: DriverVolume | None = None
+    volume: DriverVolumeInfo | None = None
 
 
 class _ListResponse(msgspec.Struct, frozen=True, rename="pascal"):
-    volumes: tuple[DriverVolume, ...] | None = None
+    volumes: tuple[DriverVolumeInfo, ...] | None = None
 
 
 class _MountResponse(msgspec.Struct, frozen=True, rename="pascal"):
@@ -100,7 +100,7 @@ class PluginDrivers:
 
     async def inspect_volume(
         self, driver: str, name: str, *, soon: bool = False
-    ) -> DriverVolume | None:
+    ) -> DriverVolumeInfo | None:
         """Return the driver's description of a volume; None if it has no such volume.
 
         With `soon`, do not wait long for the driver's answer, or for a missing driver to start.
@@ -124,9 +124,9 @@ class PluginDrivers:
         await gather_or_cancel(ask(driver) for driver in awake)
         return min(found, default="")
 
-    async def list_volumes(self) -> tuple[dict[str, tuple[DriverVolume, ...]], tuple[str, ...]]:
+    async def list_volumes(self) -> tuple[dict[str, tuple[DriverVolumeInfo, ...]], tuple[str, ...]]:
         """Return the volumes of each driver, and the errors of drivers that could not list them."""
-        found: dict[str, tuple[DriverVolume, ...]] = {}
+        found: dict[str, tuple[DriverVolumeInfo, ...]] = {}
         troubles: list[str] = []
 
         async def ask(driver: str) -> None:

@@ -10,7 +10,7 @@ The restored files wait in the directory of another volume, which then gets the 
 import os
 from pathlib import Path
 
-from common.disk import files
+from common.disk import atomic_files
 from common.disk.remove_tree import remove_tree
 from common.errors import Conflict
 from worker.volumes.directories import DATA
@@ -40,8 +40,8 @@ def check_parent_dirs(live: Path, path: str) -> None:
             raise Conflict(f"{parent} is no directory in the volume now; restore that path instead")
 
 
-def prepare(other: Path, path: str) -> None:
-    """Get the directory `other` ready for `replace`. Its data are the restored files."""
+def prepare_swap(other: Path, path: str) -> None:
+    """Get the directory `other` ready for `swap_in_restored`. Its data are the restored files."""
     if not is_sqlite(other / DATA / path):
         for unrelated in (other / DATA / one for one in with_sqlite_journals(path)[1:]):
             if unrelated.is_dir() and not unrelated.is_symlink():
@@ -51,7 +51,7 @@ def prepare(other: Path, path: str) -> None:
     (other / DATA).mkdir()
 
 
-def replace(live: Path, other: Path, path: str) -> None:
+def swap_in_restored(live: Path, other: Path, path: str) -> None:
     """Exchange the files. A second call continues after a crash. An error changes nothing."""
     restored, placing, done = other / _RESTORED, other / _PLACING, list[tuple[Path, Path]]()
 
@@ -59,8 +59,8 @@ def replace(live: Path, other: Path, path: str) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
         source.rename(target)
         done.append((source, target))
-        files.sync_directory(target.parent)
-        files.sync_directory(source.parent)
+        atomic_files.sync_directory(target.parent)
+        atomic_files.sync_directory(source.parent)
 
     check_parent_dirs(live, path)
     try:

@@ -36,7 +36,7 @@ def fuse_mounts(directory: Path) -> list[str]:
     own = os.fsencode(Path(os.path.realpath(directory.parent), directory.name))
     return [
         os.fsdecode(point)
-        for point, kind in mount.mount_types().items()
+        for point, kind in mount.fs_types_by_mount_point().items()
         if (point == own or point.startswith(own + b"/"))
         and kind.partition(".")[0] in ("fuse", "fuseblk")
     ]

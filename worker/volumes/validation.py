@@ -9,7 +9,7 @@ from worker.volumes.api_json import (
     LOCAL,
     Volume,
 )
-from worker.volumes.corrupt_metadata import LostMetadata, corruption_warning
+from worker.volumes.corrupt_metadata import MetadataLossKind, corruption_warning
 
 _NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 # Some drivers accept options in the name of a volume, so these names may have more characters.
@@ -48,16 +48,16 @@ def reusable_record(volume: Volume | None, renew: bool, has_options: bool) -> Vo
     volume's files. Also raises Conflict if the volume's options are lost, and the request has
     neither options nor `renew`.
     """
-    if volume is None or volume.lost is LostMetadata.NOTHING:
+    if volume is None or volume.lost is MetadataLossKind.NOTHING:
         return volume
-    if volume.lost is LostMetadata.LABELS:
+    if volume.lost is MetadataLossKind.LABELS:
         if has_options:
             raise Conflict(
                 f"volume {volume.name} has data of its own, which options or a driver would hide: "
                 "use it without them, or another name"
             )
         return None if renew else volume
-    if volume.lost is LostMetadata.UNREAD or not (renew or has_options):
+    if volume.lost is MetadataLossKind.UNREAD or not (renew or has_options):
         check_usable(volume)
     return None
 

@@ -33,11 +33,11 @@ from worker.volumes.api_json import (
 )
 from worker.volumes.cancellation_shield import run_uninterrupted
 from worker.volumes.change_reports import VolumeReportFeed, to_reported_volume
-from worker.volumes.copy_metadata import CopyMetadataStore
-from worker.volumes.corrupt_metadata import LostMetadata
+from worker.volumes.corrupt_metadata import MetadataLossKind
 from worker.volumes.directories import DATA, VolumeDirectories
 from worker.volumes.disk_errors import translate_disk_errors
 from worker.volumes.driver_registry import DriverRegistry
+from worker.volumes.per_copy_metadata import PerCopyMetadataStore
 from worker.volumes.validation import (
     check_new_volume,
     check_same_config,
@@ -80,7 +80,7 @@ class VolumeService:
         self.feed = VolumeReportFeed()
         self._in_use = in_use
         self._volumes: dict[str, Volume] = {}
-        self._marks = CopyMetadataStore(root)
+        self._marks = PerCopyMetadataStore(root)
         self._marked: set[str] = set()  # names of volumes that are removed with their container
         self._plugged = plugged or DriverRegistry((), ids, (), BackgroundTasks())
         self._mounts = VolumeMounts(root, self._plugged)
@@ -103,7 +103,7 @@ class VolumeService:
         # The engine does not change containers yet, so another thread can read them.
         self._volumes = await run_in_thread_shielded(self._directories.load_all, self._in_use)
         await run_in_thread_shielded(self._marks.load, self._volumes)
-        for volume in [v for v in self._volumes.values() if v.lost is not LostMetadata.UNREAD]:
+        for volume in [v for v in self._volumes.values() if v.lost is not MetadataLossKind.UNREAD]:
             try:
                 await run_in_thread_shielded(self._clean_up, volume)
             except OSError as error:  # the next start of the daemon tries again
@@ -608,7 +608,7 @@ class VolumeService:
             known = self._volumes.get(name)
             # Complete a corrupt record, because the driver has just said that it has the volume.
             if known is not None and not known.is_usable:
-                found = msgspec.structs.replace(known, driver=driver, lost=LostMetadata.NOTHING)
+                found = msgspec.structs.replace(known, driver=driver, lost=MetadataLossKind.NOTHING)
                 self._volumes[name] = found
                 self._report(name)
             if volume := self._volumes.get(name):

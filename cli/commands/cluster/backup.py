@@ -14,7 +14,7 @@ from cli.client.errors import ApiError, CliError
 from cli.commands.volumes.volume_moves import (
     allow_empty_option,
     detach_option,
-    require_non_empty,
+    reject_empty_value,
     to_option,
 )
 from cli.output.command_helpers import output_option, pass_client
@@ -22,11 +22,11 @@ from cli.output.views.backup_lists import (
     print_indented,
     show_not_backed_up,
     show_overview,
-    show_versions,
+    show_snapshots,
     try_fetch_overview,
 )
-from cli.output.views.local_volumes import is_unknown_endpoint
-from cli.waiting.volume_move import OperationWatcher, run_with_progress
+from cli.output.views.local_volumes import is_unknown_api_path
+from cli.waiting.volume_move import VolumeMoveWatcher, run_with_progress
 
 if TYPE_CHECKING:
     from common.model.backups import RecoveryKit
@@ -35,7 +35,7 @@ _PATH = "/shoal/backups"
 _version = click.option(
     "--version",
     default="latest",
-    callback=require_non_empty,
+    callback=reject_empty_value,
     show_default=True,
     help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
     "of a snapshot.",
@@ -193,7 +193,7 @@ def list_backups(client: Client, output: str, names: tuple[str, ...]) -> None:
     with _needs_release():
         if names:
             found = client.call("GET", f"{_PATH}/versions", query=_query(names), patient=True)
-            show_versions(found, output)
+            show_snapshots(found, output)
         else:
             show_overview(client.get(_PATH), output)
 
@@ -235,7 +235,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
 @_version
 @click.option(
     "--path",
-    callback=require_non_empty,
+    callback=reject_empty_value,
     metavar="PATH",
     help="Replace only this file or directory: as a container sees it, or without the first /, "
     "from the top of the volume.",
@@ -245,7 +245,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     "--from",
     "source",
     metavar="STACK|VOLUME",
-    callback=require_non_empty,
+    callback=reject_empty_value,
     help="Take the backup of this other stack or volume, such as for staging.",
 )
 @allow_empty_option
@@ -276,7 +276,7 @@ def restore(
     query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
     route, more = ("restore-path", {"path": path}) if path else ("restore", {})
     with _needs_release("0.5.0" if path else "0.4.0"):
-        OperationWatcher(client, name, "restore").start(
+        VolumeMoveWatcher(client, name, "restore").start(
             "POST", f"{_PATH}/{route}", {**_query([name]), **query, **more}, detach=detach
         )
 
@@ -318,6 +318,6 @@ def _needs_release(release: str = "0.4.0") -> Iterator[None]:
     try:
         yield
     except ApiError as error:
-        if is_unknown_endpoint(error):
+        if is_unknown_api_path(error):
             raise CliError(f"shoal backup needs release {release} of Shoal on all nodes") from error
         raise

@@ -10,10 +10,10 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.client.status_reasons import node_reason
+from cli.client.status_reasons import node_reason_code
 from cli.commands.lazy_loading import LazyCommands
-from cli.flags import types
-from cli.flags.types import DURATION
+from cli.flags import flag_types
+from cli.flags.flag_types import DURATION
 from cli.output import format as fmt
 from cli.output.command_helpers import (
     for_each_ref,
@@ -29,8 +29,8 @@ from cli.output.views.local_volumes import note_remaining_volumes, show_remainin
 from cli.output.views.tasks import show_tasks, task_list_options
 from cli.waiting.drain import wait_drained
 from common.node_label_typos import find_label_typos
-from common.reasons import Reason
-from common.releases import release_from_engine
+from common.reason_codes import Reason
+from common.release_versions import release_in_engine_version
 
 if TYPE_CHECKING:
     from cli.client.api_types import ListedNode, Node
@@ -57,7 +57,7 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
     here, trusted = swarm["NodeID"], (swarm.get("Cluster") or {}).get("TLSInfo")
     nodes = [
         item | {"Self": item["ID"] == here, "TLSStatus": _tls_status(item, trusted)}
-        for item in client.get("/nodes", filters=types.parse_filters(wanted))
+        for item in client.get("/nodes", filters=flag_types.parse_filters(wanted))
     ]
     nodes.sort(key=lambda item: (_hostname(item), item["ID"]))
     rows = [_row(item, mark=output == "table" and not quiet) for item in nodes]
@@ -65,7 +65,7 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
     fmt.show_list(headings, rows, nodes, quiet=quiet, output=output)
     if output == "table" and not quiet:
         for item in nodes:
-            if node_reason(item) in (Reason.DISK_FULL, Reason.MANAGER_PAUSED):
+            if node_reason_code(item) in (Reason.DISK_FULL, Reason.MANAGER_PAUSED):
                 click.echo(f"Warning: {_hostname(item)} has a full disk; see: shoal why", err=True)
 
 
@@ -119,7 +119,7 @@ def update(
     for name in label_rm:
         if labels.pop(name, None) is None:
             raise CliError(f"node {ref} has no label {name}")
-    added = types.parse_key_values(label_add, "--label-add")
+    added = flag_types.parse_key_values(label_add, "--label-add")
     labels |= added
     for slip in find_label_typos(added):
         meant = shlex.join(["shoal", "node", "update", *slip.fix_flags, ref])
@@ -224,7 +224,7 @@ def remove(client: Client, force: bool, nodes: tuple[str, ...]) -> None:
 @pass_client
 def ps(client: Client, /, wanted: tuple[str, ...], nodes: tuple[str, ...], **choices: Any) -> None:
     """List the tasks on nodes (default: this node)."""
-    filters = types.parse_filters(wanted) or {}
+    filters = flag_types.parse_filters(wanted) or {}
     filters["node"] = [_find(client, ref)["ID"] for ref in nodes or ("self",)]
     tasks = client.get("/tasks", filters=filters)
     show_tasks(client, tasks, **choices)
@@ -313,5 +313,7 @@ def _row(item: ListedNode, *, mark: bool) -> tuple[str, ...]:
         fmt.capitalize_state(item["Status"]["State"]),
         fmt.capitalize_state(item["Spec"]["Availability"]),
         status,
-        release_from_engine(item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")),
+        release_in_engine_version(
+            item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")
+        ),
     )

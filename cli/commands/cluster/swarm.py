@@ -17,10 +17,10 @@ from cli.commands.cluster.swarm_backup import (
     restore,
 )
 from cli.commands.cluster.swarm_ca import ca
+from cli.flags.flag_types import read_pem
 from cli.flags.node_options import node_options
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.flags.swarm_settings import apply_settings, settings
-from cli.flags.types import read_pem
 from cli.output.command_helpers import pass_client
 from cli.output.views import force_new_cluster as recovery
 

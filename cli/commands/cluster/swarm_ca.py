@@ -7,8 +7,8 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError
+from cli.flags.flag_types import Duration, read_pem
 from cli.flags.swarm_settings import parse_external_ca
-from cli.flags.types import Duration, read_pem
 from cli.output.command_helpers import pass_client
 
 POLL_S = 0.5

@@ -10,14 +10,14 @@ import click
 from cli.client.client import Client
 from cli.client.terminal import (
     OutputPrinter,
-    detach_option,
+    detach_keys_option,
     exec_exit_code,
     forward_resizes,
     raw_terminal,
     relay_terminal,
 )
 from cli.commands.lazy_loading import LazyCommands
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.exec_options import exec_options
 from cli.flags.resolve_image import short_image_name
 from cli.output import format as fmt
@@ -83,7 +83,7 @@ def list_containers(
         all=everything,
         limit=1 if latest else last if last > 0 else None,
         size=with_size,
-        filters=types.parse_filters(wanted),
+        filters=flag_types.parse_filters(wanted),
     )
     headings = ["CONTAINER ID", "IMAGE", "COMMAND", "CREATED", "STATUS", "PORTS", "NAMES"]
     rows = [_row(item, whole=no_trunc) for item in containers]
@@ -151,7 +151,7 @@ def logs(
 @click.option(
     "--privileged", is_flag=True, help="Give the command all privileges of root on this machine."
 )
-@detach_option
+@detach_keys_option
 @click.argument("ref", type=CONTAINER, metavar="CONTAINER")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @pass_client
@@ -184,7 +184,7 @@ def exec_in_container(
             "Tty": tty,
             "Privileged": privileged,
             "DetachKeys": keys,
-            "Env": types.parse_environment(env, env_file, dict(os.environ)),
+            "Env": flag_types.parse_environment(env, env_file, dict(os.environ)),
             "User": user,
             "WorkingDir": workdir,
             "Cmd": list(command),

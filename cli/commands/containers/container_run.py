@@ -14,17 +14,17 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.client.terminal import (
-    detach_option,
+    detach_keys_option,
     forward_resizes,
     forward_signals,
     raw_terminal,
     relay_terminal,
 )
 from cli.commands.images.image import pull_with_progress
+from cli.flags.command_suggestions import move_options_before_image
 from cli.flags.container_create import build_create_request
 from cli.flags.container_options import STREAMS, create_options
 from cli.flags.option_groups import GroupedCommand
-from cli.flags.suggestions import move_options_before_image
 from cli.output import format as fmt
 from cli.output.command_helpers import CONTAINER, explicit_flags, for_each_ref, pass_client
 
@@ -70,7 +70,7 @@ def create(ctx: click.Context, /, **_: Any) -> None:
 @click.option(
     "-d", "--detach", is_flag=True, help="Run the container in the background, and print its id."
 )
-@detach_option
+@detach_keys_option
 @_proxy_option
 @create_options
 @click.pass_context
@@ -229,7 +229,7 @@ def _kill(client: Client, ref: str, name: str) -> None:
 @click.option(
     "-i", "--interactive", is_flag=True, help="Stay connected, and send your standard input."
 )
-@detach_option
+@detach_keys_option
 @click.argument("containers", type=CONTAINER, nargs=-1, required=True)
 @pass_client
 def start(
@@ -250,7 +250,7 @@ def start(
 
 @click.command()
 @click.option("--no-stdin", is_flag=True, help="Show the output, but send no input.")
-@detach_option
+@detach_keys_option
 @_proxy_option
 @click.argument("ref", type=CONTAINER, metavar="CONTAINER")
 @pass_client

@@ -12,9 +12,9 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.output import format as fmt
-from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.closed_stdio import exit_on_broken_pipe
 from cli.output.command_helpers import CONTAINER, output_option, pass_client
-from cli.output.safe_terminal import print_unfiltered
+from cli.output.sanitize_terminal import print_unfiltered
 
 _KINDS = {
     "Images": "ImageUsage",

@@ -8,7 +8,7 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client, text_format_option
-from common.releases import release_from_engine
+from common.release_versions import release_in_engine_version
 from common.version import VERSION
 
 
@@ -24,7 +24,7 @@ def info(client: Client, output: str) -> None:
     swarm = found["Swarm"]
     lines = [
         ("Name", found["Name"]),
-        ("Version", release_from_engine(found["ServerVersion"])),
+        ("Version", release_in_engine_version(found["ServerVersion"])),
         ("Containers", f"{found['Containers']} ({found['ContainersRunning']} running)"),
         ("Images", found["Images"]),
         ("State directory", found["DockerRootDir"]),
@@ -71,5 +71,5 @@ def show_version(client: Client, output: str) -> None:
         return
     assert server is not None
     click.echo(f"Client: {ours['Version']}")
-    release = release_from_engine(server["Version"])
+    release = release_in_engine_version(server["Version"])
     click.echo(f"Server: {release} (API {server['ApiVersion']}, {server['GoVersion']})")

@@ -7,7 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.flags import types
+from cli.flags import flag_types
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 
@@ -70,7 +70,7 @@ def _command(kind: str, what: str) -> click.Command:
     @pass_client
     def command(client: Client, force: bool, wanted: tuple[str, ...]) -> None:
         _confirm(force, what)
-        _print_removed([_prune(client, kind, types.parse_filters(wanted))])
+        _print_removed([_prune(client, kind, flag_types.parse_filters(wanted))])
 
     return command
 
@@ -84,7 +84,7 @@ def _with_all(kind: str, what: str, every: str, name: str, value: str) -> click.
     @_filter
     @pass_client
     def command(client: Client, everything: bool, force: bool, wanted: tuple[str, ...]) -> None:
-        filters = types.parse_filters(wanted) or {}
+        filters = flag_types.parse_filters(wanted) or {}
         if everything:
             filters[name] = [value]
         is_all = {value, "1" if value == "true" else "0"}.intersection(filters.get(name, ()))
@@ -127,7 +127,7 @@ def system(
     directories of RUN --mount=type=cache, and the results of builds that are a part of an image.
     """
     kinds = ["containers", "networks", "images"] + (["volumes"] if with_volumes else [])
-    chosen = types.parse_filters(wanted) or {}
+    chosen = flag_types.parse_filters(wanted) or {}
     # Refuse the filter now. The daemon would refuse it only after other objects were removed.
     if with_volumes and "until" in chosen:
         raise CliError("volumes have no filter until: leave out --volumes or --filter until=…")

@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import HttpError
+from cli.client.errors import MalformedResponse
 from cli.client.reconnect import stream_with_reconnect
 from cli.commands.lazy_loading import LazyCommands
-from cli.flags import types
+from cli.flags import flag_types
 from cli.output import format as fmt
-from cli.output.closed_streams import exit_on_broken_pipe
+from cli.output.closed_stdio import exit_on_broken_pipe
 from cli.output.command_helpers import filter_option, pass_client, text_format_option
 from cli.output.logs import parse_timestamp
 from cli.output.timestamps import parse_api_time
@@ -42,7 +42,7 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
     query: dict[str, object] = {
         "since": parse_timestamp(since, "--since"),
         "until": parse_timestamp(until, "--until"),
-        "filters": types.parse_filters(wanted),
+        "filters": flag_types.parse_filters(wanted),
     }
     exit_on_broken_pipe()
     for event in _events(client, query):
@@ -76,7 +76,7 @@ def _events(client: Client, query: dict[str, object]) -> Iterator[dict[str, Any]
                 recent.append(event)
                 yield event
         if not query["until"]:
-            raise HttpError("the daemon has stopped")
+            raise MalformedResponse("the daemon has stopped")
 
     def connect() -> Iterator[dict[str, Any]]:
         response = client.open("GET", "/events", query=query)

@@ -16,10 +16,10 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.client.registry_auth import registry_config_header
 from cli.commands.images import build_caches, build_context
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output.command_helpers import pass_client
-from cli.output.safe_terminal import print_unfiltered
+from cli.output.sanitize_terminal import print_unfiltered
 
 F = TypeVar("F", bound=Callable[..., Any])
 _STEP = re.compile(r"Step (\d+/\d+) : (.*)", re.DOTALL)
@@ -29,9 +29,9 @@ _QUICK_S = 0.05  # steps that take less than this many seconds are printed witho
 
 # Limits for RUN commands: flag -> (parameter of the API, type of the value).
 _LIMITS: dict[str, tuple[str, click.ParamType[Any]]] = {
-    "memory": ("memory", types.SIZE),
-    "memory_swap": ("memswap", types.SWAP),
-    "shm_size": ("shmsize", types.SIZE),
+    "memory": ("memory", flag_types.SIZE),
+    "memory_swap": ("memswap", flag_types.SWAP),
+    "shm_size": ("shmsize", flag_types.SIZE),
     "cpu_shares": ("cpushares", click.INT),
     "cpu_period": ("cpuperiod", click.INT),
     "cpu_quota": ("cpuquota", click.INT),
@@ -178,12 +178,12 @@ def build(
     """
     stdin = sys.stdin.buffer
     if path == "-":
-        context = build_context.from_stream(stdin, dockerfile)
+        context = build_context.archive_from_stream(stdin, dockerfile)
     else:
-        context = build_context.from_directory(Path(path), dockerfile, stdin)
+        context = build_context.archive_directory(Path(path), dockerfile, stdin)
     built: list[str] = []
-    targets = build_caches.parse_locations(given["cache_to"], "--cache-to")
-    sources = build_caches.parse_locations(given["cache_from"], "--cache-from")
+    targets = build_caches.parse_cache_locations(given["cache_to"], "--cache-to")
+    sources = build_caches.parse_cache_locations(given["cache_from"], "--cache-from")
     with (
         build_caches.import_caches(client, sources, built) as images,
         _session(client, given["secrets"], given["agents"]) as session,
@@ -229,12 +229,12 @@ def _session(
 
 
 def _query(given: dict[str, Any], dockerfile: str, quiet: bool) -> dict[str, object]:
-    ulimits = [types.parse_ulimit(text) for text in given["ulimit"]]
+    ulimits = [flag_types.parse_ulimit(text) for text in given["ulimit"]]
     return {
         "t": list(given["tags"]) or None,
         "dockerfile": dockerfile,
         "buildargs": _arguments(given["arguments"]) or None,
-        "labels": types.parse_key_values(given["labels"], "--label") or None,
+        "labels": flag_types.parse_key_values(given["labels"], "--label") or None,
         "cachefrom": json.dumps(given["cache_from"]) if given["cache_from"] else None,
         "target": given["target"] or None,
         "nocache": given["no_cache"],
@@ -243,7 +243,8 @@ def _query(given: dict[str, Any], dockerfile: str, quiet: bool) -> dict[str, obj
         "allow": list(given["allow"]) or None,
         "extrahosts": list(given["hosts"]) or None,
         "ulimits": json.dumps(ulimits) if ulimits else None,
-        "securityopt": [types.parse_security_opt(text) for text in given["security_opt"]] or None,
+        "securityopt": [flag_types.parse_security_opt(text) for text in given["security_opt"]]
+        or None,
         **{field: given[flag] for flag, (field, _) in _LIMITS.items()},
         "platform": given["platform"] or None,
         "q": quiet,

@@ -34,7 +34,7 @@ class CacheLocation(NamedTuple):
     every_stage: bool = False  # whether to save the images of all build stages (mode=max)
 
 
-def parse_locations(given: Sequence[str], option: str) -> list[CacheLocation]:
+def parse_cache_locations(given: Sequence[str], option: str) -> list[CacheLocation]:
     """Return the caches in the values of `option`, such as --cache-from. Raises CliError."""
     return [_one(text, option) for text in given]
 

@@ -13,7 +13,7 @@ from typing import IO, NamedTuple
 
 from cli.client.errors import CliError
 from cli.flags import bounded_read
-from common.docker.dockerignore import FILE, DockerIgnore, ignore_file_names
+from common.docker.dockerignore import FILE, DockerIgnore, dockerignore_names
 
 CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile from standard input, from another directory, or behind a link
@@ -42,7 +42,7 @@ class ContextFiles:
         self._directory, self._ignored = directory, ignored
         self.dockerfile, self.more = dockerfile, more
         # The daemon needs these files, and removes them itself if they are ignored.
-        self.always = {dockerfile, FILE, *ignore_file_names(dockerfile)}
+        self.always = {dockerfile, FILE, *dockerignore_names(dockerfile)}
         self.ending = b"".join(_text(name, data) for name, data in more.items()) + _END
 
     def tar_members(self, paths: Iterable[str] = ()) -> Iterator[Piece]:
@@ -73,7 +73,7 @@ class ContextFiles:
         return ContextArchive(chunks(), self.dockerfile, total.hexdigest)
 
 
-def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> ContextArchive:
+def archive_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> ContextArchive:
     return select_files(directory, dockerfile, stdin).to_archive()
 
 
@@ -132,7 +132,7 @@ def _counted(mode: int) -> int:
     return mode if mode & stat.S_IWOTH else mode & ~stat.S_IWGRP
 
 
-def from_stream(source: IO[bytes], dockerfile: str) -> ContextArchive:
+def archive_from_stream(source: IO[bytes], dockerfile: str) -> ContextArchive:
     """Return the build context from standard input. Raises CliError.
 
     If the input is not a tar archive, it is used as a Dockerfile without other files.

@@ -10,7 +10,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.lazy_loading import LazyCommands
-from cli.flags import resolve_image, types
+from cli.flags import flag_types, resolve_image
 from cli.output import format as fmt
 from cli.output.command_helpers import (
     for_each_ref,
@@ -22,7 +22,7 @@ from cli.output.command_helpers import (
     template_option,
 )
 from cli.output.output_file import write_archive
-from cli.output.safe_terminal import print_unfiltered, replace_control_chars
+from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 from cli.output.timestamps import format_timestamp
 
 CHUNK = 1024 * 1024  # maximum number of bytes to send at once
@@ -80,7 +80,7 @@ def pull_with_progress(
 _platform = click.option(
     "--platform",
     metavar="OS/ARCH",
-    callback=lambda _, __, text: types.parse_platform(text),
+    callback=lambda _, __, text: flag_types.parse_platform(text),
     help="Fail if the image is for a different platform, such as linux/arm64.",
 )
 
@@ -200,7 +200,7 @@ def list_images(
 
     With NAME, list only images of that name, which may contain * as a wildcard.
     """
-    chosen = types.parse_filters((*wanted, *([f"reference={reference}"] if reference else [])))
+    chosen = flag_types.parse_filters((*wanted, *([f"reference={reference}"] if reference else [])))
     images: list[dict[str, Any]] = client.get("/images/json", all=everything, filters=chosen)
     headings = ["REPOSITORY", "TAG", "DIGEST", "IMAGE ID", "CREATED", "SIZE"]
     found = [(row, item) for item in images for row in _rows(item, whole=no_trunc)]
@@ -392,7 +392,7 @@ def share(client: Client, reference: str) -> None:
     named = [tag for tag in tags if tag == parse(reference).familiar_name] or tags
     name = parse(named[0])
     path = f"{name.path.removeprefix('library/')}:{name.tag}"
-    click.echo(resolve_image.share_with_cluster(client, [named[0]], path)["Image"])
+    click.echo(resolve_image.push_to_managers(client, [named[0]], path)["Image"])
 
 
 def _credentials(reference: str) -> dict[str, str]:

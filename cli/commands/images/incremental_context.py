@@ -16,7 +16,7 @@ _FEW, _SMALL = 100, 1 << 20
 _MANY, _LARGE = 100_000, 1 << 30
 
 
-class ContextScan:
+class ContextFingerprints:
     """Reads all `files`, for their digest and the fingerprint of each. Raises CliError."""
 
     def __init__(self, files: ContextFiles) -> None:

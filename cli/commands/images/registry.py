@@ -7,7 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.registry_auth import registry_auth_header, remove_login, store_login
-from cli.flags import types
+from cli.flags import flag_types
 from cli.output import format as fmt
 from cli.output.command_helpers import output_option, pass_client
 from common.docker.image_reference import auth_config_key, registry_host
@@ -87,7 +87,7 @@ def search(
     found: list[dict[str, Any]] = client.call(
         "GET",
         "/images/search",
-        query={"term": term, "limit": limit, "filters": types.parse_filters(wanted)},
+        query={"term": term, "limit": limit, "filters": flag_types.parse_filters(wanted)},
         headers=registry_auth_header(term),
     )
     rows = [

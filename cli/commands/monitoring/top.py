@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.commands.containers.container_stats import top as container_top
 from cli.commands.services.service import format_replicas
+from cli.flags.flag_types import DURATION
 from cli.flags.resolve_image import short_image_name
-from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
 from cli.output.full_screen import Screen, alternate_screen
@@ -81,7 +81,7 @@ def top(
 
 
 def fetch_cluster_state(client: Client) -> ClusterState:
-    """Return the present state of the cluster. Raises CliError, OSError and HttpError."""
+    """Return the present state of the cluster. Raises CliError, OSError and MalformedResponse."""
     # The desired state of a job's task is complete, both while it runs and afterwards.
     tasks = client.get("/tasks", filters={"desired-state": ["running", "ready", "complete"]})
     return ClusterState(
@@ -248,6 +248,6 @@ def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
             if error.status != 503:
                 raise
             trouble = str(error)
-        except (CliError, OSError, HttpError) as error:
+        except (CliError, OSError, MalformedResponse) as error:
             trouble = str(error) or type(error).__name__
         due = time.monotonic() + interval_s

@@ -16,7 +16,7 @@ from cli.commands.monitoring.incidents import fetch_recent_incidents, format_inc
 from cli.commands.monitoring.shown_reasons import ShownReasons
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
-from cli.output.safe_terminal import print_unfiltered
+from cli.output.sanitize_terminal import print_unfiltered
 from cli.output.views.backup_lists import try_fetch_overview
 from cli.output.word_wrap import wrap_parts, wrap_text
 

@@ -4,7 +4,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.flags.types import read_pem
+from cli.flags.flag_types import read_pem
 from cli.output import format as fmt
 from cli.output.command_helpers import output_option, pass_client, quiet_option
 from cli.waiting.certificates import (

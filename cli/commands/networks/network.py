@@ -7,7 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.commands.host.prune import networks as prune
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.network import build_endpoint_config
 from cli.output import format as fmt
 from cli.output.command_helpers import (
@@ -132,7 +132,7 @@ def create(
                     "give only one for each subnet"
                 )
             entry[field] = text
-    for key, text in types.parse_key_values(aux_address, "--aux-address").items():
+    for key, text in flag_types.parse_key_values(aux_address, "--aux-address").items():
         _around(ranges, "--aux-address", text).setdefault("AuxiliaryAddresses", {})[key] = text
     is_on_node = config_only or config_from or scope == "local"  # which no overlay can be
     answer = client.post(
@@ -152,10 +152,10 @@ def create(
             "IPAM": {
                 "Driver": ipam_driver,
                 "Config": ranges,
-                "Options": types.parse_key_values(ipam_opt, "--ipam-opt") or None,
+                "Options": flag_types.parse_key_values(ipam_opt, "--ipam-opt") or None,
             },
-            "Options": types.parse_key_values(opt, "--opt"),
-            "Labels": types.parse_key_values(label, "--label"),
+            "Options": flag_types.parse_key_values(opt, "--opt"),
+            "Labels": flag_types.parse_key_values(label, "--label"),
         },
     )
     if answer.get("Warning"):
@@ -187,7 +187,9 @@ def list_networks(
     client: Client, no_trunc: bool, wanted: tuple[str, ...], quiet: bool, output: str
 ) -> None:
     """List the networks of the cluster and of this node."""
-    networks: list[dict[str, Any]] = client.get("/networks", filters=types.parse_filters(wanted))
+    networks: list[dict[str, Any]] = client.get(
+        "/networks", filters=flag_types.parse_filters(wanted)
+    )
     networks.sort(key=lambda item: item["Name"])
     shown = str if no_trunc else fmt.short_id
     rows = [(shown(item["Id"]), item["Name"], item["Driver"], item["Scope"]) for item in networks]
@@ -270,7 +272,7 @@ def connect(
 ) -> None:
     """Connect a container to a network, even while it runs."""
     point = build_endpoint_config((address, address6), alias, link, gw_priority)
-    point["DriverOpts"] = types.parse_key_values(driver_opt, "--driver-opt")
+    point["DriverOpts"] = flag_types.parse_key_values(driver_opt, "--driver-opt")
     client.post(f"/networks/{ref}/connect", {"Container": container, "EndpointConfig": point})
 
 

@@ -6,7 +6,7 @@ from cli.client.client import Client
 from cli.output import format as fmt
 from cli.output.command_helpers import output_option, pass_client, quiet_option
 from cli.waiting.certificates import describe_certificate
-from cli.waiting.routes import describe_route_options
+from cli.waiting.route_status import describe_route_options
 
 
 @click.group()

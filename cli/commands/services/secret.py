@@ -9,7 +9,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.command_helpers import (
@@ -131,7 +131,9 @@ def _list(kind: str) -> click.Command:
     @list_options
     @pass_client
     def list_all(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
-        found: list[dict[str, Any]] = client.get(f"/{kind}s", filters=types.parse_filters(wanted))
+        found: list[dict[str, Any]] = client.get(
+            f"/{kind}s", filters=flag_types.parse_filters(wanted)
+        )
         if kind == "secret":
             found = [
                 item | {"Driver": (item["Spec"].get("Driver") or {}).get("Name", "")}
@@ -228,7 +230,7 @@ def _spec(
         )
     spec: dict[str, Any] = {
         "Name": name,
-        "Labels": types.parse_key_values(labels, "--label"),
+        "Labels": flag_types.parse_key_values(labels, "--label"),
         "Data": base64.b64encode(data).decode(),
     }
     return spec | ({"Templating": {"Name": template_driver}} if template_driver else {})
@@ -238,19 +240,19 @@ secret = _group("secret")
 config = _group("config")
 
 
-def resolve_references(client: Client, kind: str, texts: tuple[str, ...]) -> list[dict[str, Any]]:
+def resolve_secret_flags(client: Client, kind: str, texts: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the values of --secret or --config in the form of a service's spec.
 
     Raises CliError and UsageError.
     """
-    return [parse_reference(kind, text, lambda name: _id(client, kind, name)) for text in texts]
+    return [parse_secret_flag(kind, text, lambda name: _id(client, kind, name)) for text in texts]
 
 
 def _id(client: Client, kind: str, name: str) -> str:
     return str(client.get(f"/{kind}s/{name}")["ID"])
 
 
-def parse_reference(kind: str, text: str, find: Any) -> dict[str, Any]:
+def parse_secret_flag(kind: str, text: str, find: Any) -> dict[str, Any]:
     """Return a value of --secret or --config in the form of a service's spec.
 
     `find` returns the id for a name. Raises UsageError.

@@ -8,7 +8,7 @@ import click
 
 from cli.client.client import Client
 from cli.commands.lazy_loading import LazyCommands
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.resolve_image import short_image_name
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
@@ -40,7 +40,7 @@ def service() -> None:
 @pass_client
 def list_services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
     """List the services of the cluster."""
-    services = client.get("/services", filters=types.parse_filters(wanted), status=True)
+    services = client.get("/services", filters=flag_types.parse_filters(wanted), status=True)
     show_services(services, quiet=quiet, output=output)
 
 

@@ -9,13 +9,13 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.commands.services.secret import resolve_references
-from cli.flags import types
+from cli.commands.services.secret import resolve_secret_flags
+from cli.flags import flag_types
+from cli.flags.command_suggestions import move_options_before_image
 from cli.flags.option_groups import GroupedCommand, combine_options
 from cli.flags.resolve_image import no_resolve_option, pin_image_digest
 from cli.flags.service.options import add_create_flags, add_update_flags
 from cli.flags.service.spec import apply_scale_flags, apply_update_flags, spec_from_flags
-from cli.flags.suggestions import move_options_before_image
 from cli.output import format as fmt
 from cli.output.command_helpers import (
     explicit_flags,
@@ -70,7 +70,7 @@ def create(ctx: click.Context, /, **_: Any) -> None:
     spec = spec_from_flags(flags, dict(os.environ))
     for kind in ("secret", "config"):
         if texts := flags.get(kind):
-            found = resolve_references(client, kind, texts)
+            found = resolve_secret_flags(client, kind, texts)
             spec["TaskTemplate"]["ContainerSpec"][f"{kind.capitalize()}s"] = found
     if not flags.get("no_resolve_image"):
         pin_image_digest(client, spec["TaskTemplate"])
@@ -108,12 +108,12 @@ def update(ctx: click.Context, /, **_: Any) -> None:
         _send(client, found, found["Spec"], dry, rollback="previous", login=login)
     else:
         if "args" in flags:
-            flags["args"] = types.split_command("--args", flags["args"])
+            flags["args"] = flag_types.split_command("--args", flags["args"])
         if networks := flags.get("network_rm"):
             flags["network_rm"] = (*networks, *(_network_id(client, name) for name in networks))
         for kind in ("secret", "config"):
             if texts := flags.get(f"{kind}_add"):
-                flags[f"{kind}_add"] = resolve_references(client, kind, texts)
+                flags[f"{kind}_add"] = resolve_secret_flags(client, kind, texts)
         spec = apply_update_flags(found["Spec"], flags, dict(os.environ))
         if "image" in flags and not flags.get("no_resolve_image"):
             pin_image_digest(client, spec["TaskTemplate"])
@@ -198,7 +198,7 @@ def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:
     if required and not image:
         raise click.UsageError("name the image: shoal service create [OPTIONS] IMAGE [COMMAND]...")
     if text := flags.pop("command_flag", None):
-        arguments = [*types.split_command("--command", text), *arguments]
+        arguments = [*flag_types.split_command("--command", text), *arguments]
     flags["image"] = image
     if arguments:
         flags["args"] = arguments

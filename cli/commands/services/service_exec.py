@@ -20,10 +20,10 @@ from cli.client.terminal import (
     raw_terminal,
     relay_terminal,
 )
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.exec_options import exec_options
 from cli.output.command_helpers import pass_client
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
@@ -60,7 +60,7 @@ def exec_in_service(
         "AttachStderr": not detach,
         "Detach": detach,
         "Tty": tty,
-        "Env": types.parse_environment(env, (), dict(os.environ)),
+        "Env": flag_types.parse_environment(env, (), dict(os.environ)),
         "User": user,
         "WorkingDir": workdir,
         "Cmd": list(command),

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.flags import types
+from cli.flags import flag_types
 from cli.output.command_helpers import (
     inspect_each,
     output_option,
@@ -31,7 +31,7 @@ def ps(
     client: Client, /, wanted: tuple[str, ...], services: tuple[str, ...], **choices: Any
 ) -> None:
     """List the tasks of services."""
-    filters = types.parse_filters(wanted) or {}
+    filters = flag_types.parse_filters(wanted) or {}
     filters["service"] = [client.get(f"/services/{ref}")["ID"] for ref in services]
     tasks = client.get("/tasks", filters=filters)
     show_tasks(client, tasks, **choices)

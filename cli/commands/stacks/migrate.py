@@ -11,7 +11,7 @@ import click
 from cli.client.client import DEFAULT_HOST, Client
 from cli.client.errors import ApiError, CliError
 from cli.commands.host.require_linux import require_linux
-from cli.flags.types import DURATION
+from cli.flags.flag_types import DURATION
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 
@@ -73,7 +73,7 @@ def node(client: Client, socket: str) -> None:
     Run it on each node before a move. Images are copied. Volumes are used where they are, and a
     container in Docker keeps `docker volume prune` from deleting them.
     """
-    from cli.migrate.node_import import import_images_and_volumes
+    from cli.migrate.import_from_docker import import_images_and_volumes
 
     with _alone(client, socket) as docker:
         if problems := import_images_and_volumes(docker, client, click.echo):

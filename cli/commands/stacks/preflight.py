@@ -10,7 +10,7 @@ from common.model.extension_labels import DEVICES
 
 if TYPE_CHECKING:
     from cli.client.api_types import DeploymentHistory
-    from common.compose.compose_only_keys import DeployedStack
+    from common.compose.swarm_ignored_keys import DeployedStack
 
 
 def is_needed(
@@ -20,7 +20,7 @@ def is_needed(
     history: "DeploymentHistory",
 ) -> bool:
     """Whether more than new code can make `stack` differ from a deployment that has succeeded."""
-    from common.compose.compose_only_keys import container_spec
+    from common.compose.swarm_ignored_keys import container_spec
 
     return (
         stack["Source"] != deployed.source

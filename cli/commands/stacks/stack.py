@@ -35,8 +35,8 @@ from cli.commands.stacks.stack_deployments import (
     supports_stored_env,
     waiting_options,
 )
-from cli.commands.stacks.stack_mount_paths import path_option, show_paths
-from cli.flags import types
+from cli.commands.stacks.stack_mount_paths import path_option, show_mount_decisions
+from cli.flags import flag_types
 from cli.flags.resolve_image import pin_stack_images, resolve_option
 from cli.output import format as fmt
 from cli.output.command_helpers import for_each_ref, list_options, pass_client
@@ -52,20 +52,20 @@ from cli.waiting.deployment import (
     show_object_changes,
     start_deployment,
 )
-from cli.waiting.routes import fetch_route_statuses, show_routes
+from cli.waiting.route_status import fetch_route_statuses, show_routes
 from cli.waiting.service_progress import raise_unless_ready
 from cli.waiting.stack_progress import wait_deployed
 from common.errors import Invalid
 from common.model import extension_labels
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import DeploymentHistory, Service, StackObjectChange
-    from cli.project_paths.resolve import ResolvedPath
-    from common.compose.builds import BuildConfig
-    from common.compose.compose_only_keys import DeployedStack
+    from cli.project_paths.resolve_mounts import ResolvedPath
+    from common.compose.build_config import BuildConfig
     from common.compose.decode_text import ReadFile
     from common.compose.project import LoadOptions, Project
+    from common.compose.swarm_ignored_keys import DeployedStack
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -173,10 +173,10 @@ def deploy(
     deployed_stack.translate_compose_keys(spec, project, deployed, docker_socket)
     digests = _show_notes(project, earlier, verbose=waiting.verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
-    stack_env_checks.report_differences(
+    stack_env_checks.report_env_differences(
         project, spec, deployed, quiet=waiting.is_quiet, may_ask=True
     )
-    show_paths(paths, every=waiting.verbose, quiet=waiting.is_quiet)
+    show_mount_decisions(paths, every=waiting.verbose, quiet=waiting.is_quiet)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_stack_images(client, pulled, spec["Name"], resolve_image)
     if earlier is not None and preflight.is_needed(spec, builds, deployed, earlier):
@@ -184,7 +184,7 @@ def deploy(
     if builds:
         from cli.commands.stacks import stack_builds
 
-        stack_builds.build_all(
+        stack_builds.build_stack_images(
             client,
             spec,
             builds,
@@ -318,8 +318,8 @@ def plan(
     deployed_stack.translate_compose_keys(spec, project, deployed, docker_socket)
     _show_notes(project, verbose=verbose)
     paths = _resolve_paths(client, project, spec, path_flags)
-    stack_env_checks.report_differences(project, spec, deployed, quiet=False, may_ask=False)
-    show_paths(paths, every=True, quiet=as_json)
+    stack_env_checks.report_env_differences(project, spec, deployed, quiet=False, may_ask=False)
+    show_mount_decisions(paths, every=True, quiet=as_json)
     if builds:
         from cli.commands.stacks import stack_builds
 
@@ -383,7 +383,7 @@ def show_config(
 @pass_client
 def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
     """List the stacks, including those of `docker stack deploy`."""
-    found = client.get("/shoal/stacks", filters=types.parse_filters(wanted))
+    found = client.get("/shoal/stacks", filters=flag_types.parse_filters(wanted))
     kinds = ("Services", "Networks", "Secrets", "Configs")
     rows = [(item["Name"], *(item[kind] for kind in kinds)) for item in found]
     headings = ("NAME", *(kind.upper() for kind in kinds))
@@ -406,7 +406,7 @@ def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, 
 def ps(client: Client, /, wanted: tuple[str, ...], name: str, **choices: Any) -> None:
     """List the tasks of a stack."""
     ids = [item["ID"] for item in _services(client, name)]
-    filters = {**(types.parse_filters(wanted) or {}), "service": ids}
+    filters = {**(flag_types.parse_filters(wanted) or {}), "service": ids}
     tasks = client.get("/tasks", filters=filters) if ids else []  # an empty filter matches all
     show_tasks(client, tasks, **choices)
 
@@ -573,7 +573,7 @@ def _read(
         raise click.UsageError(_NO_NAME)
     wanted = profiles or found.profiles
     try:
-        spec, builds = stack_spec.convert_with_builds(
+        spec, builds = stack_spec.convert_stack_and_builds(
             found, chosen, wanted, build_all=build_all, defer_unsupported=defer_unsupported
         )
     except Invalid:
@@ -593,7 +593,7 @@ def _resolve_paths(
     outcomes: list[ResolvedPath] = []
     if flags or preflight.uses_host_paths(spec):
         # Imported here, as it takes long.
-        from cli.project_paths.resolve import resolve_relative_mounts
+        from cli.project_paths.resolve_mounts import resolve_relative_mounts
 
         outcomes = resolve_relative_mounts(client, project, spec, flags)
     try:
@@ -659,6 +659,6 @@ def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["
     Raises ApiError if the stack is missing.
     """
     client.get(f"/shoal/stacks/{name}")
-    filters = types.parse_filters(wanted) or {}
+    filters = flag_types.parse_filters(wanted) or {}
     filters["label"] = [*filters.get("label", ()), f"{extension_labels.STACK}={name}"]
     return list(client.get("/services", filters=filters, status=True))

@@ -18,14 +18,14 @@ from typing import Any, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError, ignore_not_found
+from cli.client.errors import ApiError, CliError, MalformedResponse, ignore_not_found
 from cli.client.parallel_requests import fetch_in_parallel
 from cli.client.registry_auth import registry_config_header
 from cli.commands.images import build_context
-from cli.commands.images.incremental_context import ContextScan
-from cli.flags.resolve_image import Spec, reuse_deployed_image, set_shared_image, share_with_cluster
+from cli.commands.images.incremental_context import ContextFingerprints
+from cli.flags.resolve_image import Spec, push_to_managers, reuse_deployed_image, set_shared_image
 from cli.waiting.build_log import BuildLog
-from common.compose.builds import BuildConfig, image_repository, placeholder_image
+from common.compose.build_config import BuildConfig, image_repository, placeholder_image
 from common.docker.image_reference import is_shared_image
 from common.model.extension_labels import SOURCES
 
@@ -42,7 +42,7 @@ class _Group(NamedTuple):
     build: BuildConfig
     specs: list[Spec]
     deployed: dict[str, Spec]
-    scan: ContextScan
+    scan: ContextFingerprints
     kept_as: str
 
     @property
@@ -60,7 +60,7 @@ class _Group(NamedTuple):
         return [spec for spec in specs if _label_of(spec) == _label(self.sources, _image(spec))]
 
 
-def build_all(
+def build_stack_images(
     client: Client,
     stack: Spec,
     builds: Mapping[str, BuildConfig],
@@ -102,7 +102,7 @@ def build_all(
     for group in groups[:last_built]:
         with _changing_nothing(group.title):
             fetch_in_parallel(
-                map(_image, group.specs), lambda image: share_with_cluster(client, [image], None)
+                map(_image, group.specs), lambda image: push_to_managers(client, [image], None)
             )
 
 
@@ -127,7 +127,7 @@ def _changing_nothing(title: str) -> Iterator[None]:
         yield
     except CliError as error:
         raise CliError(f"{title}: {error}; the stack was not changed") from error
-    except (ConnectionResetError, TimeoutError, HttpError) as error:
+    except (ConnectionResetError, TimeoutError, MalformedResponse) as error:
         lost = "the connection to the daemon was lost"
         raise CliError(f"{title}: {lost}; the stack was not changed") from error
 
@@ -171,12 +171,14 @@ def _files_of(build: BuildConfig) -> object:
     return build.context, build.dockerfile
 
 
-def _scan(build: BuildConfig) -> ContextScan:
+def _scan(build: BuildConfig) -> ContextFingerprints:
     if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
             f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
-    return ContextScan(build_context.select_files(build.context, build.dockerfile, io.BytesIO()))
+    return ContextFingerprints(
+        build_context.select_files(build.context, build.dockerfile, io.BytesIO())
+    )
 
 
 def _sources(build: BuildConfig, dockerfile: str, files: str) -> str:
@@ -201,12 +203,12 @@ def _image(spec: Spec) -> str:
 
 
 def _share_as(client: Client, ids: list[str], service: str) -> Spec:
-    return share_with_cluster(client, ids, image_repository(service))
+    return push_to_managers(client, ids, image_repository(service))
 
 
 def _still_shared(client: Client, image: str) -> Spec | None:
     """Make sure that a majority of managers has `image`. Return None if it is lost."""
-    return ignore_not_found(lambda: share_with_cluster(client, [image], None))
+    return ignore_not_found(lambda: push_to_managers(client, [image], None))
 
 
 def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:

@@ -17,8 +17,8 @@ from cli.commands.containers.container_files import parse_container_path
 from cli.commands.services import service_exec
 from cli.commands.stacks.stack_exec import resolve_service
 from cli.output.command_helpers import pass_client
-from cli.waiting.download import CHUNK, copy_progress, save_archive
-from common.reasons import Reason
+from cli.waiting.download import CHUNK, save_archive, show_copy_progress
+from common.reason_codes import Reason
 
 
 @click.command()
@@ -87,7 +87,7 @@ def _upload(client: Client, source: str, ref: str, path: str) -> None:
     is_directory = source != "-" and os.path.isdir(source)
     id = create_transfer(client, ref, "copy-to", path=path, directory=is_directory)
     stream = ExecStream(client, id)
-    with contextlib.closing(stream), copy_progress(f"{ref}:{path}") as count:
+    with contextlib.closing(stream), show_copy_progress(f"{ref}:{path}") as count:
         name = os.fsdecode(stream.read()).removeprefix("/")
         if source != "-":
             _pack(source, name, lambda data: stream.write(count(data)))

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
+from cli.flags.flag_types import DURATION
 from cli.flags.option_groups import combine_options
-from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
-from cli.output.safe_terminal import print_wrapped
+from cli.output.sanitize_terminal import print_wrapped
 from cli.output.views.dry_run_plan import show_plan
 from cli.output.views.volume_homes import show_volume_homes
 from cli.waiting import deployment as output
 from cli.waiting.certificates import report_certificates, warn_of_https_errors
 from cli.waiting.deployment import show_object_changes
-from cli.waiting.routes import fetch_route_statuses, show_routes
+from cli.waiting.route_status import fetch_route_statuses, show_routes
 from cli.waiting.service_progress import raise_unless_ready
 from cli.waiting.stack_progress import wait_deployed
 
@@ -204,7 +204,7 @@ def _show_end(
         show_volume_homes(client, names, news=names if verbose else news)
         if routes := fetch_route_statuses(client, stack):
             show_routes(routes, report_certificates(client, stack, names))
-    except (CliError, OSError, HttpError) as error:
+    except (CliError, OSError, MalformedResponse) as error:
         click.echo(f"WARNING: the routes and volumes cannot be shown: {error}", err=True)
     back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
     click.echo(f"Deployment {deployment['Number']} of {stack} runs{back}.")

@@ -25,11 +25,11 @@ from cli.flags.resolve_image import pin_stack_images, resolve_option, reuse_depl
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
 from cli.waiting.deployment import fetch_history, last_deployment_number, start_deployment
-from common.compose.builds import placeholder_image
-from common.compose.compose_only_keys import DeployedStack, container_spec
+from common.compose.build_config import placeholder_image
 from common.compose.container_spec import Spec
 from common.compose.env_store import stored_env_values
 from common.compose.interpolation import variable_names
+from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.compose.variable_usage import referenced_variables, service_env_files
 from common.errors import Invalid
 from common.model.extension_labels import SOURCES

@@ -7,13 +7,13 @@ import click
 
 from cli.client.errors import CliError
 from cli.output import format as fmt
-from common.compose.compose_only_keys import DeployedStack
 from common.compose.container_spec import Spec
 from common.compose.project import Project
+from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import (
+    newly_unset_variables,
     referenced_variables,
     unsafe_variable_uses,
-    variables_losing_value,
 )
 from common.model.stack_inputs import PROJECT
 
@@ -30,7 +30,7 @@ def check_untrusted_variables(project: Project) -> None:
         )
 
 
-def report_differences(
+def report_env_differences(
     project: Project, spec: Spec, deployed: DeployedStack, *, quiet: bool, may_ask: bool
 ) -> None:
     """Say which values are not this checkout's. Raises CliError if the user wants to stop."""
@@ -52,7 +52,7 @@ def report_differences(
             f"Warning: the env files here are ignored for {_listed(store.overruled)}, which "
             "`shoal stack env` has changed; to deploy the files' values, add --overwrite-env"
         )
-    if emptied := variables_losing_value(project, spec, deployed):
+    if emptied := newly_unset_variables(project, spec, deployed):
         _say(
             f"Warning: the deployed values of {', '.join(emptied)} would be lost, because they are "
             "empty or not set here; to keep them, put them into the env file"

@@ -8,7 +8,7 @@ import click
 from cli.output import format as fmt
 
 if TYPE_CHECKING:
-    from cli.project_paths.resolve import ResolvedPath
+    from cli.project_paths.resolve_mounts import ResolvedPath
 
 path_option = click.option(
     "--path",
@@ -23,7 +23,7 @@ path_option = click.option(
 )
 
 
-def show_paths(outcomes: Sequence["ResolvedPath"], *, every: bool, quiet: bool) -> None:
+def show_mount_decisions(outcomes: Sequence["ResolvedPath"], *, every: bool, quiet: bool) -> None:
     """Print what the paths become: `every` one, or those that the user may not expect."""
     for one in outcomes:
         if not quiet and (every or one.is_news):

@@ -12,7 +12,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.connection import PIECE
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from cli.client.exec_stream import ExecStream
 from cli.commands.stacks.stack_cp import create_transfer
 from cli.commands.stacks.stack_exec import resolve_service
@@ -75,7 +75,7 @@ def _serve(
             try:
                 with contextlib.closing(connect()) as stream:
                     _relay(local, stream)
-            except (CliError, HttpError) as error:
+            except (CliError, MalformedResponse) as error:
                 click.echo(f"Warning: a connection has failed: {error}", err=True)
                 # A reset keeps the program from taking a part of an answer for the whole.
                 local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

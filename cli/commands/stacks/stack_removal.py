@@ -11,7 +11,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.commands.volumes import volume_copies
 from cli.output import format as fmt
-from cli.output.views.local_volumes import fetch_known_copies
+from cli.output.views.local_volumes import fetch_volume_copies
 from cli.waiting.deployment import show_object_changes
 from cli.waiting.drain import GONE, POLL_S
 from cli.waiting.manager_retry import ManagerRetry
@@ -25,7 +25,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     """Remove the stack, and name the volumes that stay. Raises ApiError."""
     copies: Copies = []
     with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
-        copies = fetch_known_copies(client, stack=stack) or []
+        copies = fetch_volume_copies(client, stack=stack) or []
     own = [copy for copy in copies if copy["Stack"] == stack]
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
     try:
@@ -43,7 +43,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
 def remove_with_volumes(client: Client, stack: str) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
     # First, so that nothing is removed if the managers' release allows only a part.
-    if (before := fetch_known_copies(client, stack=stack)) is None:
+    if (before := fetch_volume_copies(client, stack=stack)) is None:
         raise ApiError(HTTPStatus.CONFLICT, volume_copies.TOO_OLD)
     try:
         show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])

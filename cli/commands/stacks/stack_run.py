@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.client.terminal import forward_resizes, raw_terminal, relay_terminal
-from cli.flags import types
+from cli.flags import flag_types
 from cli.output.command_helpers import pass_client
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 _LOST = (
     "the connection to the command is lost, for example because the cluster's leader has changed. "
@@ -77,7 +77,7 @@ def run_in_stack(
         "Service": service,
         "Cmd": list(command),
         "Entrypoint": _words(entrypoint),
-        "Env": types.parse_environment(env, (), dict(os.environ)),
+        "Env": flag_types.parse_environment(env, (), dict(os.environ)),
         "User": user,
         "WorkingDir": workdir,
         "Tty": tty,
@@ -115,7 +115,7 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
             relay_terminal(raw, started, stdin=True, is_tty=False)
         except CliError as last_frame:  # the stream that otherwise has an error of the daemon
             return dict(json.loads(str(last_frame)))
-        except HttpError as error:
+        except MalformedResponse as error:
             raise CliError(_LOST) from error
         except BrokenPipeError as error:
             raise CliError(

@@ -8,7 +8,7 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.host.prune import volumes as prune
 from cli.commands.volumes import volume_copies, volume_moves
-from cli.flags import cluster_volume, types
+from cli.flags import cluster_volume, flag_types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output import format as fmt
 from cli.output.command_helpers import (
@@ -63,8 +63,8 @@ def create(
     request = {
         "Name": name,
         "Driver": driver,
-        "DriverOpts": types.parse_key_values(opt, "--opt"),
-        "Labels": types.parse_key_values(label, "--label"),
+        "DriverOpts": flag_types.parse_key_values(opt, "--opt"),
+        "Labels": flag_types.parse_key_values(label, "--label"),
         "ClusterVolumeSpec": cluster_volume.build_spec(cluster),
     }
     click.echo(client.post("/volumes/create", request)["Name"])
@@ -121,9 +121,11 @@ def list_volumes(
     if all_nodes:
         if cluster:
             raise click.UsageError("--cluster and --all-nodes cannot be combined; give one of them")
-        volume_copies.show_all(client, types.parse_filters(wanted), quiet=quiet, output=output)
+        volume_copies.show_copies(
+            client, flag_types.parse_filters(wanted), quiet=quiet, output=output
+        )
         return
-    answer = client.get("/volumes", filters=types.parse_filters(wanted))
+    answer = client.get("/volumes", filters=flag_types.parse_filters(wanted))
     for warning in answer.get("Warnings") or ():
         click.echo(f"WARNING: {warning}", err=True)
     found: list[dict[str, Any]] = sorted(answer["Volumes"] or [], key=lambda item: item["Name"])

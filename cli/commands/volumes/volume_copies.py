@@ -9,20 +9,20 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.output import format as fmt
-from cli.output.views.local_volumes import fetch_known_copies, is_unknown_endpoint
+from cli.output.views.local_volumes import fetch_volume_copies, is_unknown_api_path
 
 TOO_OLD = "the volumes of other nodes are out of reach: install release 0.4.0 on all managers first"
 _LIST = "shoal volume ls --all-nodes"
 _HEADINGS = ("NAME", "NODE", "STATE", "SIZE", "CHANGED", "USED BY")
 
 
-def show_all(client: Client, filters: object, *, quiet: bool, output: str) -> None:
+def show_copies(client: Client, filters: object, *, quiet: bool, output: str) -> None:
     """Print the copies that pass the filters. With `quiet`, print each name once."""
     only_names = quiet and output == "table"
     try:
         answer = client.get("/shoal/volumes", filters=filters, size=not only_names)
     except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_unknown_endpoint(error) else error) from None
+        raise (ApiError(error.status, TOO_OLD) if is_unknown_api_path(error) else error) from None
     fmt.show_warnings(answer)
     found = answer["Volumes"]
     if only_names:
@@ -68,7 +68,7 @@ def remove(
                 click.echo(f"Warning: {step['Warning']}", err=True)
             errors += [step["Error"]] if "Error" in step else []
     except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_unknown_endpoint(error) else error) from None
+        raise (ApiError(error.status, TOO_OLD) if is_unknown_api_path(error) else error) from None
     if errors or not is_done:
         text = "; ".join(errors) or f"the removal of volume {name} was interrupted"
         raise ApiError(HTTPStatus.CONFLICT, f"{text}; repeat the command to finish")
@@ -89,7 +89,7 @@ def remove_local(client: Client, name: str, *, force: bool) -> None:
 def _elsewhere(client: Client, name: str) -> str:
     with contextlib.suppress(ApiError):  # a worker does not know
         found = [
-            copy for copy in fetch_known_copies(client, name=name) or () if copy["Name"] == name
+            copy for copy in fetch_volume_copies(client, name=name) or () if copy["Name"] == name
         ]
         if nodes := [copy["Node"] for copy in found]:
             where = "--all-nodes" if len(nodes) > 1 else f"--node {nodes[0]}"

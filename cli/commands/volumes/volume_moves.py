@@ -4,7 +4,7 @@ import click
 
 from cli.client.client import Client
 from cli.output.command_helpers import pass_client
-from cli.waiting.volume_move import OperationWatcher, operation_api_path
+from cli.waiting.volume_move import VolumeMoveWatcher, operation_api_path
 
 detach_option = click.option(
     "-d", "--detach", is_flag=True, help="Return when it has begun; see `shoal volume wait`."
@@ -24,7 +24,7 @@ allow_empty_option = click.option(
 )
 
 
-def require_non_empty(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+def reject_empty_value(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     """Refuse an empty value, as of an unset variable: the daemon would restore another backup."""
     if value is not None and not value.strip():
         raise click.BadParameter("it is empty; give a value, or leave the option out", ctx, param)
@@ -54,7 +54,7 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
     The move goes on if the connection is lost. The same command then follows it again.
     """
     query: dict[str, object] = {"to": node, "from": source}
-    OperationWatcher(client, name, "move").start(
+    VolumeMoveWatcher(client, name, "move").start(
         "POST", f"/shoal/volumes/{name}/move", query, detach=detach
     )
 
@@ -63,7 +63,7 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
 @click.option(
     "--version",
     default="latest",
-    callback=require_non_empty,
+    callback=reject_empty_value,
     show_default=True,
     help=(
         "Version to restore, such as the id of a snapshot; the restore command gets it "
@@ -91,7 +91,7 @@ def restore(
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
     path = f"/shoal/services/{service}/restore"
-    OperationWatcher(client, service, "restore").start("POST", path, query, detach=detach)
+    VolumeMoveWatcher(client, service, "restore").start("POST", path, query, detach=detach)
 
 
 @click.command()
@@ -103,7 +103,7 @@ def wait(client: Client, name: str) -> None:
     NAME is a volume, a service or a stack. The exit code is 0 if it has succeeded. Ctrl-C only
     ends this command.
     """
-    OperationWatcher(client, name).wait()
+    VolumeMoveWatcher(client, name).wait()
 
 
 @click.command()
@@ -150,5 +150,5 @@ def set_home(client: Client, source: str, copies: tuple[str, ...], name: str, no
     method, last = ("POST", "return") if copies else ("PUT", "home")
     query: dict[str, object] = {"node": node, "from": source, "copy": list(copies)}
     path = f"/shoal/volumes/{name}/{last}"
-    if not OperationWatcher(client, name, "switch").start(method, path, query, detach=False):
+    if not VolumeMoveWatcher(client, name, "switch").start(method, path, query, detach=False):
         click.echo(name)

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from cli.flags import types
+from cli.flags import flag_types
+from cli.flags.flag_types import DURATION
 from cli.flags.service.flag_builders import (
     CONTAINER,
     FlagGroup,
@@ -14,7 +15,6 @@ from cli.flags.service.flag_builders import (
     repeatable_flag,
     update_only_flag,
 )
-from cli.flags.types import DURATION
 from common.model import extension_labels
 
 
@@ -91,7 +91,7 @@ PROCESS = FlagGroup(
         field_flag(
             "--entrypoint",
             path=(*CONTAINER, "Command"),
-            through=lambda text: types.split_command("--entrypoint", text),
+            through=lambda text: flag_types.split_command("--entrypoint", text),
             help="Run this instead of the image's entrypoint.",
         ),
         field_flag("-w", "--workdir", path=(*CONTAINER, "Dir"), metavar="DIR",
@@ -120,7 +120,7 @@ PROCESS = FlagGroup(
                 help="Where the output goes: local, none, syslog, fluentd and others (default: the "
                      "daemon's log_driver)."),
         field_flag("--log-opt", path=("TaskTemplate", "LogDriver", "Options"),
-                through=lambda texts: types.parse_key_values(texts, "--log-opt"),
+                through=lambda texts: flag_types.parse_key_values(texts, "--log-opt"),
                 metavar="NAME=VALUE", multiple=True,
                 help="Set an option of the log driver, such as max-size=10m; an update replaces "
                      "all earlier ones."),
@@ -134,11 +134,11 @@ PROCESS = FlagGroup(
         list_flag("ulimit", (*CONTAINER, "Ulimits"), "NAME=SOFT[:HARD]", "NAME",
                "Set a ulimit, such as nofile=1024:2048 (-1: no limit).",
                "Remove a ulimit.",
-               read=types.parse_ulimit, names=lambda item: (item["Name"],)),
+               read=flag_types.parse_ulimit, names=lambda item: (item["Name"],)),
         label_flag("--device", extension_labels.DEVICES, multiple=True, metavar="PATH[:PATH[:rwm]]",
               help="Give the containers a device of their node, if the node's configuration "
                    "allows it."),
-        label_flag("--privileged", extension_labels.PRIVILEGED, type=types.ON_OFF,
+        label_flag("--privileged", extension_labels.PRIVILEGED, type=flag_types.ON_OFF,
               help="Give the containers all privileges of root on their node, if the node's "
                    "configuration allows it (default: off)."),
     ),

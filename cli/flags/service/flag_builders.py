@@ -150,12 +150,12 @@ def list_flag(
         for step in path[:-1]:
             spec[step] = spec.get(step) or {}
             spec = spec[step]
-        update_list(spec, path[-1], [read(text) for text in texts], gone, names)
+        add_and_remove_items(spec, path[-1], [read(text) for text in texts], gone, names)
 
     return repeatable_flag(name, metavar, removed, help, help_rm, write=write)
 
 
-def update_list(
+def add_and_remove_items(
     holder: Spec,
     field: str,
     added: list[Any],

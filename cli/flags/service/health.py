@@ -2,7 +2,8 @@
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
+from cli.flags.flag_types import DURATION
 from cli.flags.service.flag_builders import (
     CONTAINER,
     Flag,
@@ -13,14 +14,13 @@ from cli.flags.service.flag_builders import (
     field_flag,
     field_setter,
 )
-from cli.flags.types import DURATION
 
 _CHECK = (*CONTAINER, "Healthcheck")
 _RESTART = ("TaskTemplate", "RestartPolicy")
 
 
 def _switch(spec: Spec, flags: Flags) -> None:
-    if types.is_healthcheck_disabled(flags):
+    if flag_types.is_healthcheck_disabled(flags):
         field_setter(*_CHECK)(spec, {"Test": ["NONE"]})
     elif any(name.startswith("health_") for name in flags):
         # As in Docker, any setting of a disabled check brings back the image's check.

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.service.flag_builders import (
     CONTAINER,
     FlagGroup,
@@ -60,7 +60,7 @@ NETWORK = FlagGroup(
               help="Open published ports only at node addresses in this range (default: all)."),
         list_flag("network", ("TaskTemplate", "Networks"), "NAME", "NAME",
                "Connect the tasks to this network.", "Disconnect the tasks from this network.",
-               read=types.parse_network, names=lambda item: (item["Target"],)),
+               read=flag_types.parse_network, names=lambda item: (item["Target"],)),
         field_flag("--endpoint-mode", path=("EndpointSpec", "Mode"),
                 type=click.Choice(["vip", "dnsrr"]),
                 help="What the service's name resolves to: one virtual address (vip), or the "

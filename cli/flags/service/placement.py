@@ -4,6 +4,7 @@ import re
 
 import click
 
+from cli.flags.flag_types import ON_OFF, OptionalChoice
 from cli.flags.service.flag_builders import (
     PLACEMENT,
     FlagGroup,
@@ -12,7 +13,6 @@ from cli.flags.service.flag_builders import (
     label_flag,
     list_flag,
 )
-from cli.flags.types import ON_OFF, OptionalChoice
 from common.model import extension_labels
 
 _OTHER = "SERVICE[:node.labels.NAME]"

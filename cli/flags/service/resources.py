@@ -1,6 +1,7 @@
 """Flags for the CPUs, memory and other resources of a service's tasks."""
 
-from cli.flags import types
+from cli.flags import flag_types
+from cli.flags.flag_types import CPUS, SIZE, SWAP
 from cli.flags.service.flag_builders import (
     CONTAINER,
     RESOURCES,
@@ -9,7 +10,6 @@ from cli.flags.service.flag_builders import (
     field_flag,
     list_flag,
 )
-from cli.flags.types import CPUS, SIZE, SWAP
 
 _LIMITS = (*RESOURCES, "Limits")
 _RESERVATIONS = (*RESOURCES, "Reservations")
@@ -37,7 +37,7 @@ TASK_RESOURCES = FlagGroup(
         list_flag("generic-resource", (*_RESERVATIONS, "GenericResources"), "KIND=N", "KIND",
                "Reserve N resources of this kind, such as gpu=1.",
                "Reserve no resources of this kind.",
-               read=types.parse_generic_resource, names=_kind),
+               read=flag_types.parse_generic_resource, names=_kind),
         field_flag("--memory-swap", path=(*RESOURCES, "SwapBytes"), type=SWAP,
                 help="Swap space for each task, in addition to --limit-memory (-1: no limit)."),
         field_flag("--memory-swappiness", path=(*RESOURCES, "MemorySwappiness"), type=int,

@@ -2,8 +2,8 @@
 
 import click
 
+from cli.flags.flag_types import DURATION
 from cli.flags.service.flag_builders import Flag, FlagGroup, field_flag
-from cli.flags.types import DURATION
 
 
 def _flags(kind: str, config: str) -> tuple[Flag, ...]:

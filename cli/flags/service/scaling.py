@@ -2,13 +2,13 @@
 
 import click
 
+from cli.flags.flag_types import OptionalChoice
 from cli.flags.service.flag_builders import (
     FlagGroup,
     create_and_update_flag,
     create_only_flag,
     label_flag,
 )
-from cli.flags.types import OptionalChoice
 from common.model import extension_labels
 
 SCALING = FlagGroup(

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.service import options
-from cli.flags.service.flag_builders import Spec, field_setter, update_list
+from cli.flags.service.flag_builders import Spec, add_and_remove_items, field_setter
 from cli.flags.service.mode import mode_name
 
 
@@ -21,23 +21,23 @@ def spec_from_flags(flags: Mapping[str, Any], present_env: dict[str, str]) -> Sp
     """
     spec: Spec = {
         "Name": flags.get("name", ""),
-        "Labels": types.parse_key_values(flags.get("label", ()), "--label"),
+        "Labels": flag_types.parse_key_values(flags.get("label", ()), "--label"),
         "TaskTemplate": {"ContainerSpec": {}},
         "Mode": _mode(flags),
     }
     options.apply_flags(spec, flags)
     container = spec["TaskTemplate"]["ContainerSpec"]
     _change_capabilities(container, flags)
-    env = types.parse_environment(flags.get("env", ()), flags.get("env_file", ()), present_env)
+    env = flag_types.parse_environment(flags.get("env", ()), flags.get("env_file", ()), present_env)
     if env:
         container["Env"] = _last_of_each(env)
-    if labels := types.parse_key_values(flags.get("container_label", ()), "--container-label"):
+    if labels := flag_types.parse_key_values(flags.get("container_label", ()), "--container-label"):
         container["Labels"] = labels
-    if sysctls := types.parse_key_values(flags.get("sysctl", ()), "--sysctl"):
+    if sysctls := flag_types.parse_key_values(flags.get("sysctl", ()), "--sysctl"):
         container["Sysctls"] = sysctls
     if ports := flags.get("publish"):
         field_setter("EndpointSpec", "Ports")(
-            spec, [port for text in ports for port in types.parse_publish(text)]
+            spec, [port for text in ports for port in flag_types.parse_publish(text)]
         )
     return spec
 
@@ -57,13 +57,15 @@ def apply_update_flags(spec: Spec, flags: Mapping[str, Any], present_env: dict[s
     _relabel(spec, "Labels", flags, "label")
     _relabel(container, "Labels", flags, "container_label")
     _relabel(container, "Sysctls", flags, "sysctl")
-    env = _last_of_each(types.parse_environment(flags.get("env_add", ()), (), present_env))
-    update_list(
+    env = _last_of_each(flag_types.parse_environment(flags.get("env_add", ()), (), present_env))
+    add_and_remove_items(
         container, "Env", env, flags.get("env_rm", ()), lambda text: (text.partition("=")[0],)
     )
     for kind in ("Secret", "Config"):
         files, gone = flags.get(f"{kind.lower()}_add", ()), flags.get(f"{kind.lower()}_rm", ())
-        update_list(container, f"{kind}s", list(files), gone, _names_of_file(f"{kind}Name"))
+        add_and_remove_items(
+            container, f"{kind}s", list(files), gone, _names_of_file(f"{kind}Name")
+        )
     _change_ports(spec, flags)
     return spec
 
@@ -108,7 +110,7 @@ def _change_ports(spec: Spec, flags: Mapping[str, Any]) -> None:
     --publish-rm takes a port of the tasks. All ports at which this port is published are removed.
     """
     added, removed = (
-        [port for text in flags.get(flag, ()) for port in types.parse_publish(text)]
+        [port for text in flags.get(flag, ()) for port in flag_types.parse_publish(text)]
         for flag in ("publish_add", "publish_rm")
     )
     if not added and not removed:
@@ -137,8 +139,12 @@ def _change_capabilities(container: Spec, flags: Mapping[str, Any]) -> None:
     added, dropped = (
         [_capability(name) for name in flags.get(flag, ())] for flag in ("cap_add", "cap_drop")
     )
-    update_list(container, "CapabilityAdd", added, dropped, lambda name: (_capability(name),))
-    update_list(container, "CapabilityDrop", dropped, added, lambda name: (_capability(name),))
+    add_and_remove_items(
+        container, "CapabilityAdd", added, dropped, lambda name: (_capability(name),)
+    )
+    add_and_remove_items(
+        container, "CapabilityDrop", dropped, added, lambda name: (_capability(name),)
+    )
 
 
 def _capability(name: str) -> str:
@@ -162,7 +168,9 @@ def _names_of_file(field: str) -> Callable[[Spec], tuple[str, ...]]:
 
 
 def _relabel(holder: Spec, field: str, flags: Mapping[str, Any], flag: str) -> None:
-    added = types.parse_key_values(flags.get(f"{flag}_add", ()), f"--{flag.replace('_', '-')}-add")
+    added = flag_types.parse_key_values(
+        flags.get(f"{flag}_add", ()), f"--{flag.replace('_', '-')}-add"
+    )
     removed = set(flags.get(f"{flag}_rm", ()))
     if added or removed:
         kept = {name: text for name, text in holder.get(field, {}).items() if name not in removed}

@@ -1,6 +1,6 @@
 """Flags for the volumes, secrets and configs of a service, and for backups of its volumes."""
 
-from cli.flags import types
+from cli.flags import flag_types
 from cli.flags.service.flag_builders import (
     CONTAINER,
     FlagGroup,
@@ -18,7 +18,7 @@ FILES = FlagGroup(
         list_flag("mount", (*CONTAINER, "Mounts"), "type=…,source=…,target=…", "TARGET",
                "Mount a volume, or a directory of the node, at the path `target`.",
                "Remove the mount at the path TARGET.",
-               read=types.parse_mount, names=lambda item: (item["Target"],)),
+               read=flag_types.parse_mount, names=lambda item: (item["Target"],)),
         repeatable_flag("secret", _REFERENCE, "NAME",
                 "Give the tasks a secret, as a file under /run/secrets or at `target`.",
                 "Remove a secret from the tasks."),

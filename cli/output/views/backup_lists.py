@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from cli.output import format as fmt
 from cli.output.timestamps import parse_api_time
 from cli.output.word_wrap import wrap_text
@@ -21,7 +21,7 @@ def try_fetch_overview(client: Client) -> dict[str, Any]:
         return {}
     try:
         return dict(client.get("/shoal/backups"))
-    except (CliError, HttpError, OSError):  # such as an earlier release, or no leader
+    except (CliError, MalformedResponse, OSError):  # such as an earlier release, or no leader
         return {}
     finally:
         client.was_stale = False  # the command's own result is up to date
@@ -89,7 +89,7 @@ def format_age(moment: str | None) -> str:
     return f"{fmt.time_since(moment)} ago" if moment else "never"
 
 
-def show_versions(snapshots: Sequence[dict[str, Any]], output: str) -> None:
+def show_snapshots(snapshots: Sequence[dict[str, Any]], output: str) -> None:
     """Print the versions in the repository. A version is the time of its backup."""
     from common.model.backups import backup_version
 

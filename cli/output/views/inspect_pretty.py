@@ -8,7 +8,7 @@ from typing import Any
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.timestamps import format_timestamp
-from common.releases import release_from_engine
+from common.release_versions import release_in_engine_version
 
 Item = Mapping[str, Any]
 
@@ -203,7 +203,7 @@ def pretty_node(item: Item) -> str:
             },
             "Resources": _amounts(about.get("Resources") or {}),
             "Plugins": {kind: ", ".join(names) for kind, names in plugins.items()},
-            "Engine Version": release_from_engine(engine.get("EngineVersion", "")),
+            "Engine Version": release_in_engine_version(engine.get("EngineVersion", "")),
             "Engine Labels": engine.get("Labels"),
             "TLS Info": {
                 "TrustRoot": (tls.get("TrustRoot") or "").split("\n")[:-1],

@@ -7,7 +7,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.output import format as fmt
-from common.reasons import Reason
+from common.reason_codes import Reason
 
 _SERVICE = "com.docker.swarm.service.name"
 _HEADINGS = ("VOLUME", "SIZE", "USED BY", "TO MOVE IT")
@@ -23,7 +23,7 @@ def show_remaining_volumes(volumes: list[dict[str, Any]], node: str) -> None:
     fmt.show_list(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
 
 
-def fetch_known_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
+def fetch_volume_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
     """Return the copies with files that the managers know of, without asking any node.
 
     Return None if the leader's release is too old for that list.
@@ -32,13 +32,13 @@ def fetch_known_copies(client: Client, **filters: str) -> list[dict[str, Any]] |
     try:
         found = client.get("/shoal/volumes", filters=wanted)["Volumes"]
     except ApiError as error:
-        if not is_unknown_endpoint(error):
+        if not is_unknown_api_path(error):
             raise
         return None
     return [copy for copy in found if copy["State"] != "lost"]
 
 
-def is_unknown_endpoint(error: ApiError) -> bool:
+def is_unknown_api_path(error: ApiError) -> bool:
     """Whether the daemon, or the leader to which it forwards, does not know the route."""
     return error.reason is Reason.UNKNOWN_ROUTE
 
@@ -48,7 +48,7 @@ def note_remaining_volumes(client: Client, node_id: str, node: str) -> None:
 
     Unlike `show_remaining_volumes`, this measures nothing.
     """
-    found = fetch_known_copies(client, node=node_id)
+    found = fetch_volume_copies(client, node=node_id)
     if found is None:
         found = client.get(f"/shoal/nodes/{node_id}/volumes")
     names = [

@@ -2,7 +2,7 @@
 
 export type Role = "discover" | "view" | "deploy" | "admin";
 
-/** Who the daemon takes the console's user for (`common/model/access.py`). */
+/** Who the daemon takes the console's user for (`common/model/access_control.py`). */
 export interface Caller {
   Name: string;
   Role: Role;

@@ -21,7 +21,7 @@ from common.model.volume import CopyState, VolumeHome, VolumeRecord
 from manager.api.services import store_new_service, store_service_update
 from manager.backups.jobs.job_specs import backup_job_spec, service_volume_names
 from manager.control.chunked_iteration import for_each_in_chunks
-from manager.queries.backup_template import find_backup_template
+from manager.queries.backup_job_template import find_backup_template
 from manager.queries.visibility import stack_of_service
 from manager.specs import extensions, local_volumes
 from manager.specs.backup_job_names import backup_job_name
@@ -218,6 +218,6 @@ def _nodes(view: View, service: Service) -> set[str]:
         return at_home if len(at_home) == 1 else set()  # no node has all the files
     tasks = view.find(Task, service_id=service.id)
     # Nobody has said that each node has files of its own.
-    if sharing.tracked_records(view, service, 1):
+    if sharing.volume_records_for_slot(view, service, 1):
         tasks = [task for task in tasks if task.slot == 1]
     return {t.node_id for t in tasks if t.node_id and t.desired_state.to_run}

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from common.asyncio_tasks import gather_or_cancel
 from common.backoff import Backoff
 from common.errors import Conflict, ShoalError, describe_error
-from common.model.service import PreBackupResult, Service
+from common.model.service import PreBackupHookResult, Service
 from common.model.task import Task, TaskState
 from common.protocol.exec import ExecRequest
 from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.orchestrator.dependencies import has_backup_hook_succeeded
-from manager.orchestrator.job_time_limit import was_cut_short
+from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.jobs import current_iteration
 from manager.specs import extensions
 from manager.store.store import Store, Tx
@@ -76,7 +76,7 @@ class PreBackupHooks:
             return False
         tasks = self._store.view().find(Task, service_id=job.id)
         return not any(
-            was_cut_short(task) and task.job_iteration == current_iteration(job) for task in tasks
+            was_aborted(task) and task.job_iteration == current_iteration(job) for task in tasks
         )
 
     async def _run_everywhere(self, job: Service) -> None:
@@ -136,4 +136,4 @@ def _waits_for_command(job: Service) -> bool:
 def _note(tx: Tx, id: str, index: int, error: str) -> None:
     job = tx.get(Service, id)
     if job is not None:
-        tx.put(replace(job, prepared_run=PreBackupResult(index=index, error=error)))
+        tx.put(replace(job, prepared_run=PreBackupHookResult(index=index, error=error)))

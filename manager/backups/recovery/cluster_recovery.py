@@ -23,7 +23,7 @@ from common.model.backups import (
     CLUSTER,
     BackupPlan,
     BackupStatus,
-    Recovery,
+    ClusterRestoreState,
     RecoveryKit,
     Snapshot,
     backup_version,
@@ -55,7 +55,7 @@ _LOOK_S = 0.25
 Say = Callable[[str], Awaitable[None]]
 
 
-def require_recovery_state(view: View) -> tuple[BackupPlan, Recovery]:
+def require_recovery_state(view: View) -> tuple[BackupPlan, ClusterRestoreState]:
     """Raises Conflict if the cluster was not restored from a kit."""
     if (plan := find_backup_plan(view)) is None or plan.recovery is None:
         raise Conflict(
@@ -221,7 +221,7 @@ class ClusterRecovery:
 
     async def _is_absent(self, node: Node, snapshot: Snapshot) -> bool:
         """Whether `snapshot` has to be restored. An earlier attempt may have done that."""
-        name, typed = snapshot.name, nodes.node_reference(self._store.view(), node.id)
+        name, typed = snapshot.name, nodes.unique_name_or_id(self._store.view(), node.id)
         if await self._disks.inspect_volume(node.id, name) is None:
             return True
         begun = require_recovery_state(self._store.view())[1].volumes.get(name)
@@ -274,7 +274,7 @@ def _choose_successors(lost: Sequence[str], new_ids: Sequence[str], tx: Tx) -> N
     notes = (
         *recovery.notes,
         *replacement_nodes.placement_notes(tx, *_pairs(tx, chosen)),
-        *(lost_volumes.unrestored_notes(tx, chosen) if chosen else ()),
+        *(lost_volumes.unrestored_data_notes(tx, chosen) if chosen else ()),
     )
     # A successor may be lost, too, before the user tries again.
     earlier = {old: chosen.get(new, new) for old, new in recovery.successors.items()}
@@ -331,7 +331,7 @@ def _would_start_empty(view: View) -> list[str]:
     """Return an error for each volume without a backup whose services would not wait for it."""
     found = []
     for name, services in lost_volumes.missing_volumes(view).items():
-        bound = lost_volumes.services_bound_to(view, name)
+        bound = lost_volumes.services_tied_to_volume(view, name)
         if hasty := [s for s in services if s in bound and sharing.service_policy(view, s) != HOME]:
             wait = f"shoal service update --detach --label-add shoal.volumes={HOME}"
             found.append(

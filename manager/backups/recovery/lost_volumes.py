@@ -128,7 +128,9 @@ def skip_reason(view: View, record: VolumeRecord, copy: VolumeCopy) -> SkipReaso
     is_used, home = copy.state is CopyState.USED, record.find_copy(record.home)
     if not services:
         return None if is_used and copy == home else SkipReason.UNUSED
-    bound = {consumers.consumer_name(service) for service in services_bound_to(view, record.id)}
+    bound = {
+        consumers.consumer_name(service) for service in services_tied_to_volume(view, record.id)
+    }
     # Services that their constraints keep apart have a copy each.
     is_own = bound & {*copy.users} - {*(home.users if home is not None else ())}
     if is_used and (is_own or (bound and copy == home)):
@@ -136,7 +138,7 @@ def skip_reason(view: View, record: VolumeRecord, copy: VolumeCopy) -> SkipReaso
     return SkipReason.PER_NODE if is_used or copy.state is CopyState.FOUND else SkipReason.UNUSED
 
 
-def services_bound_to(view: View, volume: str) -> list[Service]:
+def services_tied_to_volume(view: View, volume: str) -> list[Service]:
     """Return the services that have to run where the files of `volume` are."""
     return [
         service
@@ -148,7 +150,7 @@ def services_bound_to(view: View, volume: str) -> list[Service]:
     ]
 
 
-def unrestored_notes(view: View, lost: Collection[str]) -> Iterator[str]:
+def unrestored_data_notes(view: View, lost: Collection[str]) -> Iterator[str]:
     """Yield a line for each kind of files on the `lost` nodes that do not come back."""
     names: dict[SkipReason, set[str]] = {kind: set() for kind in SkipReason}
     for record in records.list_all(view):
@@ -231,7 +233,7 @@ def choose_volume_snapshots(
     check_requested_volumes(snapshots, wanted)
     newest = {one.name: one.made_at for one in sorted(own, key=lambda one: one.made_at)}
     left = [
-        coverage.BackupTarget(
+        coverage.CoveredVolume(
             record=record, stack="", services=tuple(consumers.services_mounting(view, record.id))
         )
         for record in records.list_all(view)

@@ -147,7 +147,7 @@ def _tied_to(view: View, node: Node, earlier: Sequence[Node]) -> list[Service]:
 def _clash(view: View, one: Service, other: Service) -> bool:
     """Whether two services, or two replicas of one, cannot run on the same node."""
     if one.id == other.id:
-        return bool(sharing.separating_setting(view, one, ()))
+        return bool(sharing.colocation_blocker(view, one, ()))
     ours, theirs = (
         {(p.protocol, p.published_port) for p in defaults.host_ports(s.spec) if p.published_port}
         for s in (one, other)

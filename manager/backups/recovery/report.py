@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from common.clock import Clock
 from common.errors import Conflict, Unverified
-from common.model.access import Access
-from common.model.backups import BackupStatus, Recovery, backup_version
+from common.model.access_control import Access
+from common.model.backups import BackupStatus, ClusterRestoreState, backup_version
 from common.model.cluster import Cluster
 from common.model.deployment import RUNNING, Deployment
 from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.volume import is_bind_record_name
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.backups.recovery.lost_volumes import format_names, missing_volumes
 from manager.backups.repository import require_backup_plan
 from manager.queries import nodes
@@ -36,7 +36,9 @@ async def wait_and_summarize(
     def read(view: View, now: dt.datetime) -> ProgressByService:
         """Leave out failed services, so that the summary waits for the others."""
         return {
-            name: one for name, one in cluster_progress(view, now, began).items() if not one.failure
+            name: one
+            for name, one in progress_by_service(view, now, began).items()
+            if not one.failure
         }
 
     looks = RolloutEvaluator(routes, FailureTracker(began)).stream_verdicts(store, clock, read)
@@ -45,7 +47,9 @@ async def wait_and_summarize(
             if result.state is not VerdictState.WAITING or clock.now() - began > START_LIMIT:
                 break
     view = store.view()
-    left = {n: p for n, p in cluster_progress(view, clock.now(), began).items() if not p.is_ready}
+    left = {
+        n: p for n, p in progress_by_service(view, clock.now(), began).items() if not p.is_ready
+    }
     if (recovery := require_backup_plan(view).recovery) is not None:
         for line in summary_lines(view, recovery):
             await say(line)
@@ -58,7 +62,7 @@ async def wait_and_summarize(
         raise Conflict("\n  ".join(lines) + "\nFor the remedies, run: shoal why")
 
 
-def cluster_progress(view: View, now: dt.datetime, since: dt.datetime) -> ProgressByService:
+def progress_by_service(view: View, now: dt.datetime, since: dt.datetime) -> ProgressByService:
     """Return the progress of all services that should run. Jobs are left out."""
     return {
         service.spec.name: progress.evaluate_service(view, service, now, since, is_restart=True)
@@ -75,7 +79,7 @@ def _lacks(view: View) -> Iterator[str]:
         yield f"no backup has the {what} of {format_names([one.spec.name for one in services])}"
 
 
-def summary_lines(view: View, recovery: Recovery) -> Iterator[str]:
+def summary_lines(view: View, recovery: ClusterRestoreState) -> Iterator[str]:
     yield ""
     yield f"The cluster's state is from {backup_version(recovery.snapshot.made_at)}."
     for at in sorted(set(recovery.volumes.values())):

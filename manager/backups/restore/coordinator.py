@@ -16,9 +16,9 @@ from common.model.node import Node, NodeState
 from common.model.service import Service, VolumeSwap
 from common.model.task import ContainerSpec, Task, TaskState
 from common.protocol.exec import BackupDownload
-from common.volumes import databases
+from common.volumes import db_detection
 from manager.backups.repository import RemoteRepository, find_backup_plan
-from manager.backups.restore.from_job import JobRestoreSource, TaskLogReader
+from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
 from manager.backups.restore.from_repository import RepositorySource
 from manager.backups.restore.placement import (
     check_no_stranded_volumes,
@@ -33,7 +33,11 @@ from manager.backups.restore.volume_selection import (
 )
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.queries.nodes import hostname_or_id, is_ready
-from manager.store.node_version_checks import PATH_RESTORES, check_manager_releases, check_release
+from manager.store.node_version_checks import (
+    PATH_RESTORES,
+    check_manager_releases,
+    require_min_release,
+)
 from manager.store.store import Store, View
 from manager.volume_operations import move_plan, multi_node_changes
 from manager.volume_operations.change_types import Restore, staging_volume_name
@@ -85,7 +89,7 @@ class RestoreCoordinator:
                 f"--allow-empty {unknown[:80]}: {request.name} has no such volume, only "
                 f"{', '.join(volumes)}"
             )
-        ids = multi_node_changes.member_ids(self._ids.new(), len(parts))
+        ids = multi_node_changes.per_node_change_ids(self._ids.new(), len(parts))
         changes = [await self._plan(request, *pair) for pair in zip(parts, ids, strict=True)]
         for one, other in itertools.combinations(changes, 2):
             for service in {s.spec.name for s in one.affected_services} & {
@@ -112,7 +116,7 @@ class RestoreCoordinator:
         ready = [node for node in view.all(Node) if is_ready(view, node.id)]
         if (node := max(ready, key=lambda one: one.id == home, default=None)) is None:
             raise Conflict("no node is ready; see: shoal why")
-        check_release(node, PATH_RESTORES)
+        require_min_release(node, PATH_RESTORES)
         source = RepositorySource(view, repository, self._moves.disks, request)
         snapshot = (await source.choose_snapshots(node.id, [volume]))[volume]
         return node.id, BackupDownload(repository.plan.kit.repository, snapshot, path)
@@ -255,7 +259,9 @@ def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Ite
     """A database reads the passwords in its variables only when it starts without files."""
     containers = ((one.spec.name, one.spec.task_template.container_spec) for one in services)
     names = [
-        name for name, container in containers if container and databases.detect_database(container)
+        name
+        for name, container in containers
+        if container and db_detection.detect_database(container)
     ]
     if request.source and services:
         yield (

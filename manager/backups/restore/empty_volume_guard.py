@@ -30,7 +30,7 @@ async def measure_sizes(
     return VolumeSizes(volume, restored, before.size if before else -1)
 
 
-def rejected_volumes(found: Sequence[VolumeSizes], allowed: Collection[str]) -> list[str]:
+def unexpected_empty_volumes(found: Sequence[VolumeSizes], allowed: Collection[str]) -> list[str]:
     """Return the empty volumes that stop the restore, except those that the user has `allowed`.
 
     A volume is rightly empty if it was empty before, too, and another one has got data.

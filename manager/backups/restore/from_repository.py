@@ -14,14 +14,14 @@ from common.model.node import Node
 from common.model.service import Service
 from common.protocol.backups import MEASURE, RESTORE, BackupVolume
 from common.protocol.local_volumes import PROGRESS_S, VolumeReply
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.backups import snapshot_selection
 from manager.backups.repository import RemoteRepository
 from manager.backups.restore import empty_volume_guard
 from manager.backups.restore.placement import source_and_target_nodes
 from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
 from manager.backups.restore.volume_selection import resolve_volume_path
-from manager.store.node_version_checks import PATH_RESTORES, REPOSITORY_BACKUPS, check_release
+from manager.store.node_version_checks import PATH_RESTORES, REPOSITORY_BACKUPS, require_min_release
 from manager.store.store import View
 from manager.volume_operations.change_types import Restore
 from manager.volume_operations.node_volume_client import NodeVolumeClient
@@ -66,7 +66,7 @@ class RepositorySource:
             if records.has_driver_or_options(view, name, old.id):
                 skipped[name] = "it has options or a driver"
                 continue
-            check_release(node, PATH_RESTORES if path else REPOSITORY_BACKUPS)
+            require_min_release(node, PATH_RESTORES if path else REPOSITORY_BACKUPS)
             places[name] = old, node
         chosen = {}
         if places:
@@ -128,7 +128,7 @@ class RepositorySource:
             await empty_volume_guard.measure_sizes(self._disks, old[name].id, name, one.size)
             for name, one in chosen.items()
         ]
-        if empty := empty_volume_guard.rejected_volumes(sizes, request.may_be_empty):
+        if empty := empty_volume_guard.unexpected_empty_volumes(sizes, request.may_be_empty):
             again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).cli_command
             raise Conflict(
                 f"version {backup_version(chosen[empty[0]].made_at)} of {', '.join(empty)} is "

@@ -13,7 +13,7 @@ from manager.backups import coverage
 from manager.backups.jobs.job_specs import volume_driver
 from manager.backups.restore.request import RestoreRequest
 from manager.queries import nodes
-from manager.queries.backup_template import find_backup_template
+from manager.queries.backup_job_template import find_backup_template
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import local_volumes
 from manager.specs.local_volumes import NamedVolume, VolumeScope
@@ -21,7 +21,7 @@ from manager.store.node_version_checks import (
     LOCAL_VOLUMES,
     VOLUME_HOMES,
     check_manager_releases,
-    check_release,
+    require_min_release,
 )
 from manager.store.store import View
 from manager.volume_operations import move_plan
@@ -52,7 +52,7 @@ def source_and_target_nodes(
             f"them elsewhere: {elsewhere}"
         )
     new = find_node(view, to or old_id)
-    check_release(new, LOCAL_VOLUMES)
+    require_min_release(new, LOCAL_VOLUMES)
     move_plan.check_node_usable(new, is_new=True)
     if old_id not in ("", new.id):
         check_manager_releases(view, VOLUME_HOMES, "restores on another node")
@@ -107,7 +107,7 @@ def stranded_volume_warnings(view: View, prepared: PreparedChange) -> list[str]:
                     f"shoal volume forget {at.volume}"
                 )
             command = RestoreRequest(
-                name=at.volume, to=nodes.node_reference(view, new.id)
+                name=at.volume, to=nodes.unique_name_or_id(view, new.id)
             ).cli_command
             notes[at.volume] = f"{needs}, and waits until you run: {command}"
     return [*notes.values()]

@@ -13,16 +13,16 @@ from functools import cache
 
 import msgspec
 
-from common.model.attachment import ContainerAttachment
 from common.model.base import ZERO_TIME, Object, Version
 from common.model.image import RegistryAuth
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeDescription
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import EncodedAssign, task_fingerprint
-from common.protocol.endpoint_table import EncodedChange, SetDigest
+from common.protocol.endpoint_table import EncodedChange, UnorderedDigest
 from common.protocol.route_table import RouteChange
 from manager.dispatcher.assignments import endpoint_entries
 from manager.dispatcher.assignments.driver_secrets import (
@@ -65,7 +65,7 @@ class _SentAssignments:
 
     def __init__(self) -> None:
         self.marks: dict[str, tuple[str, str]] = {}  # task id -> fingerprint of the task
-        self.digest = SetDigest()
+        self.digest = UnorderedDigest()
         self.has_routes = False  # whether the node has the route table
 
     def mark(self, task_id: str, task: Task | None) -> None:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 import msgspec
 from msgspec import UNSET
 
-from common.model.attachment import ContainerAttachment
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -27,7 +27,7 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     Subnet,
 )
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.specs import defaults, extensions, revisions
 from manager.specs.outdated_tasks import matches_spec
 
@@ -183,7 +183,7 @@ def is_stopping(task: Task) -> bool:
     return not task.desired_state.to_run
 
 
-def is_in_transition(task: Task) -> bool:
+def is_starting_or_stopping(task: Task) -> bool:
     """Whether the node of `task` still has to prepare, start or stop it."""
     goal = min(task.desired_state, TaskState.RUNNING)
     return has_endpoints(task) and (is_stopping(task) or task.status.state < goal)

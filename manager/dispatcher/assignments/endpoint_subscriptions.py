@@ -8,8 +8,8 @@ from common.protocol.endpoint_table import EncodedChange
 from manager.dispatcher.assignments.endpoint_entries import EVERYWHERE, Topics
 from manager.dispatcher.assignments.endpoint_table import (
     EndpointTable,
-    change_for_topics,
-    delta_topics,
+    encode_topic_changes,
+    topics_in_deltas,
 )
 
 
@@ -78,9 +78,9 @@ class EndpointSubscriptions:
                     changes[node_id] = change
                 movers.append(node_id)
                 self.unsubscribe_node(node_id)
-        concerned = delta_topics(deltas)
+        concerned = topics_in_deltas(deltas)
         for topics, group in self._groups.items():
-            if topics & concerned and (change := change_for_topics(deltas, topics)) is not None:
+            if topics & concerned and (change := encode_topic_changes(deltas, topics)) is not None:
                 group.digest = self._table.digest(topics)
                 changes |= dict.fromkeys(group.members, change)
         for node_id in movers:

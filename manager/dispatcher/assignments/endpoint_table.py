@@ -14,7 +14,7 @@ import msgspec
 from common.protocol.endpoint_table import (
     EncodedChange,
     NetworkItem,
-    SetDigest,
+    UnorderedDigest,
     encode_change,
     encode_items,
     entry_key,
@@ -39,7 +39,7 @@ class TopicSection:
 
     def __init__(self) -> None:
         self.items: dict[Key, NetworkItem] = {}
-        self.digest = SetDigest()
+        self.digest = UnorderedDigest()
         self._encoded: bytes | None = None
 
     @property
@@ -130,7 +130,7 @@ class EndpointTable:
 
     def digest(self, topics: Topics) -> str:
         """Return the digest of the items that `snapshot` returns for `topics`."""
-        total = SetDigest()
+        total = UnorderedDigest()
         for _, section in self._sections_with(topics):
             total.merge(section.digest)
         return total.hex
@@ -187,7 +187,7 @@ class EndpointTable:
                 del self._by_topic[topic]
 
 
-def delta_topics(deltas: Deltas) -> Topics:
+def topics_in_deltas(deltas: Deltas) -> Topics:
     """Return all topics of the entries in `deltas`."""
     found: set[str] = set()
     for delta in deltas.values():
@@ -197,7 +197,7 @@ def delta_topics(deltas: Deltas) -> Topics:
     return frozenset(found)
 
 
-def change_for_topics(deltas: Deltas, topics: Topics) -> EncodedChange | None:
+def encode_topic_changes(deltas: Deltas, topics: Topics) -> EncodedChange | None:
     """Return the change for all nodes that follow `topics`, or None if nothing changes for them."""
     return _change(*_items_and_keys(deltas, topics, topics))
 

@@ -1,14 +1,14 @@
 """Keeps the endpoint table and the route table in step with the store. Does no I/O."""
 
 from common.model import routes
-from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.endpoint_table import PublishedPort
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.dispatcher.assignments import endpoint_entries
 from manager.dispatcher.assignments.endpoint_entries import Topics
 from manager.dispatcher.assignments.endpoint_subscriptions import EndpointSubscriptions

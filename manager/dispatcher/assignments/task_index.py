@@ -34,7 +34,7 @@ class TaskIndex:
         self.tasks[task.id] = task
         self._of_node.setdefault(task.node_id, {})[task.id] = None
         self._of_service.setdefault(task.service_id, {})[task.id] = None
-        if endpoint_entries.is_in_transition(task) and not self.is_node_down(task.node_id):
+        if endpoint_entries.is_starting_or_stopping(task) and not self.is_node_down(task.node_id):
             self.unsettled.add(task.id)
         else:
             self.unsettled.discard(task.id)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
-from common.protocol.data_path_checks import PathReport
+from common.protocol.overlay_probes import PathReport
 from manager.store.store import Store, Tx
 
 ROUND_S = 2.0

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import Node, NodeCheckResults, NodeState, UnreachablePeer
-from common.protocol import validate_reports
-from common.protocol.data_path_checks import SAMPLES, PathCheck, PathReport
+from common.protocol import validate_agent_reports
+from common.protocol.overlay_probes import SAMPLES, PathCheck, PathReport
 from common.protocol.timeouts import ANSWER_S, WORK_S
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -148,7 +148,7 @@ class ConnectivityChecks:
         session.send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
         async with asyncio.timeout(WORK_S):
             report = await session.answer
-        validate_reports.check_path_report(report)
+        validate_agent_reports.check_data_path_report(report)
         return report
 
     async def _check(self, node_id: str, session: _Session) -> None:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.ids import is_id
-from common.model.attachment import ContainerAttachment
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.protocol.network_attachments import Attach, AttachFailed, Detach
 from common.wire.message_stream import StreamClosed

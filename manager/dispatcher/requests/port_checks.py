@@ -10,7 +10,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.port_checks import PortCheck, PortFault, PortReport, TargetPorts
-from common.releases import is_older
+from common.release_versions import is_older
 from manager.dispatcher.assignments.endpoint_entries import previous_ports
 from manager.store.node_version_checks import PORT_CHECKS
 from manager.store.store import Store

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from common.asyncio_tasks import read_in_thread
-from common.model.access import ALL_STACKS, AccessRole, Caller
+from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from node.listeners.http_connection import HttpConnection
 from node.listeners.leader_proxy import CALLER_HEADER
 from node.listeners.remote_access import client_fingerprint

@@ -4,14 +4,14 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.errors import NotFound
-from common.model.access import Caller, ImageAccessUnverified
+from common.model.access_control import Caller, ImageAccessUnverified
 from common.model.caller_context import acting_as
 from node.api.access import image_access
 from node.api.access.authentication import identify_caller
 from node.api.access.required_roles import access_denied_error, required_role
 from node.api.access.visibility_checks import audit_cross_stack_read, visibility_check_for
 from node.api.cluster.leader_routing import require_manager, sync_with_leader
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Handler, Route
 
 CALLER: web.RequestKey[Caller] = web.RequestKey("caller", Caller)

@@ -7,12 +7,12 @@ from aiohttp import web
 
 from common.docker.image_reference import is_shared_image
 from common.errors import Forbidden, Hidden, ShoalError
-from common.model.access import ImageAccessUnverified
+from common.model.access_control import ImageAccessUnverified
 from common.model.image import RegistryAuth
-from common.reasons import Reason
+from common.reason_codes import Reason
 from node.api.cluster.leader_routing import require_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 
 
 class _Body(msgspec.Struct, rename="pascal"):

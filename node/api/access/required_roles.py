@@ -5,7 +5,7 @@ caller's stacks, and its transactions are judged. What it takes from this node i
 """
 
 from common.errors import Forbidden, NotFound
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from node.api.server.caller_permissions import HOW_TO_BUILD
 
 _DISCOVER = """

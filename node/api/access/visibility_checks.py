@@ -7,14 +7,14 @@ from aiohttp import web
 from common.audit_context import current_audit_context
 from common.errors import Hidden, Invalid, NotFound
 from common.model import routes
-from common.model.access import Caller
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.access_control import Caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from node.api.cluster.leader_routing import require_manager
 from node.api.server import params
-from node.api.server.backend import Backend
-from node.api.server.caller_permissions import check_exec_allowed, visible_task
+from node.api.server.caller_permissions import check_exec_allowed, task_if_visible
+from node.api.server.daemon_interface import Backend
 
 Check = Callable[[Backend, str], object]
 
@@ -24,14 +24,14 @@ def _container(daemon: Backend, ref: str) -> None:
         container = daemon.engine.find(ref)
     except NotFound:
         raise NotFound(f"No such container: {ref}") from None  # without a similar name
-    if visible_task(daemon, container) is None:
+    if task_if_visible(daemon, container) is None:
         raise Hidden(f"No such container: {ref}")
 
 
 def _exec(daemon: Backend, id: str) -> None:
     entry = daemon.engine.execs.find(id)
     check_exec_allowed(
-        daemon, visible_task(daemon, entry.container), privileged=entry.config.privileged
+        daemon, task_if_visible(daemon, entry.container), privileged=entry.config.privileged
     )
 
 
@@ -84,7 +84,7 @@ def audit_cross_stack_read(
 
     Clients read before they change, and stop if they find nothing. So most attempts are reads.
     """
-    caller, trail, ref = restricted_caller(), current_audit_context(), _ref(request)
+    caller, trail, ref = non_admin_caller(), current_audit_context(), _ref(request)
     if (
         caller is None
         or caller.can_access_stack("")

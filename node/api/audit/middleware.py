@@ -9,9 +9,9 @@ from common.errors import Forbidden, Hidden, ShoalError
 from common.model.audit import PATH, AuditRecord, sanitize_audit_text
 from node.api.access.authentication import client_certificate_name
 from node.api.access.authorization import CALLER
-from node.api.audit import request_subject
-from node.api.audit.route_actions import RouteAction, action_for_route
-from node.api.server.backend import Backend
+from node.api.audit import request_target
+from node.api.audit.route_actions import AuditAction, action_for_route
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Handler, Route
 from node.host.audit_logging import log_audit_record
 
@@ -68,17 +68,17 @@ def _is_refusal(error: ShoalError, trail: AuditContext) -> bool:
 class _AuditedRequest:
     """Notes first what a request can take away: its object, and the membership."""
 
-    def __init__(self, daemon: Backend, act: RouteAction, request: web.Request) -> None:
+    def __init__(self, daemon: Backend, act: AuditAction, request: web.Request) -> None:
         self._daemon = daemon
         self._act = act
         self._request = request
         self._time = daemon.clock.now()
         self._member = daemon.swarm.member
         self._holder = client_certificate_name(request)
-        self._subject = request_subject.find_subject(
+        self._subject = request_target.find_target_object(
             daemon,
             act.kind,
-            request_subject.name_in_url(request),
+            request_target.object_name_in_url(request),
             by_prefix="id" in request.match_info,
         )
 
@@ -103,10 +103,10 @@ class _AuditedRequest:
         act, about, body = (
             self._act,
             self._subject,
-            await request_subject.json_body_fields(self._request),
+            await request_target.json_body_fields(self._request),
         )
         if act.action == "create":
-            about = request_subject.created_subject(
+            about = request_target.created_object(
                 self._daemon, act.kind, about.name, body, response
             )
         is_import = act.action == "pull" and self._request.query.get("fromSrc")
@@ -133,7 +133,7 @@ class _AuditedRequest:
             changes=tuple(
                 map(
                     sanitize_audit_text,
-                    request_subject.request_details(self._request, act.kind, body, about.name),
+                    request_target.request_details(self._request, act.kind, body, about.name),
                 )
             ),
         )

@@ -78,7 +78,7 @@ _WORDS: dict[Key, tuple[str, str]] = {
 _BY_METHOD = {"GET": "read", "HEAD": "read", "DELETE": "remove", "PUT": "update", "POST": "create"}
 
 
-class RouteAction(msgspec.Struct, frozen=True):
+class AuditAction(msgspec.Struct, frozen=True):
     """What a route does. Its refusals are recorded in any case."""
 
     kind: str
@@ -88,7 +88,7 @@ class RouteAction(msgspec.Struct, frozen=True):
     has_dry_run: bool
 
 
-def action_for_route(method: str, path: str) -> RouteAction:
+def action_for_route(method: str, path: str) -> AuditAction:
     """Return what a route does: POST /containers/{id}/start is the action start of a container."""
     key = method, re.sub(r"\{(\w+):[^}]*\}", r"{\1}", path)
     first, *rest = (word for word in key[1].split("/") if word not in ("", "shoal"))
@@ -96,6 +96,6 @@ def action_for_route(method: str, path: str) -> RouteAction:
     action = last if last and method != "DELETE" else _BY_METHOD.get(method, "read")
     kind, action = _WORDS.get(key, (re.sub(r"(?<!s)s$", "", first), action))
     is_mutating = method not in ("GET", "HEAD") and key not in NOT_RECORDED
-    return RouteAction(
+    return AuditAction(
         kind, action, is_mutating or key in ALWAYS, key in ALWAYS, key in WITH_DRY_RUN
     )

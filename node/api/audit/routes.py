@@ -10,7 +10,7 @@ from common.model.audit import AuditPage
 from common.model.caller_context import acting_as, current_caller
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_list_response
 
 LIMIT, LIMIT_MAX = 100, 10_000  # records in one answer

@@ -5,7 +5,7 @@ from aiohttp import web
 from common.model.alert import AlertCreate
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 

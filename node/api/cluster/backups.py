@@ -14,7 +14,7 @@ from common.model.backups import BackupPlanCreate, backup_version
 from common.protocol.exec import ExecRequest
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from common.model.caller_context import acting_as
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 

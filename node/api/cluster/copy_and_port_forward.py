@@ -11,12 +11,12 @@ from common.model.node import Node
 from common.protocol.exec import TRANSFERS_SINCE, Download, ExecRequest, Transfer, Tunnel, Upload
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
 from node.api.server.caller_permissions import check_exec_allowed
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 
-class ServiceTransferRoutes:
+class CopyAndForwardRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -41,7 +41,7 @@ class ServiceTransferRoutes:
 
     def _create(self, request: web.Request, transfer: Transfer) -> web.StreamResponse:
         # Imported on first use, because only managers need it.
-        from manager.store.node_version_checks import check_release
+        from manager.store.node_version_checks import require_min_release
 
         here = leading_manager(self._daemon)
         task = here.api.tasks.find_running(
@@ -49,7 +49,7 @@ class ServiceTransferRoutes:
         )
         check_exec_allowed(self._daemon, task)
         if node := here.store.view().get(Node, task.node_id):
-            check_release(node, TRANSFERS_SINCE)
+            require_min_release(node, TRANSFERS_SINCE)
         wanted = ExecRequest(request_id="", task_id=task.id, command=(), transfer=transfer)
         id = here.dispatcher.execs.create(task.node_id, wanted).request.request_id
         return json_response({"Id": id, "TaskID": task.id, "NodeID": task.node_id}, status=201)

@@ -1,6 +1,6 @@
 """Warns of the files that a stack would lose, also before any task has shown its image.
 
-The rules are in `manager/queries/ephemeral_data.py` and `skipped_project_files.py`.
+The rules are in `manager/queries/ephemeral_data.py` and `project_file_warnings.py`.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Task
 from node.api.cluster.services import leading_manager
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 
 LOOKUPS_S = 5.0  # for all images of a stack; what is unknown by then, its tasks will report
 
@@ -47,7 +47,7 @@ async def warnings_before_start(daemon: Backend, stack: StackSpec) -> list[str]:
 
 async def warnings_after_start(daemon: Backend, names: Iterable[str]) -> list[str]:
     """Return the warnings for the services with these names."""
-    from manager.api import skipped_project_files
+    from manager.api import project_file_warnings
     from manager.queries import ephemeral_data
 
     view, found = leading_manager(daemon).store.view(), []
@@ -55,7 +55,7 @@ async def warnings_after_start(daemon: Backend, names: Iterable[str]) -> list[st
         await asyncio.sleep(0)
         for service in view.find(Service, name=name):
             found += ephemeral_data.warnings(view, service)
-            found += skipped_project_files.skipped_file_warnings(view, service)
+            found += project_file_warnings.skipped_file_warnings(view, service)
     return found
 
 

@@ -11,13 +11,13 @@ from aiohttp import web
 from common.clock import Clock
 from common.model.alert import Incident
 from common.model.base import Model
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import OF_DAY, UsageSeries
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import stream_json_objects
 
@@ -200,7 +200,7 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
 
 def _timeline(manager: "Manager") -> "list[TimelineEntry]":
     """Return the entries about nodes, and about the services and stacks that the caller sees."""
-    caller, view = restricted_caller(), manager.store.view()
+    caller, view = non_admin_caller(), manager.store.view()
     return [
         entry
         for entry in manager.history.timeline

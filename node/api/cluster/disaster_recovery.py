@@ -13,10 +13,10 @@ from aiohttp import web
 from common.errors import Conflict, Invalid, ShoalError, Unverified, describe_error
 from common.model.backups import RecoveryKit
 from common.model.node import Node
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import start_response
 from node.membership.addresses.init_join_requests import IN_A_CLUSTER, InitRequest
@@ -103,13 +103,13 @@ class RecoveryRoutes:
 
     async def _answers(self, node: Node) -> bool:
         """Whether `node` itself answers. A new machine may have its address."""
-        from common.protocol.manager_addresses import ManagerNotice
+        from common.protocol.manager_addresses import ManagerListNotice
         from manager.dispatcher.manager_announcements import announce_managers
 
         if (member := self._daemon.swarm.member) is None or not node.listener:
             return False
         try:
-            await announce_managers(member.trust.client, node, ManagerNotice())
+            await announce_managers(member.trust.client, node, ManagerListNotice())
         except ShoalError:
             return False
         return True

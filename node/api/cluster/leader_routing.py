@@ -19,7 +19,7 @@ from aiohttp import web
 
 from common.errors import Locked, NoLeader, NotLeader, NotManager, Unavailable
 from common.waiting import at_most
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Handler
 from node.listeners.leader_proxy import FORWARDED_HEADER
 
@@ -87,7 +87,7 @@ async def _read(
         with contextlib.suppress(Unavailable):
             return await daemon.forward(request, manager.leader_timeout_s(READ_WAIT_S))
     check_store_loaded(manager)
-    return mark_stale(await handler(request), manager)
+    return mark_response_stale(await handler(request), manager)
 
 
 class _Leads(enum.Enum):
@@ -136,7 +136,7 @@ def check_store_loaded(manager: "Manager") -> None:
         raise NoLeader
 
 
-def mark_stale(response: web.StreamResponse, manager: "Manager") -> web.StreamResponse:
+def mark_response_stale(response: web.StreamResponse, manager: "Manager") -> web.StreamResponse:
     """Mark a response as possibly outdated, with the Raft index of its data.
 
     If the age of the data is known, it is added.

@@ -7,13 +7,13 @@ from aiohttp import web
 
 from common.errors import Invalid
 from common.model.base import Annotations, to_builtins
-from common.model.host_paths import PathQuery
+from common.model.host_paths import HostPathQuery
 from common.model.node import Availability, Node, NodeSpec, NodeState, Role
-from common.releases import engine_version
+from common.release_versions import engine_version
 from node.api.cluster.list_filters import filter_objects
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_list_response, json_response
 
 _PROBED_MAX = 50
@@ -108,7 +108,10 @@ class NodeRoutes:
         """List for each node which of `Paths` it has."""
         from manager.volume_operations.host_path_query import query_host_paths
 
-        asked, manager = await params.read_body(request, PathQuery), leading_manager(self._daemon)
+        asked, manager = (
+            await params.read_body(request, HostPathQuery),
+            leading_manager(self._daemon),
+        )
         nodes = manager.store.view().find(Node)
         return json_response(
             await query_host_paths(manager.dispatcher.local_volumes, nodes, asked.paths)

@@ -2,14 +2,14 @@
 
 from aiohttp import web
 
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 
-class ProxyRoutes:
+class ReverseProxyRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
 
@@ -43,7 +43,7 @@ class ProxyRoutes:
         with acting_as(None):
             nodes = proxy_nodes(manager.store.view())
         found = await manager.route_traffic(nodes)
-        if restricted_caller():
+        if non_admin_caller():
             own = {route.name for route in all_routes(manager.store.view())}
             found = [one for one in found if one.route in own]
         return json_response(

@@ -11,7 +11,7 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from node.api.cluster.list_filters import filter_objects
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_list_response, json_response
 
 if TYPE_CHECKING:

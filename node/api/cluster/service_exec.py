@@ -22,18 +22,18 @@ from common.errors import Invalid, NotLeader, NotSupported
 from common.model.cluster import Cluster
 from common.model.task import Task
 from common.protocol.exec import ExecRequest
-from common.releases import is_older
+from common.release_versions import is_older
 from common.wire import rpc
 from common.wire.flow_control import with_flow_control
 from common.wire.message_stream import Stream, StreamClosed
-from node.api.cluster.copy_and_port_forward import ServiceTransferRoutes
+from node.api.cluster.copy_and_port_forward import CopyAndForwardRoutes
 from node.api.cluster.leader_routing import WRITE_WAIT_S, require_manager
 from node.api.cluster.services import leading_manager
 from node.api.containers.containers import terminal_size
 from node.api.containers.exec import ExecStart
 from node.api.server import params
-from node.api.server.backend import Backend
 from node.api.server.caller_permissions import check_exec_allowed
+from node.api.server.daemon_interface import Backend
 from node.api.server.hijack import attach_stream
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig
@@ -57,7 +57,7 @@ class ServiceExecRoutes:
             Route("GET", "/shoal/exec/{id}/stream", self.stream),
             Route("POST", "/shoal/exec/{id}/resize", self.resize, on_leader=True),
             Route("GET", "/shoal/exec/{id}/json", self.inspect, on_leader=True),
-            *ServiceTransferRoutes(self._daemon).routes(),
+            *CopyAndForwardRoutes(self._daemon).routes(),
         ]
 
     async def create(self, request: web.Request) -> web.StreamResponse:

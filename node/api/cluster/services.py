@@ -15,7 +15,7 @@ from node.api.cluster import spec_validation
 from node.api.cluster.list_filters import filter_objects
 from node.api.containers.logs import service_or_task_logs
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_list_response, json_response
 
 if TYPE_CHECKING:

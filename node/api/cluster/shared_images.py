@@ -4,11 +4,11 @@ from aiohttp import web
 
 from common.docker.image_reference import SHARED_HOST, Reference, is_shared_image, parse
 from common.errors import Hidden, Invalid, NoLeader, Unavailable
-from common.model.access import Caller
-from common.model.caller_context import restricted_caller
+from common.model.access_control import Caller
+from common.model.caller_context import non_admin_caller
 from node.api.cluster.leader_routing import require_manager, sync_with_leader
-from node.api.server.backend import Backend
-from node.api.server.caller_permissions import needs_registry_check, reference_checker
+from node.api.server.caller_permissions import needs_pull_authorization, reference_checker
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 
@@ -22,7 +22,7 @@ class SharedImageRoutes:
     def _check_own(self, caller: Caller, given: list[str], name: Reference | None) -> None:
         """Raise Hidden unless `caller` has built the images, or may use the shared one."""
         if name is None:
-            needs_registry_check(self._daemon, caller, given[0])
+            needs_pull_authorization(self._daemon, caller, given[0])
             return
         allowed = reference_checker(self._daemon, caller)
         allowed.check_name_free("shared image", name.path, caller.stacks[0])
@@ -53,7 +53,7 @@ class SharedImageRoutes:
         check_nodes_support_sharing(manager)
         name = parse(f"{SHARED_HOST}/{path}" if path else given[0])
         tag = f":{name.tag}" if name.tag and ":" in (path or given[0].partition("@")[0]) else ""
-        if caller := restricted_caller():
+        if caller := non_admin_caller():
             self._check_own(caller, given, name if path else None)
         async with images.incoming.pause_gc():
             if path:

@@ -111,13 +111,13 @@ def _task(spec: ServiceSpec) -> Task:
 
 
 def _check_task(task: Task) -> None:
-    from worker.agent.container_config import container_plan
+    from worker.agent.container_config import container_create_args
     from worker.engine.config import container_settings, mount_points
     from worker.network.controller import endpoint_planner
     from worker.volumes.api_json import LOCAL
     from worker.volumes.validation import check_new_volume
 
-    body = container_plan(task, NodeDescription(service_rights=SERVICE_RIGHTS)).body
+    body = container_create_args(task, NodeDescription(service_rights=SERVICE_RIGHTS)).body
     host = container_settings.check_host_config(body.host_config, _ALL_CAPABILITIES)
     # The image may have a command.
     config, _ = container_settings.merge_image_defaults(

@@ -9,16 +9,16 @@ import contextlib
 from common.audit_context import current_audit_context
 from common.cpu_offload import run_cpu_bound
 from common.errors import Forbidden, Hidden, Invalid, ShoalError
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.deployment import DeploymentRequest
 from common.model.node import Node
 from common.model.stack import StackSpec
-from manager.api.stack_errors import list_stack_errors
+from manager.api.stack_validation import list_validation_errors
 from manager.diagnosis import preflight
 from manager.volume_operations.host_path_query import query_host_paths
 from node.api.cluster import spec_validation
 from node.api.cluster.services import leading_manager
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 
 
 async def check_node_requirements(daemon: Backend, stack: StackSpec) -> preflight.PreflightReport:
@@ -30,7 +30,7 @@ async def check_node_requirements(daemon: Backend, stack: StackSpec) -> prefligh
     with contextlib.suppress(Invalid):  # invalid specs are refused with better messages
         paths = {path for spec in stack.services for path in preflight.required_host_paths(spec)}
         paths.update(*(preflight.bind_volume_paths(spec).values() for spec in stack.services))
-        if paths and restricted_caller() is None:  # others may not look at a node's files
+        if paths and non_admin_caller() is None:  # others may not look at a node's files
             with contextlib.suppress(Invalid):  # too many to ask for
                 rows = await query_host_paths(manager.dispatcher.local_volumes, nodes, tuple(paths))
         steps = (len(stack.services) + 1) * (len(nodes) + 20)
@@ -42,8 +42,8 @@ async def check_deployment(daemon: Backend, asked: DeploymentRequest) -> preflig
     """Like `check_node_requirements`, plus each error that would refuse the request."""
     manager = leading_manager(daemon)
     api, now = manager.api, daemon.clock.now()
-    first, errors = await api.stacks.offload_if_large(
-        asked.stack, lambda _: list_stack_errors(manager.store, api, asked, now)
+    first, errors = await api.stacks.in_thread_if_large(
+        asked.stack, lambda _: list_validation_errors(manager.store, api, asked, now)
     )
     if isinstance(first, Forbidden | Hidden):  # the client will not send the real request
         current_audit_context().refusal = first

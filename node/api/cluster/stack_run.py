@@ -11,7 +11,7 @@ from common.model.stack_run import RunConfig
 from common.protocol.exec import ExecRequest
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 

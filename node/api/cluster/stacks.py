@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import RUNNING, DeploymentRequest, RollbackRequest
 from common.model.stack import StackObjectChange, StackSpec
 from node.api.cluster import data_loss_warnings, spec_validation
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class StackRoutes:
         spec = await params.read_body(request, StackSpec)
         await _check(self._daemon, request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
-        prepared = await api.stacks.offload_if_large(spec, api.stacks.prepare_spec)
+        prepared = await api.stacks.in_thread_if_large(spec, api.stacks.prepare_spec)
         if not params.strict_flag(request, "dryRun"):
             done = await api.stacks.deploy(spec, prune=prune)
             ids = [part.id for part in done if part.kind == "service" and part.action != "remove"]
@@ -93,7 +93,7 @@ class StackRoutes:
     async def list_deployments(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
         name, api = request.match_info["name"], leading_manager(self._daemon).api
-        if (caller := restricted_caller()) and not caller.can_access_stack(name):
+        if (caller := non_admin_caller()) and not caller.can_access_stack(name):
             raise NotFound(f"stack {name[:80]} not found")
         return json_response(await api.deployments.history(name))
 
@@ -118,7 +118,7 @@ class StackRoutes:
             raise Invalid("checkOnly can only be used with dryRun")
         await _check(self._daemon, request, asked.stack)
         api = leading_manager(self._daemon).api
-        spec = await api.stacks.offload_if_large(asked.stack, api.deployments.prepare_spec)
+        spec = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
         started = await api.deployments.deploy(asked)
         warnings = await self._with_losses(started.warnings, spec)
         return json_response(replace(started, warnings=tuple(warnings)))
@@ -138,7 +138,7 @@ class StackRoutes:
         api = leading_manager(self._daemon).api
         try:
             await _check(self._daemon, request, asked.stack)
-            spec = await api.stacks.offload_if_large(asked.stack, api.deployments.prepare_spec)
+            spec = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
             plan = await self._plan(
                 lambda tx: api.deployments.dry_run(tx, spec, prune=asked.prune), spec
             )
@@ -167,7 +167,7 @@ class StackRoutes:
 
 def _check_name(request: web.Request, spec: StackSpec) -> None:
     name = request.match_info["name"]
-    if (caller := restricted_caller()) and not caller.can_access_stack(name):
+    if (caller := non_admin_caller()) and not caller.can_access_stack(name):
         raise Forbidden(f"{caller.permission_summary}, not {name[:80]}")
     if spec.name != name:
         raise Invalid(
@@ -179,6 +179,6 @@ async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None
     from manager.api import legacy_bind_paths  # only managers need it
 
     _check_name(request, spec)
-    legacy_bind_paths.check_stored_paths_used(leading_manager(daemon).store.view(), spec)
+    legacy_bind_paths.check_binds_keep_data(leading_manager(daemon).store.view(), spec)
     find = leading_manager(daemon).api.services.get
     await spec_validation.check_service_specs(spec.services, daemon.config, find)

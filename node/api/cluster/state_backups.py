@@ -10,13 +10,13 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.errors import Conflict, Unavailable
 from node.api.cluster.leader_routing import (
     check_store_loaded,
-    mark_stale,
+    mark_response_stale,
     require_manager,
     sync_with_leader,
 )
 from node.api.cluster.services import leading_manager
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import ResponseWriter
 from node.membership.addresses.init_join_requests import IN_A_CLUSTER, InitRequest
@@ -80,7 +80,7 @@ class StateBackupRoutes:
             request=request, content_type="application/octet-stream", headers={}, idle_s=_IDLE_S
         )
         if not is_current:
-            mark_stale(sink.response, manager)
+            mark_response_stale(sink.response, manager)
         async with sink:
             while piece := await run_in_thread_shielded(next, pieces, b""):
                 await sink.write(piece)

@@ -6,13 +6,13 @@ from aiohttp import web
 
 from common.errors import Invalid, Unavailable
 from common.model.base import Model, to_builtins
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.cluster import Cluster, ClusterSpec
-from common.reasons import Reason
+from common.reason_codes import Reason
 from node.api.cluster.services import leading_manager
 from node.api.cluster.spec_validation import check_log_driver
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.host.node_description import tls_info
 from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
@@ -120,7 +120,7 @@ def cluster_json(cluster: Cluster, *, tokens: bool) -> dict[str, Any]:
     data: dict[str, Any] = to_builtins(cluster)
     for private in ("RootCA", "UnlockKey", "BackupKey", "RemovedNodes", "NodePool", "Ingress"):
         data.pop(private, None)
-    if restricted_caller():  # the options of a log driver may have a password
+    if non_admin_caller():  # the options of a log driver may have a password
         data["Spec"]["TaskDefaults"] = {}
     data |= {
         "TLSInfo": to_builtins(tls_info(cluster.root_ca.target_root.encode())),

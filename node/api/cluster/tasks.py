@@ -16,7 +16,7 @@ from node.api.cluster.list_filters import filter_objects
 from node.api.cluster.services import leading_manager
 from node.api.containers.logs import find_task_for_logs, service_or_task_logs
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_list_response, json_response
 
 USAGE_MAX = 5000  # maximum number of tasks in a response of /shoal/usage

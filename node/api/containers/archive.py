@@ -11,19 +11,19 @@ from urllib.parse import parse_qs
 import msgspec
 from aiohttp import web
 
-from common.docker.image_reference import Reference, with_tag
+from common.docker.image_reference import Reference, from_repo_and_tag
 from common.errors import Invalid, Unavailable
 from common.model.base import to_builtins
 from common.model.container import ContainerConfig
 from common.model.image import ImageConfig
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response, printable_path
 from node.api.server.streaming import format_timestamp, send_tar
 from worker.engine.config.container_settings import merge_environment
 from worker.engine.filesystem.tar_writer import PathStat
 from worker.engine.model.container import Container
-from worker.images.change_instructions import apply
+from worker.images.commit_change_flag import apply
 from worker.images.store.history import CommitInfo
 
 CHUNK = 1024 * 1024  # size of the pieces of an archive, in bytes
@@ -152,7 +152,7 @@ async def _received(request: web.Request) -> AsyncIterator[bytes]:
 
 
 def _name(repository: str, tag: str) -> list[Reference]:
-    return [with_tag(repository, tag)] if repository else []
+    return [from_repo_and_tag(repository, tag)] if repository else []
 
 
 def _lines(changes: list[str]) -> list[str]:

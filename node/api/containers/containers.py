@@ -10,15 +10,15 @@ from aiohttp import web
 
 from common.docker import detach_keys
 from common.errors import Forbidden, Invalid, NotFound, ShoalError
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from node.api.containers import create
 from node.api.containers.filters import filter_containers
 from node.api.containers.inspect_cache import InspectCache
 from node.api.containers.logs import container_logs
 from node.api.server import api_versions, params, websocket
 from node.api.server.api_versions import CONTAINER, CONTAINER_ROW, STATS
-from node.api.server.backend import Backend
-from node.api.server.caller_permissions import visible_task
+from node.api.server.caller_permissions import task_if_visible
+from node.api.server.daemon_interface import Backend
 from node.api.server.hijack import attach_stream
 from node.api.server.route import Route, json_response, raw_json_response
 from node.api.server.streaming import stream_json_objects
@@ -72,8 +72,8 @@ class ContainerRoutes:
             params.flag(request, "all") or limit > 0 or bool({"status", "exited"} & set(wanted))
         )
         found = filter_containers(self._daemon, engine.list(all=show_all), wanted)[::-1]
-        if restricted_caller():
-            found = [one for one in found if visible_task(self._daemon, one) is not None]
+        if non_admin_caller():
+            found = [one for one in found if task_if_visible(self._daemon, one) is not None]
         found = found[:limit] if limit > 0 else found
         with_sizes = params.flag(request, "size")
         rows, image_id = [], functools.cache(self._image_id)
@@ -270,7 +270,7 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         arguments = request.query.get("ps_args", "")
-        if (caller := restricted_caller()) is not None and not are_safe_ps_options(arguments):
+        if (caller := non_admin_caller()) is not None and not are_safe_ps_options(arguments):
             raise Forbidden(
                 f"{caller.name} may not give ps the options {arguments[:80]!r}: that needs the "
                 "role admin; use aux, -ef, or -eo pid,COLUMN,…"

@@ -7,7 +7,7 @@ from common.errors import Invalid
 from common.model.container import ContainerCreate
 from node.api.images.platforms import check_platform
 from node.api.server import api_versions, params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import json_response
 from worker.engine.config import unsupported_limits
 from worker.engine.model.container import Container

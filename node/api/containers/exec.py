@@ -6,11 +6,11 @@ from aiohttp import web
 from common.docker import detach_keys
 from common.errors import Conflict, Invalid
 from common.model.base import Model
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from node.api.containers.containers import terminal_size
 from node.api.server import api_versions, params
-from node.api.server.backend import Backend
-from node.api.server.caller_permissions import check_exec_allowed, visible_task
+from node.api.server.caller_permissions import check_exec_allowed, task_if_visible
+from node.api.server.daemon_interface import Backend
 from node.api.server.hijack import attach_stream
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig, ExecFailed
@@ -44,9 +44,9 @@ class ExecRoutes:
         detach_keys.parse_detach_keys(config.detach_keys)
         daemon = self._daemon
         container = daemon.engine.find(request.match_info["id"])
-        if restricted_caller():
+        if non_admin_caller():
             check_exec_allowed(
-                daemon, visible_task(daemon, container), privileged=config.privileged
+                daemon, task_if_visible(daemon, container), privileged=config.privileged
             )
         exec_id = daemon.engine.execs.create(container, config)
         return json_response({"Id": exec_id}, status=201)

@@ -12,7 +12,7 @@ from common.docker.list_filters import (
     parse_bool,
 )
 from common.errors import Invalid, NotFound
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.params import Filters
 from worker.engine import inspect
 from worker.engine.model.container import Container

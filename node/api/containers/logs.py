@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from common.errors import Invalid, ShoalError, Unavailable, wrap_system_errors
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.streaming import (
     BROKEN,
     aclosing_generator,

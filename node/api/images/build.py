@@ -13,16 +13,16 @@ from common.asyncio_tasks import race
 from common.audit_context import current_audit_context
 from common.docker.image_reference import Reference, parse
 from common.errors import Forbidden, Hidden, Invalid, ShoalError, wrap_system_errors
-from common.model.access import AccessRole
-from common.model.caller_context import restricted_caller
+from common.model.access_control import AccessRole
+from common.model.caller_context import non_admin_caller
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 from common.model.task import Ulimit
 from node.api.images.build_restrictions import restrict_build
 from node.api.images.buildkit import BuildKitRoutes, Report, remote_context_url
 from node.api.server import params
-from node.api.server.backend import Backend
 from node.api.server.caller_permissions import HOW_TO_BUILD
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import start_response
 from node.listeners.http_connection import is_disconnected
@@ -48,7 +48,7 @@ class BuildRoutes:
 
     async def cached_context(self, request: web.Request) -> web.StreamResponse:
         """Say which files this node has kept from the caller's last build with `keptAs`."""
-        caller = restricted_caller()
+        caller = non_admin_caller()
         key = caller.tenant_key if caller else "", request.query.get("keptAs", "")
         version, fingerprints = await self._daemon.builds.contexts.list_fingerprints(key)
         return json_response({"Version": version, "Fingerprints": fingerprints})
@@ -56,7 +56,7 @@ class BuildRoutes:
     async def build(self, request: web.Request) -> web.StreamResponse:
         """Build an image. The build is cancelled if its client disconnects."""
         wanted = parse_build_request(request)
-        caller = restricted_caller()
+        caller = non_admin_caller()
         if request.query.get("version") == "2":
             if caller is not None:
                 raise Forbidden(f"{caller.missing_role_error(AccessRole.ADMIN)}: {HOW_TO_BUILD}")
@@ -94,14 +94,14 @@ def parse_build_request(request: web.Request) -> BuildRequest:
     return BuildRequest(
         dockerfile=query.get("dockerfile") or "Dockerfile",
         names=tuple(_name(text) for text in dict.fromkeys(query.getall("t", [])) if text),
-        arguments=params.json_query(request, "buildargs", dict[str, str | None]) or {},
-        labels=params.json_query(request, "labels", dict[str, str]) or {},
+        arguments=params.json_param(request, "buildargs", dict[str, str | None]) or {},
+        labels=params.json_param(request, "labels", dict[str, str]) or {},
         kept_as=query.get("keptAs", ""),
         kept_version=query.get("keptVersion", ""),
         target=query.get("target", ""),
         fresh=params.flag(request, "nocache"),
         pull=params.flag(request, "pull"),
-        cache_from=tuple(params.json_query(request, "cachefrom", list[str]) or ()),
+        cache_from=tuple(params.json_param(request, "cachefrom", list[str]) or ()),
         platform=query.get("platform", ""),
         host=_host(request),
         allowed=_allowed(query.getall("allow", [])),
@@ -129,7 +129,7 @@ def _host(request: web.Request) -> HostConfig:
         network_mode=query.get("networkmode") or "default",
         extra_hosts=tuple(filter(None, hosts)) or None,
         cgroup_parent=query.get("cgroupparent", ""),
-        ulimits=tuple(params.json_query(request, "ulimits", list[Ulimit]) or ()) or None,
+        ulimits=tuple(params.json_param(request, "ulimits", list[Ulimit]) or ()) or None,
         security_opt=tuple(_options(query.getall("securityopt", []))) or None,
     )
     return _in_background(host) if params.flag(request, "background") else host
@@ -196,7 +196,7 @@ async def _streamed(
         except ShoalError as error:
             if response is None:
                 raise
-            if isinstance(error, Forbidden | Hidden) and restricted_caller() is not None:
+            if isinstance(error, Forbidden | Hidden) and non_admin_caller() is not None:
                 current_audit_context().refusal = error
             await report(build_error_json(error))
     assert response is not None

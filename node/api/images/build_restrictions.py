@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from common.errors import Forbidden
-from common.model.access import Caller
-from node.api.server.backend import Backend
-from node.api.server.caller_permissions import needs_registry_check
+from common.model.access_control import Caller
+from node.api.server.caller_permissions import needs_pull_authorization
+from node.api.server.daemon_interface import Backend
 from worker.builder.build_request import BuildRequest, BuildTenant
 
 
@@ -24,5 +24,7 @@ def restrict_build(daemon: Backend, wanted: BuildRequest, caller: Caller) -> Bui
     }.items():
         if is_asked:
             raise Forbidden(f"{caller.name} may not {what}: that needs the role admin")
-    tenant = BuildTenant(caller.tenant_key, lambda name: needs_registry_check(daemon, caller, name))
+    tenant = BuildTenant(
+        caller.tenant_key, lambda name: needs_pull_authorization(daemon, caller, name)
+    )
     return replace(wanted, tenant=tenant)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, Unavailable
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route
 from worker.builder.build_request import BuildRequest
 
@@ -115,7 +115,7 @@ class BuildKitRoutes:
         async def tell(status: bytes) -> None:
             await report({"id": "moby.buildkit.trace", "aux": base64.b64encode(status).decode()})
 
-        outputs = params.json_query(request, "outputs", list[_Output]) or [_Output(kind="moby")]
+        outputs = params.json_param(request, "outputs", list[_Output]) or [_Output(kind="moby")]
         given = [{"type": one.kind, "attrs": one.attrs or {}} for one in outputs]
         service, session = await self._load_service(), request.query.get("session", "")
         async with self._uploaded(id if source == _UPLOAD else "") as tar:

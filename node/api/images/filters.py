@@ -9,7 +9,7 @@ from common.docker.dockerignore import compile_glob
 from common.docker.list_filters import check_filter_names, has_label, parse_bool
 from common.errors import Invalid
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from worker.images.store.image import Image
 
 

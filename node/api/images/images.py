@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.docker.image_reference import has_tag_or_digest, replace_tag
 from common.errors import Invalid, NotSupported, ShoalError, error_reason_code, wrap_system_errors
 from common.model.base import to_builtins
@@ -18,7 +18,7 @@ from node.api.images import filters
 from node.api.images.platforms import check_oci_platforms, parse_oci_platform
 from node.api.server import api_versions, params
 from node.api.server.api_versions import IMAGE, IMAGE_ROW
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import send_tar, start_response
 from worker.images.store.image import Image
@@ -201,7 +201,7 @@ class ImageRoutes:
         return json_response(removed)
 
 
-def _downloaded(source: str, proxies: ProxyConfig) -> AsyncIterator[bytes]:
+def _downloaded(source: str, proxies: HttpProxyConfig) -> AsyncIterator[bytes]:
     # Imported on first use, because few people need it.
     from worker.builder.http_source import stream_url
 

@@ -7,16 +7,16 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from common.docker.image_reference import DEFAULT_HOST, is_shared_image, parse
 from common.docker.list_filters import check_filter_names, parse_bool
 from common.errors import Hidden, Invalid
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.image import RegistryAuth
 from common.redaction import redact_credentials
 from node.api.images.images import Progress, run_with_progress
 from node.api.server import params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from worker.images.registry.search import SearchResult
 
@@ -53,7 +53,7 @@ class RegistryRoutes:
     async def inspect_distribution(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
         # Only those who know its digest can use a shared image.
-        if restricted_caller() and is_shared_image(name) and not parse(name).digest:
+        if non_admin_caller() and is_shared_image(name) and not parse(name).digest:
             raise Hidden(f"No such image: {name}")
         found = await self._daemon.images.resolve(name, params.registry_auth(request))
         return json_response(
@@ -96,7 +96,7 @@ def search_result_filter(wanted: params.Filters) -> Callable[[SearchResult], boo
     )
 
 
-def registry_config(config: DaemonConfig) -> dict[str, Any]:
+def registry_config_json(config: DaemonConfig) -> dict[str, Any]:
     """Return the RegistryConfig of /info."""
     networks = [one for one in config.insecure_registries if "/" in one]
     hosts = [one for one in config.insecure_registries if "/" not in one]
@@ -124,7 +124,7 @@ def registry_config(config: DaemonConfig) -> dict[str, Any]:
     }
 
 
-def http_proxy_info(used: ProxyConfig) -> dict[str, str]:
+def http_proxy_info(used: HttpProxyConfig) -> dict[str, str]:
     """Return the addresses of the proxies in use, without passwords, for /info."""
     return {
         "HttpProxy": used.http.rpartition("@")[2],

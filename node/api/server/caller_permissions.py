@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 from common.docker.image_reference import is_shared_image
 from common.errors import Hidden, NotFound, NotManager
-from common.model.access import ALL_STACKS, Caller
-from common.model.caller_context import acting_as, restricted_caller
+from common.model.access_control import ALL_STACKS, Caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.task import Task
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from worker.engine.model.container import Container
 from worker.engine.model.record_recovery import TASK_LABEL
 
@@ -22,7 +22,7 @@ HOW_TO_BUILD = (
 )
 
 
-def visible_task(daemon: Backend, container: Container) -> Task | None:
+def task_if_visible(daemon: Backend, container: Container) -> Task | None:
     """Return the task that runs in `container`, if the caller can see it."""
     id = (container.config.labels or {}).get(TASK_LABEL, "")
     task = _view(daemon).get(Task, id)
@@ -32,7 +32,7 @@ def visible_task(daemon: Backend, container: Container) -> Task | None:
 
 def check_exec_allowed(daemon: Backend, task: Task | None, *, privileged: bool = False) -> None:
     """Raise Forbidden or Hidden if a restricted caller may not run commands in `task`."""
-    caller = restricted_caller()
+    caller = non_admin_caller()
     if caller is None:
         return
     # Imported on first use, because only managers need them.
@@ -54,7 +54,7 @@ def reference_checker(daemon: Backend, caller: Caller) -> "ReferenceChecker":
     return ReferenceChecker(view, view, caller)
 
 
-def needs_registry_check(daemon: Backend, caller: Caller, image: str) -> bool:
+def needs_pull_authorization(daemon: Backend, caller: Caller, image: str) -> bool:
     """Whether `caller` may use this node's copy of `image` only if its registry allows that.
 
     Raises Forbidden or Hidden if the caller may not use it at all.

@@ -20,7 +20,7 @@ from aiohttp import web
 from common.cpu_offload import run_cpu_bound
 from common.docker import value_syntax
 from common.errors import Invalid, NotSupported
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
@@ -51,7 +51,7 @@ async def read_body(request: web.Request, kind: type[T]) -> T:
         sent = request.headers.get("Content-Type", "")[:80]
         raise Invalid(f"unsupported Content-Type header ({sent}): must be 'application/json'")
     values = raw.count(b",") + raw.count(b"{") + raw.count(b"[")
-    if values > VALUES_MAX and restricted_caller() is not None:
+    if values > VALUES_MAX and non_admin_caller() is not None:
         raise Invalid(f"the request has more than {VALUES_MAX:,} values; send a smaller one")
     return await run_cpu_bound(values, lambda: _body(request, raw, kind))
 
@@ -61,7 +61,7 @@ def _body(request: web.Request, raw: bytes, kind: type[T]) -> T:
     body = _made(
         api_versions.drop_unsupported_fields(api_versions.client_version(request), kind, data), kind
     )
-    if caller := restricted_caller():
+    if caller := non_admin_caller():
         # Imported on first use, because only managers need them.
         from manager.access import field_permissions, stack_ownership
 
@@ -398,7 +398,7 @@ def json_header(request: web.Request, name: str, kind: type[T]) -> T | None:
         raise Invalid(f"{name} is not base64 of a JSON object") from error
 
 
-def json_query(request: web.Request, name: str, kind: type[T]) -> T | None:
+def json_param(request: web.Request, name: str, kind: type[T]) -> T | None:
     """Decode the JSON in a parameter as `kind`. Return None if it is not given. Raises Invalid."""
     text = request.query.get(name, "")
     try:

@@ -9,7 +9,7 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 from node.api.server import api_versions
 from node.api.server.route import Handler
 from node.listeners.http_connection import IS_ENDLESS, is_disconnected

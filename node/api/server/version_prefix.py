@@ -22,7 +22,7 @@ class _RoutingRequest:
         self.rel_url = URL.build(path=path, encoded=True)
 
 
-class VersionedPaths(web.AbstractResource):
+class VersionPrefixResource(web.AbstractResource):
     """Serves all routes of `router` below a version prefix.
 
     Handlers find the version in `match_info["api_version"]`.

@@ -16,7 +16,7 @@ from common.model.base import to_builtins
 from node.api.containers.containers import container_sizes
 from node.api.images.images import image_summaries
 from node.api.server import api_versions, params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from worker.builder.build_service import BuildCacheEntry
 

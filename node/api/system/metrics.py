@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.errors import Forbidden
-from common.model.caller_context import acting_as, restricted_caller
-from node.api.server.backend import Backend
+from common.model.caller_context import acting_as, non_admin_caller
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class MetricsRoutes:
         # Imported on first use, because most daemons serve no metrics.
         from node.metrics.collector import MetricsCollector, metrics_response
 
-        if (caller := restricted_caller()) and not caller.can_access_stack(""):
+        if (caller := non_admin_caller()) and not caller.can_access_stack(""):
             raise Forbidden(
                 f"{caller.permission_summary}, but metrics name the services of all stacks; "
                 "give it the stack *"

@@ -18,7 +18,7 @@ from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from node.api.cluster.leader_routing import route_to_leader
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER

@@ -14,16 +14,16 @@ from aiohttp import web
 from common import generic_resources
 from common.asyncio_tasks import read_in_thread
 from common.config import DaemonConfig
-from common.model.caller_context import restricted_caller
+from common.model.caller_context import non_admin_caller
 from common.model.container import LOG_DRIVERS
-from common.releases import engine_version
+from common.release_versions import engine_version
 from node.api.cluster.events import check_event_filters, visible_events
-from node.api.cluster.leader_routing import READ_WAIT_S, mark_stale, require_manager
+from node.api.cluster.leader_routing import READ_WAIT_S, mark_response_stale, require_manager
 from node.api.cluster.swarm import cluster_json
-from node.api.images.registries import http_proxy_info, registry_config
+from node.api.images.registries import http_proxy_info, registry_config_json
 from node.api.server import api_versions, params
 from node.api.server.api_versions import EVENT, INFO, NEWEST, OLDEST
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import (
     aclosing_generator,
@@ -146,12 +146,12 @@ class SystemRoutes:
             ],
         }
         shown["Warnings"] += filter(None, [daemon.access.trouble])
-        if restricted_caller():  # warnings name files of this node, and services of any stack
+        if non_admin_caller():  # warnings name files of this node, and services of any stack
             shown["Warnings"] = []
         response, manager = json_response(INFO.adapt_response(request, shown)), daemon.manager
         # An election takes a second or two, so a shorter time without a leader is no problem.
         if manager is not None and not manager.leader_timeout_s(READ_WAIT_S):
-            mark_stale(response, manager)
+            mark_response_stale(response, manager)
         return response
 
     def _container_counts(self) -> dict[str, int]:
@@ -200,7 +200,7 @@ class SystemRoutes:
             until_ns=params.time_ns(request, "until"),
             filters=check_event_filters(params.filters(request)),
         )
-        if restricted_caller():
+        if non_admin_caller():
             events = visible_events(require_manager(self._daemon), events)
         return await stream_json_objects(
             request,
@@ -253,7 +253,7 @@ def _settings(config: DaemonConfig) -> dict[str, Any]:
     return {
         "Debug": config.log_level == "debug",
         "LoggingDriver": config.log_driver,
-        "RegistryConfig": registry_config(config),
+        "RegistryConfig": registry_config_json(config),
         "DockerRootDir": str(config.state_dir),
         "Name": config.hostname or socket.gethostname(),
         "GenericResources": generic_resources.parse(config.node_generic_resources),

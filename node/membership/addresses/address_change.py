@@ -26,11 +26,11 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from common.errors import Invalid
-from common.protocol.dispatcher import Manager
+from common.protocol.dispatcher import ManagerAddress
 from node.host.address import (
     Interface,
+    drop_sibling_addresses,
     join_host_port,
-    prefer_address,
     resolve_advertise_addr,
     resolve_listen_addr,
     split_host_port,
@@ -54,7 +54,7 @@ def with_current_addresses(
     `towards_managers` returns the address of this machine from which the managers can be reached.
     Raises Invalid if there is no suitable address.
     """
-    host = host_of(state.address)
+    host = strip_port(state.address)
     before = split_host_port(state.listen, config.listen_port, "listen address")[1]
     new_host, new_port = _advertised(state, config, interfaces, towards_managers)
     listen = listen_address(state, config, interfaces)
@@ -80,8 +80,8 @@ def with_current_addresses(
         behind_nat=behind_nat and not is_local_address(overlay, interfaces),
         listen=listen,
         has_own_address=is_own,
-        managers=with_own_address(state.managers, state.node_id, address),
-        first_address="" if host_of(first) == new_host else first,
+        managers=update_own_manager_address(state.managers, state.node_id, address),
+        first_address="" if strip_port(first) == new_host else first,
         hardware=state.hardware or mac_addresses(interfaces),
     )
     if home is None:
@@ -90,7 +90,9 @@ def with_current_addresses(
     return replace(found, interface=home.name, beside=beside)
 
 
-def with_own_address(managers: Sequence[Manager], node_id: str, own: str) -> tuple[Manager, ...]:
+def update_own_manager_address(
+    managers: Sequence[ManagerAddress], node_id: str, own: str
+) -> tuple[ManagerAddress, ...]:
     """Return `managers` with the address `own` for the node `node_id`."""
     return tuple(replace(one, address=own) if one.node_id == node_id else one for one in managers)
 
@@ -103,16 +105,16 @@ def listen_address(
     Raises Invalid if that is an interface, and it has no address now.
     """
     bound, port = split_host_port(state.listen, 1, "listen address")
-    choices = prefer_address(bound, interfaces)
+    choices = drop_sibling_addresses(bound, interfaces)
     if config.listen_addr:
         return join_host_port(*resolve_listen_addr(config.listen_addr, config.listen_port, choices))
-    given, is_same = state.listen_interface, bound == host_of(state.address)
-    setting = host_of(config.advertise_addr)
+    given, is_same = state.listen_interface, bound == strip_port(state.address)
+    setting = strip_port(config.advertise_addr)
     if is_same and (_is_interface(setting) or is_local_address(setting, interfaces)):
         given = setting  # the user has moved the node with this setting
     elif is_same and given is None:
         # Earlier releases did not store what was asked for, and let both addresses move together.
-        asked = host_of(state.advertise)
+        asked = strip_port(state.advertise)
         given = asked if _is_interface(asked) or is_local_address(asked, interfaces) else ""
     return (
         join_host_port(resolve_listen_addr(given, port, choices)[0], port)
@@ -124,10 +126,10 @@ def listen_address(
 def missing_address_warnings(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     """Return a sentence for each address of the node that its machine does not have now."""
     settings: dict[str, list[str]] = {}
-    of_router = (host_of(state.address), state.data_path) if state.behind_nat else ()
+    of_router = (strip_port(state.address), state.data_path) if state.behind_nat else ()
     for setting, address in (
-        ("advertise_addr", host_of(state.address) if was_local_address(state) else ""),
-        ("listen_addr", host_of(state.listen)),
+        ("advertise_addr", strip_port(state.address) if was_local_address(state) else ""),
+        ("listen_addr", strip_port(state.listen)),
         ("data_path_addr", "" if state.data_address in of_router else state.data_address),
     ):
         if address not in ("", "0.0.0.0") and not is_local_address(address, interfaces):
@@ -143,7 +145,7 @@ def bad_address_warnings(
     state: NodeIdentity, config: DaemonConfig, interfaces: Sequence[Interface]
 ) -> list[str]:
     """Return a sentence for each address that the user has chosen, but that cannot work."""
-    found, host, bound = [], host_of(state.address), host_of(state.listen)
+    found, host, bound = [], strip_port(state.address), strip_port(state.listen)
     is_own = any(host in one.addresses for one in interfaces if one.name != "lo")
     if is_own and bound not in ("0.0.0.0", host):
         found.append(
@@ -152,7 +154,7 @@ def bad_address_warnings(
             "then: systemctl reload shoald"
         )
     if config.data_path_addr:
-        choices = prefer_address(state.data_address, interfaces)
+        choices = drop_sibling_addresses(state.data_address, interfaces)
         try:
             resolve_advertise_addr(config.data_path_addr, 1, choices, "data_path_addr")
         except Invalid as error:
@@ -165,13 +167,13 @@ def mac_addresses(interfaces: Sequence[Interface]) -> tuple[str, ...]:
     return tuple(sorted({i.mac for i in interfaces if i.is_external and i.addresses and i.mac}))
 
 
-def host_of(address: str) -> str:
+def strip_port(address: str) -> str:
     return address.partition(":")[0]
 
 
 def was_local_address(state: NodeIdentity) -> bool:
     """Whether the node's address belonged to this machine, as `data_address` does without NAT."""
-    is_same = state.data_address == host_of(state.address)
+    is_same = state.data_address == strip_port(state.address)
     return state.has_own_address or (is_same and not state.behind_nat)
 
 
@@ -184,14 +186,14 @@ def _advertised(
     """Return the address and port that the node advertises now (see the top of this module)."""
     host, port = split_host_port(state.address, config.listen_port, "advertise address")
     if config.advertise_addr or _is_interface(state.advertise):
-        given = config.advertise_addr or host_of(state.advertise)
-        return resolve_advertise_addr(given, port, prefer_address(host, interfaces))
-    first = host_of(state.advertise or state.first_address)
+        given = config.advertise_addr or strip_port(state.advertise)
+        return resolve_advertise_addr(given, port, drop_sibling_addresses(host, interfaces))
+    first = strip_port(state.advertise or state.first_address)
     if is_local_address(first, interfaces):
         return first, port
     if is_local_address(host, interfaces) or not was_local_address(state):
         return host, port
-    if host_of(listen_address(state, config, interfaces)) == host:
+    if strip_port(listen_address(state, config, interfaces)) == host:
         return host, port  # nothing would answer at another address
     return _successor(state, interfaces) or (host if state.advertise else towards_managers()), port
 
@@ -202,7 +204,7 @@ def _successor(state: NodeIdentity, interfaces: Sequence[Interface]) -> str:
     That is one in the same subnet, or else a new one on the same interface. The machine's other
     addresses may be public, while the lost one belongs to a VPN that has not started yet.
     """
-    lost = ipaddress.IPv4Address(host_of(state.address))
+    lost = ipaddress.IPv4Address(strip_port(state.address))
     same = [one for one in interfaces if one.name == state.interface]
     near = [
         address
@@ -229,11 +231,11 @@ def _data_address(
         with contextlib.suppress(Invalid):  # the interface has no address yet
             found = resolve_advertise_addr(given, 1, interfaces, "data path address")[0]
             # The same address for both purposes moves for both.
-            if config.data_path_addr or found != host_of(state.advertise):
+            if config.data_path_addr or found != strip_port(state.advertise):
                 return found
-        if given != host_of(state.advertise):
+        if given != strip_port(state.advertise):
             return state.data_address
-    followed = state.data_address == host_of(state.address)
+    followed = state.data_address == strip_port(state.address)
     if followed and is_local_address(new_host, interfaces):
         return new_host
     if is_local_address(state.data_address, interfaces):
@@ -245,7 +247,7 @@ def _data_address(
 
 def _is_interface(given: str) -> bool:
     try:
-        ipaddress.IPv4Address(host_of(given))
+        ipaddress.IPv4Address(strip_port(given))
     except ValueError:
         return bool(given)
     return False

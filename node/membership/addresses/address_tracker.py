@@ -11,19 +11,19 @@ from msgspec.structs import replace
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.config import DaemonConfig
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import Invalid, ShoalError
 from common.waiting import wait_for_event
 from node.host.address import Interface, machine_interfaces, resolve_advertise_addr, source_address
-from node.host.machine_watch import MachineFactKind, MachineWatch
+from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
 from node.listeners.cluster_server import ClusterServer
 from node.membership.addresses import clone_detection
 from node.membership.addresses.address_change import (
     bad_address_warnings,
-    host_of,
     listen_address,
     mac_addresses,
     missing_address_warnings,
+    strip_port,
     was_local_address,
     with_current_addresses,
 )
@@ -83,7 +83,7 @@ class AddressTracker:
     def warnings(self) -> tuple[str, ...]:
         return (*self._copies.warnings, *(self._waits or filter(None, [self._not_listening])))
 
-    async def run(self, machine: MachineWatch) -> None:
+    async def run(self, machine: HostChangeWatcher) -> None:
         """Follow the machine until cancelled. Raises MachineIsClone."""
         backoff = Backoff(AGAIN_MIN_S, AGAIN_MAX_S)
         with machine.subscribe(self._news.set, MachineFactKind.ADDRESSES):
@@ -187,13 +187,15 @@ class AddressTracker:
         # On other hardware, go on asking: the original may have been off when the copy started.
         asked = [state.address] if was_local_address(state) or is_foreign else []
         asked += [state.first_address] if is_foreign and state.first_address else []
-        asked = [address for address in asked if not is_local_address(host_of(address), interfaces)]
+        asked = [
+            address for address in asked if not is_local_address(strip_port(address), interfaces)
+        ]
         self._expects_original = is_foreign and bool(asked)
         for address in asked:
             if await self._copies.is_original_at(address, self._trust.client_context):
                 self.original = address
                 with contextlib.suppress(OSError):  # the next daemon asks again
-                    await run_in_thread_shielded(files.replace, self._mark, address.encode())
+                    await run_in_thread_shielded(atomic_files.replace, self._mark, address.encode())
                 raise MachineIsClone
 
     def _has_replaced_original(self) -> bool:
@@ -209,7 +211,8 @@ class AddressTracker:
         self._waits, self._not_listening = [], ""
         self.obstacle = (
             f"two machines have one identity: this one is a copy (clone or snapshot) of node "
-            f"{self._state().node_id} at {host_of(self.original)}, and stays out of the cluster. "
+            f"{self._state().node_id} at {strip_port(self.original)}, and stays out of the "
+            "cluster. "
             "Run here: shoal swarm leave --force, then join again. If this machine is to replace "
             f"the other one, turn that off permanently, delete {self._mark} and restart shoald"
         )

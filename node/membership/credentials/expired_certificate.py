@@ -27,7 +27,7 @@ _NOT_YET_VALID = 9  # OpenSSL's error X509_V_ERR_CERT_NOT_YET_VALID
 log = logging.getLogger(__name__)
 
 
-async def create_credentials(
+async def self_issue_credentials(
     files: IdentityFiles, state: NodeIdentity, clock: Clock
 ) -> Credentials:
     """Create new credentials for this manager, save them and return them.
@@ -77,7 +77,7 @@ async def replace_credentials(
     if is_not_yet_valid(trouble):
         raise trouble  # this machine's clock is wrong, so a new certificate would not help
     try:
-        return await create_credentials(files, state, clock)
+        return await self_issue_credentials(files, state, clock)
     except (CertificateExpired, EncryptionKeyMissing, LogCorrupted, IntegrityCheckFailed) as error:
         if isinstance(trouble, CertificateExpired):
             raise

@@ -30,9 +30,9 @@ import msgspec
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import SWARM_DIRECTORY
 from common.crypto.tls import Credentials
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.errors import Invalid, Unavailable
-from common.protocol.dispatcher import Manager, RevokedNodes
+from common.protocol.dispatcher import ManagerAddress, RevokedNodes
 from common.protocol.timeouts import RETRY_MAX_S
 from manager.raft import key_files
 from manager.raft.errors import EncryptionKeyMissing, IntegrityCheckFailed, LogCorrupted
@@ -60,7 +60,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     address: str  # HOST:PORT at which other nodes reach this node's listener
     listen: str  # HOST:PORT at which the node listens
     data_address: str  # this node's address for overlay traffic
-    managers: tuple[Manager, ...] = ()
+    managers: tuple[ManagerAddress, ...] = ()
     # Address or interface to advertise, as the user gave it; "": chosen automatically
     advertise: str = ""
     data_path: str = ""  # address or interface for overlay traffic, as the user gave it
@@ -204,7 +204,7 @@ class IdentityFiles:
         self.wipe()
         self._make_directory()
         self._unfinished.touch(mode=key_files.MODE)
-        files.sync_directory(self.directory)
+        atomic_files.sync_directory(self.directory)
 
     def save_credentials(self, credentials: Credentials, *, sealed: bool) -> None:
         """Save the root certificate, and this node's certificate and key.
@@ -260,7 +260,7 @@ class IdentityFiles:
             self._state.rename(self._unfinished)  # renaming also works on a full disk
         except FileNotFoundError:
             self._unfinished.touch(mode=key_files.MODE)
-        files.sync_directory(self.directory)
+        atomic_files.sync_directory(self.directory)
         for path in self.directory.iterdir():
             if path != self._unfinished:
                 _remove(path)

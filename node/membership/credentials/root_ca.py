@@ -8,7 +8,7 @@ without one.
 import datetime as dt
 import random
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials, Identity
@@ -20,7 +20,7 @@ from manager.ca import certificates, external, join_tokens
 from node.membership.credentials.identity import NodeIdentity
 
 
-def requested_root_ca(config: CAConfig) -> str:
+def user_supplied_root_ca(config: CAConfig) -> str:
     """Return the root certificate (PEM) that the user gave for a new cluster, or "".
 
     Raises Invalid if the settings contradict each other, or if the key of this root is missing, and
@@ -59,14 +59,14 @@ async def bootstrap_certificates(
     config: CAConfig,
     now: dt.datetime,
     rng: random.Random,
-    proxies: ProxyConfig,
+    proxies: HttpProxyConfig,
 ) -> tuple[Credentials, RootCA]:
     """Return the first node's certificate and key, and the cluster's root CA.
 
     Raises Invalid, and Unavailable if an external CA does not sign.
     """
     identity = Identity(state.node_id, MANAGER, state.cluster_id)
-    given, root_key = requested_root_ca(config).encode(), config.signing_ca_key.strip().encode()
+    given, root_key = user_supplied_root_ca(config).encode(), config.signing_ca_key.strip().encode()
     if given and not root_key:
         root, certificate, key = await _signed_elsewhere(given, config, identity, now, proxies)
     else:
@@ -84,7 +84,7 @@ async def bootstrap_certificates(
 
 
 async def _signed_elsewhere(
-    given: bytes, config: CAConfig, identity: Identity, now: dt.datetime, proxies: ProxyConfig
+    given: bytes, config: CAConfig, identity: Identity, now: dt.datetime, proxies: HttpProxyConfig
 ) -> tuple[bytes, bytes, bytes]:
     """Let an external CA sign a certificate. Return the root, the certificate and its key."""
     root, _ = await run_in_process(
@@ -94,7 +94,7 @@ async def _signed_elsewhere(
     client = rpc.Client(tls.client_context(root))
     try:
         signers = _signers(config, root.decode())
-        post = external.make_post_function(client, proxies)
+        post = external.make_http_post(client, proxies)
         signed = await external.sign(signers, request.decode(), identity, post)
     except ShoalError as error:
         raise Unavailable(
@@ -104,6 +104,6 @@ async def _signed_elsewhere(
     finally:
         await client.close()
     certificate = await run_in_process(
-        certificates.check_issued, root, signed.encode(), request, identity
+        certificates.verify_issued_cert, root, signed.encode(), request, identity
     )
     return root, certificate, key

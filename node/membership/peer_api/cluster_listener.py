@@ -27,15 +27,15 @@ from common.protocol.ca import (
     RaftJoin,
     RenewCertRequest,
 )
-from common.protocol.manager_addresses import ManagerNotice, ManagerNoticeReply
+from common.protocol.manager_addresses import ManagerListNotice, ManagerListReply
 from common.protocol.usage_history import RouteTraffic, UsageSeries
 from common.waiting import at_most
 from common.wire import rpc, socket_relay
-from common.wire.frames import accept_frames
-from common.wire.transports import abort
+from common.wire.frames import receive_frames
+from common.wire.transport_compat import abort
 from manager.audit.storage import append_from_node
 from manager.manager import Manager
-from node.host.limits import API_BODY_LIMIT
+from node.host.daemon_limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, mark_authenticated
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
 from node.membership.addresses import clone_detection
@@ -80,14 +80,14 @@ class Route(NamedTuple):
     answer: Answer
 
 
-class ListenerServices(msgspec.Struct, frozen=True, kw_only=True):
+class PeerApiHandlers(msgspec.Struct, frozen=True, kw_only=True):
     """What a node offers at its port, apart from its manager."""
 
     root: Callable[[], bytes]  # the root certificate that signed this node's own
     api: Callable[[], web.Application]
     layers: layer_transfer.LayerDownloadHandler
-    read_volume: volume_transfer.ReadVolume
-    take_notice: Callable[[ManagerNotice], str]  # returns `ManagerNoticeReply.connected_to`
+    read_volume: volume_transfer.VolumeReader
+    take_notice: Callable[[ManagerListNotice], str]  # returns `ManagerListReply.connected_to`
     usage: Callable[[str], UsageSeries]  # by service id; "": of the whole machine
     traffic: Callable[[], Awaitable[list[RouteTraffic]]]
     copies: clone_detection.CloneDetector
@@ -99,7 +99,7 @@ class ClusterListener:
     """Receives the requests to a node with `role`, from `server.start` to `close`."""
 
     def __init__(
-        self, role: str, guard: CallerAuthorizer, client: rpc.Client, services: ListenerServices
+        self, role: str, guard: CallerAuthorizer, client: rpc.Client, services: PeerApiHandlers
     ) -> None:
         self.role = role
         self._guard = guard
@@ -373,7 +373,7 @@ class ClusterListener:
 
         is_former()
         with self._registered(request):
-            return await accept_frames(request, take)
+            return await receive_frames(request, take)
 
     async def _session(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         manager = self._guard.running_manager()
@@ -431,8 +431,8 @@ class ClusterListener:
 
     async def _notice(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Take the managers' addresses, in case this node has lost contact with all of them."""
-        notice = await _body(request, ManagerNotice)
-        return _json(ManagerNoticeReply(connected_to=self._services.take_notice(notice)))
+        notice = await _body(request, ManagerListNotice)
+        return _json(ManagerListReply(connected_to=self._services.take_notice(notice)))
 
     # --- streams
 

@@ -31,7 +31,7 @@ from common.waiting import wait_for_event
 from common.wire import rpc
 from manager.api.manager_status import list_managers
 from manager.manager import Manager
-from manager.queries.shared_images import NeededImages
+from manager.queries.needed_images import NeededImages
 from manager.store import node_version_checks
 from node.membership.peer_api.layer_transfer import request_layer
 from worker.images.image_service import ImageService
@@ -357,7 +357,7 @@ def check_nodes_support_sharing(manager: Manager) -> None:
     )
     for node in view.all(Node):
         if node.status.state is NodeState.READY:
-            node_version_checks.check_release(node, node_version_checks.SHARED_IMAGES)
+            node_version_checks.require_min_release(node, node_version_checks.SHARED_IMAGES)
 
 
 async def _watch_services(manager: Manager, news: asyncio.Event) -> None:

@@ -16,7 +16,7 @@ from common.docker.image_reference import is_digest
 from common.errors import NotFound, ShoalError, Unavailable
 from common.protocol.layer_peers import ImagePeer
 from common.wire import rpc
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 
 # Highest number of simultaneous readers; further nodes are refused, and use the registry.
 READERS_MAX = 48
@@ -25,7 +25,7 @@ _DIGITS = 15  # the longest offset that is accepted, in digits
 PATH = "/layers/{digest}"
 
 
-class ReadLayer(Protocol):
+class LayerReader(Protocol):
     """The type of `worker.images.registry.peer_layer_server.PeerLayerServer.read`."""
 
     def __call__(self, digest: str, offset: int, *, whole: bool) -> AsyncGenerator[bytes, None]: ...
@@ -37,7 +37,7 @@ class LayerDownloadHandler:
     The cluster listener has already checked the caller's certificate.
     """
 
-    def __init__(self, read: ReadLayer) -> None:
+    def __init__(self, read: LayerReader) -> None:
         self._read = read
         self._readers = 0
 

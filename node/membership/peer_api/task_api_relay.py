@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import race
 from common.errors import Forbidden, NodeRemoved, ShoalError, Unavailable
-from common.model.access import Caller
+from common.model.access_control import Caller
 from common.model.caller_context import acting_as
 from common.model.extension_labels import API, STACK
 from common.model.node import Node

@@ -9,19 +9,19 @@ import aiohttp
 from aiohttp import web
 
 from common.wire import rpc
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 
 PATH = "/volumes/{move}"
 IDLE_S = 60.0  # a transfer is cancelled if no byte moves for this long
 
 
-class ReadVolume(Protocol):
+class VolumeReader(Protocol):
     """The type of `worker.volumes.move_sender.VolumeMoveSender.stream_volume`."""
 
     def __call__(self, move_id: str, peer: str) -> AsyncGenerator[bytes, None]: ...
 
 
-async def send_volume(read: ReadVolume, request: web.Request, node_id: str) -> web.StreamResponse:
+async def send_volume(read: VolumeReader, request: web.Request, node_id: str) -> web.StreamResponse:
     """Send a volume to the node `node_id`. Raises NotFound unless it is offered to that node."""
     pieces = read(request.match_info["move"], node_id)
     async with contextlib.aclosing(pieces):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from common.disk import files
+from common.disk import atomic_files
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
@@ -108,7 +108,7 @@ def test_a_node_that_boots_with_an_old_clock_comes_back(
     with_clock(worker, offset, monkeypatch)
     assert "not valid yet" in info(worker)["Error"]
     worker.exec("hostname", "on-time")
-    files.replace(offset, b"+0d")
+    atomic_files.replace(offset, b"+0d")
     wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "on-time", "known", WAIT_S)
 
 
@@ -121,7 +121,7 @@ def test_a_manager_that_boots_with_a_clock_far_ahead_comes_back(
     with_clock(manager, offset, monkeypatch)
     wait_until(lambda: info(manager)["ControlAvailable"], "it runs", WAIT_S)
     worker.exec("hostname", "back")
-    files.replace(offset, b"+0d")
+    atomic_files.replace(offset, b"+0d")
     wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "back", "known", WAIT_S)
 
 

@@ -42,7 +42,7 @@ from node.membership.leave_cluster import leave_cluster
 from node.membership.local_state import Inactive
 from node.membership.peer_api.layer_transfer import request_layer
 from node.membership.recover_cluster import force_new_cluster, preview_force_new_cluster
-from node.membership.swarm import WELCOME_S
+from node.membership.swarm_lifecycle import WELCOME_S
 from tests.integration.cluster.manager_group import cluster, form_cluster, voters
 from tests.support.formation import Machine, machines, until
 
@@ -890,7 +890,7 @@ async def test_a_full_disk_does_not_keep_the_daemon_from_starting(
             (machine.directory / "swarm" / each).write_bytes(b"nonsense")
         with monkeypatch.context() as patch:
             full = OSError(errno.ENOSPC, "No space left on device")
-            patch.setattr("common.disk.files.replace", Mock(side_effect=full))
+            patch.setattr("common.disk.atomic_files.replace", Mock(side_effect=full))
             await machine.restart()
             assert machine.swarm.state == "error"
             assert "No space left on device. Free some space" in machine.swarm.error
@@ -902,7 +902,7 @@ async def test_init_reports_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
     async with machines(tmp_path, 1) as (machine,):
         with monkeypatch.context() as patch:
             full = OSError(errno.ENOSPC, "No space left on device")
-            patch.setattr("common.disk.files.replace", Mock(side_effect=full))
+            patch.setattr("common.disk.atomic_files.replace", Mock(side_effect=full))
             with pytest.raises(Unavailable, match="No space left on device"):
                 await machine.init()
         assert machine.swarm.state == "inactive"

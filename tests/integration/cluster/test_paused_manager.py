@@ -11,7 +11,7 @@ from common.errors import ShoalError
 from common.model.node import Role
 from common.model.secret import Config, ConfigSpec
 from manager.raft import file_io
-from node.membership import paused_manager
+from node.membership import disk_full_manager
 from tests.integration.cluster.manager_group import form_cluster
 from tests.support.formation import Machine, machines, until
 
@@ -21,7 +21,7 @@ class FullDisk:
 
     def __init__(self, patch: pytest.MonkeyPatch, machine: Machine, number: int) -> None:
         self.is_full = True
-        write_at, has_room = file_io.write_at, paused_manager.has_disk_space
+        write_at, has_room = file_io.write_at, disk_full_manager.has_disk_space
 
         def write(handle: int, data: bytes, offset: int) -> None:
             path = Path(os.readlink(f"/proc/self/fd/{handle}"))
@@ -32,7 +32,7 @@ class FullDisk:
 
         patch.setattr(file_io, "write_at", write)
         patch.setattr(
-            paused_manager, "has_disk_space", lambda at: not self.is_full and has_room(at)
+            disk_full_manager, "has_disk_space", lambda at: not self.is_full and has_room(at)
         )
 
 

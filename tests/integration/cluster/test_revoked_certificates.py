@@ -16,7 +16,7 @@ from common.errors import Forbidden
 from common.model.cluster import Cluster
 from common.model.node import Role
 from common.protocol.dispatcher import RevokedNodes
-from common.protocol.manager_addresses import ManagerNotice
+from common.protocol.manager_addresses import ManagerListNotice
 from common.wire import rpc
 from manager.api.nodes import Nodes
 from manager.ca.certificates import BACK_DATE
@@ -73,7 +73,7 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(client.close)
             for machine in others:
-                await call(machine, "/managers", ManagerNotice())
+                await call(machine, "/managers", ManagerListNotice())
             stream = await client.open_frame_sender(
                 follower.address, "/raft/stream", host=tls.MANAGER
             )
@@ -84,7 +84,7 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
             for machine in others:
                 await call(machine, LAYER)
                 with pytest.raises(Forbidden, match="not a manager any more"):
-                    await call(machine, "/managers", ManagerNotice())
+                    await call(machine, "/managers", ManagerListNotice())
             for machine in (leader, follower):
                 for path, body in (("/raft/read-index", {}), ("/raft/stream", None)):
                     with pytest.raises(Forbidden, match="not a manager any more"):

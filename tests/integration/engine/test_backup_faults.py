@@ -18,7 +18,7 @@ from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, BackupVolume
 from tests.support.backups.backup_node import FIRST_NIGHT, BackupNode, backup_node
 from tests.support.backups.restic_versions import each_restic
-from worker.backups import extraction, staging_copy
+from worker.backups import snapshot_extraction, staging_copy
 
 __all__ = ["each_restic"]
 pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
@@ -55,7 +55,7 @@ async def test_a_check_needs_the_data_of_a_database_and_no_room(node, monkeypatc
             await node.do(actions.CHECK, volumes=wanted, **{field: ("task",)})
 
     monkeypatch.setattr(
-        extraction, "read_disk_space", lambda at: read_disk_space(at)._replace(free=0)
+        snapshot_extraction, "read_disk_space", lambda at: read_disk_space(at)._replace(free=0)
     )
     assert "only read" in (await node.do(actions.CHECK, volumes=wanted)).notes[0]
     damage(node)

@@ -17,7 +17,7 @@ from common.model.task import SECOND, HealthConfig
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.backups import staging, staging_copy
-from worker.backups.container_pause import PauseInterrupted, PauseTooShort, run_while_paused
+from worker.backups.container_pause import PauseInterrupted, PauseLimitExceeded, run_while_paused
 from worker.backups.scratch_dirs import scratch_root
 from worker.backups.staging import stage_volumes
 from worker.engine.engine import Engine
@@ -175,7 +175,7 @@ async def test_nothing_is_frozen_for_a_copy_that_cannot_fit(node, monkeypatch, p
     times = [moment for seconds in passes for moment in (0, seconds)]
     monkeypatch.setattr(staging, "time", Mock(monotonic=Mock(side_effect=times)))
     monkeypatch.setattr(staging, "run_while_paused", paused := AsyncMock())
-    with contextlib.nullcontext() if fits else pytest.raises(PauseTooShort, match="pause=24s"):
+    with contextlib.nullcontext() if fits else pytest.raises(PauseLimitExceeded, match="pause=24s"):
         async with stage_volumes(node.engine, ["aa"], 10):
             pass
     assert paused.called == fits

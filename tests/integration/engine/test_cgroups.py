@@ -12,7 +12,7 @@ from common.errors import ShoalError
 from common.model.container import DeviceMapping, HostConfig, ThrottleDevice
 from tests.support.fakes.fake_node import RUNTIME, EngineNode, engine_node
 from tests.support.inside import begin, inside
-from worker.agent.executor import task_usage
+from worker.agent.executor import task_resource_usage
 from worker.engine.config import oci_spec
 from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.exec import ExecConfig
@@ -104,7 +104,7 @@ async def test_a_paused_container_uses_no_cpu_time(node: EngineNode) -> None:
     async with asyncio.timeout(10):
         while await cpu_time_ns(node, ref) == first:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.005)
-    usage = task_usage("t", await node.engine.statistics.stats(ref))
+    usage = task_resource_usage("t", await node.engine.statistics.stats(ref))
     assert usage.cpu_ns > first
     # the kernel may count 0 bytes, because it counts in steps that are larger than a shell's memory
     assert 0 <= usage.memory < 64 << 20

@@ -12,7 +12,7 @@ import pytest
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from common.model.task import HealthConfig
-from common.releases import FIRST
+from common.release_versions import FIRST
 from lab import release
 from tests.integration.engine.shim_program import code_of
 from tests.support.fakes.fake_node import EngineNode, engine_node

@@ -14,7 +14,7 @@ from common.model.backups import Repository
 from common.protocol.backups import CREATE, MEASURE, RESTORE, BackupVolume
 from tests.support.backups.backup_node import BackupNode, backup_node, described
 from tests.support.backups.restic_versions import each_restic
-from worker.backups import extraction
+from worker.backups import snapshot_extraction
 from worker.volumes import single_path_restore
 
 __all__ = ["each_restic"]
@@ -45,7 +45,9 @@ async def test_holes_need_no_room_and_a_path_comes_back_alone(
         path.chmod(0o2750)
     [snapshot] = (await node.save("db")).snapshots
     reserve = DiskSpace(1000 * MB, 0).reserved_bytes
-    monkeypatch.setattr(extraction, "read_disk_space", lambda _: DiskSpace(1000 * MB, reserve + MB))
+    monkeypatch.setattr(
+        snapshot_extraction, "read_disk_space", lambda _: DiskSpace(1000 * MB, reserve + MB)
+    )
 
     await node.restore(copy=snapshot)
     assert described(volumes.path("copy")) == described(live)
@@ -56,7 +58,7 @@ async def test_holes_need_no_room_and_a_path_comes_back_alone(
     (live / "up").rename(live.parent / "deleted")
     part = BackupVolume(name="part", snapshot=snapshot, path="up/a,[1] *")
     await node.do(RESTORE, volumes=(part,))
-    single_path_restore.replace(live, volumes.root / "part", part.path)
+    single_path_restore.swap_in_restored(live, volumes.root / "part", part.path)
     assert described(live) == expected
     assert (directory / "map").stat().st_blocks < 100
 

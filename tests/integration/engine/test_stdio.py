@@ -16,7 +16,7 @@ from aiohttp import web
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.model.container import ContainerCreate, HostConfig, LogConfig, RestartPolicy
 from node.api.containers.containers import ContainerRoutes
-from node.api.server.backend import Backend
+from node.api.server.daemon_interface import Backend
 from node.api.server.route import CLIENT_API_VERSION
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from tests.support.formation import until

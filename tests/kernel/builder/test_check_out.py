@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.errors import Invalid, Unavailable
 from tests.support.ports import free_port
 from worker.builder.build_request import BuildRequest, StaticAuthSession
@@ -146,7 +146,7 @@ async def test_a_checkout_with_its_git_directory_is_cached_until_the_next_commit
     (tmp_path / "repository").mkdir()
     server = Server(tmp_path / "repository")
     do = Copy((server.at().url,), "/code", add=True, keep_git=True)
-    images = SimpleNamespace(http_proxies=ProxyConfig())
+    images = SimpleNamespace(http_proxies=HttpProxyConfig())
     shared = SimpleNamespace(
         images=images, request=BuildRequest(), workspace=BuildTempDir(tmp_path)
     )

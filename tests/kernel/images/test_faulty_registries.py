@@ -16,7 +16,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from common.errors import Forbidden, Invalid, NotFound, Unavailable
 from common.model.image import RegistryAuth
 from common.wire.http_proxies import proxy_for
@@ -266,7 +266,7 @@ async def test_a_registry_cannot_redirect_to_local_or_metadata_addresses(
     faulty: FaultyRegistry, scheme: str, url: str
 ) -> None:
     """A host name with such an address is refused, too."""
-    web_ = HttpSessions(ProxyConfig())
+    web_ = HttpSessions(HttpProxyConfig())
     try:
         host = RegistryHost(name="registry.test", bases=(f"{scheme}://registry.test",))
         connection = RegistryConnection(web_, host, (), None)
@@ -281,7 +281,7 @@ async def test_a_registry_cannot_redirect_to_local_or_metadata_addresses(
 
 
 async def test_a_redirect_to_http_on_the_same_registry_stays_on_https() -> None:
-    web_ = HttpSessions(ProxyConfig())
+    web_ = HttpSessions(HttpProxyConfig())
     try:
         host = RegistryHost(name="registry.test", bases=("https://registry.test",))
         found = RegistryConnection(web_, host, (), None)._checked(
@@ -305,7 +305,7 @@ async def test_an_address_with_the_default_port_belongs_to_the_registry(
     base: str, location: str
 ) -> None:
     """Requests to this address have the registry's credentials."""
-    web_ = HttpSessions(ProxyConfig())
+    web_ = HttpSessions(HttpProxyConfig())
     try:
         connection = RegistryConnection(
             web_, RegistryHost(name="registry.test:443", bases=(base,)), (), None
@@ -382,7 +382,7 @@ async def test_tokens_can_be_requested_through_a_proxy_on_this_machine(
     settings = DaemonConfig(
         state_dir=tmp_path,
         insecure_registries=("registry.test",),
-        proxies=ProxyConfig(http=f"http://localhost:{port}"),
+        proxies=HttpProxyConfig(http=f"http://localhost:{port}"),
     )
 
     async def ask(request: web.Request) -> web.StreamResponse | None:
@@ -435,7 +435,7 @@ async def test_the_proxy_resolves_the_name_of_the_registry(
     settings = DaemonConfig(
         state_dir=tmp_path,
         insecure_registries=("registry.test",),
-        proxies=ProxyConfig(http=f"http://{faulty.host}", none_for=("lan", "10.0.0.0/8")),
+        proxies=HttpProxyConfig(http=f"http://{faulty.host}", none_for=("lan", "10.0.0.0/8")),
     )
     images = ImageService(settings)
     await images.open()

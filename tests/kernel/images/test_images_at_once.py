@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from common.config import DaemonConfig
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import NotFound
 from lab import images as lab_images
 from lab.images import File
@@ -56,7 +56,7 @@ async def test_an_image_can_be_loaded_while_it_is_being_removed(
 ) -> None:
     await load(images, tmp_path, "a:1")
     image, disk = images.get("a:1"), SlowDisk()
-    monkeypatch.setattr(files, "sync_directory", disk.sync)
+    monkeypatch.setattr(atomic_files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     removing = loop.create_task(images.remove("a:1", force=False, in_use=lambda _: []))
     await asyncio.to_thread(disk.begun.wait, 10)  # noqa: TID251
@@ -79,7 +79,7 @@ async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
     Otherwise, one of the two images would be missing from the index that is written last.
     """
     disk = SlowDisk()
-    monkeypatch.setattr(files, "sync_directory", disk.sync)
+    monkeypatch.setattr(atomic_files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     first = loop.create_task(load(images, tmp_path, "a:1"))
     await asyncio.to_thread(disk.begun.wait, 10)  # noqa: TID251

@@ -19,7 +19,7 @@ from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError
 from tests.kernel.images.archives import packed, pieces
 from tests.support.registry import MANIFEST, TestImage, digest, index, layer
-from worker.agent.task_images import registry_tag
+from worker.agent.task_images import tag_to_look_up
 from worker.images.image_service import ImageService
 from worker.images.store.manifest import parse_platform
 
@@ -135,7 +135,7 @@ def test_each_name_of_docker_finds_the_copy_which_is_made_once(
     get = shoal.images.get
     assert get(by_id) == get(by_id[7:19]) != get(pinned) == get(pinned_id)
     asks = [
-        name for name in ("local:1", f"{PULLED}:1", "second:1") if registry_tag(name, get(name))
+        name for name in ("local:1", f"{PULLED}:1", "second:1") if tag_to_look_up(name, get(name))
     ]
     assert asks == [f"{PULLED}:1"]
 

@@ -11,7 +11,7 @@ from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import FakeUpstream, endpoint
 from tests.kernel.network.rig import NETWORK, resolve, spec
 from worker.network.dns import tcp
-from worker.network.dns.forwarder import SandboxSockets
+from worker.network.dns.forwarder import SandboxSocketFactory
 from worker.network.model import SandboxSpec
 
 FOUND, SERVFAIL = (0, ["192.0.2.7"]), (2, [])
@@ -28,7 +28,7 @@ class Server(FakeUpstream):
 
 async def dns_server(stack: AsyncExitStack, namespace: str, address: str) -> Server:
     """Run a DNS server in a namespace, for UDP and for one query by TCP."""
-    loop, sockets = asyncio.get_running_loop(), SandboxSockets()
+    loop, sockets = asyncio.get_running_loop(), SandboxSocketFactory()
     udp, listener = [
         await sockets.open(Path(namespace), socket.AF_INET, kind)
         for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)

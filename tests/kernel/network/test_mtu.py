@@ -5,8 +5,8 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from common.protocol.data_path_checks import PathCheck
 from common.protocol.endpoint_table import Subnet
+from common.protocol.overlay_probes import PathCheck
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, OTHER, POOL, sh, spec
 

@@ -12,7 +12,7 @@ from common.model.node import Node, NodeDescription
 from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
-from common.protocol.validate_reports import HELLO_BYTES_MAX
+from common.protocol.validate_agent_reports import HELLO_BYTES_MAX
 from manager.dispatcher.node_admission import NodeAdmission
 from manager.dispatcher.requests.exec_relay import RemoteExec
 from tests.support.simulation.agents_world import AgentsWorld

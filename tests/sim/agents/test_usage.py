@@ -7,7 +7,7 @@ import pytest
 
 from common.model.task import SECOND, TaskState
 from common.protocol.task_usage import TaskUsage, UsageReport
-from manager.dispatcher.requests.task_usage import TaskUsageCache
+from manager.dispatcher.requests.task_stats import TaskUsageCache
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.support.simulation.agents_world import AgentsWorld
 

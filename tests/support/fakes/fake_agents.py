@@ -17,7 +17,7 @@ from manager.control import loop as control
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.orchestrator import Orchestrator
-from manager.orchestrator.reaper import Reaper
+from manager.orchestrator.task_reaper import Reaper
 from manager.specs import constraint
 from manager.specs.outdated_tasks import constraints
 from manager.store.store import Store, Tx, View

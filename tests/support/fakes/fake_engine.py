@@ -22,16 +22,16 @@ from common.protocol.exec import ExecRequest
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
-from worker.agent.agent import AgentHandlers
+from worker.agent.agent import AgentComponents
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.image_peers import ImagePeerLookup
-from worker.agent.task_secrets import TaskSecrets, required_files
-from worker.agent.task_states import ObservedContainer, VolumeUser
+from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
+from worker.agent.task_states import ContainerUsingVolume, ObservedContainer
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.network.endpoint_table import EndpointTable
 from worker.proxy.http_status_check import BadResponse
 from worker.volumes.cluster_volumes import ClusterVolumes
-from worker.volumes.leader_requests import Send
+from worker.volumes.request_handler import Send
 
 
 class FakeEngine:
@@ -83,9 +83,9 @@ class FakeEngine:
     def writes_remote_volume(self, task_id: str) -> bool:
         return not self.remote_volumes.isdisjoint(self.mounted.get(task_id, ()))
 
-    def volume_users(self, task_id: str) -> list[VolumeUser]:
+    def volume_users(self, task_id: str) -> list[ContainerUsingVolume]:
         return [
-            VolumeUser(
+            ContainerUsingVolume(
                 volume=name, name=id, task_id=id, live=seen.is_live, stopping=id in self.signalled
             )
             for id, seen in self._containers.items()
@@ -134,7 +134,7 @@ class FakeEngine:
         self.started.append(task.id)
         self.signalled.discard(task.id)
         self.on_start(task)
-        if required_files(task):
+        if secret_and_config_files(task):
             self.contents[task.id] = await self.files.file_contents(task, NodeDescription())
         address = f"{self._subnet}.{self._count % 250 + 2}"
         self.change(
@@ -367,11 +367,11 @@ class _Unused:
     async def apply_change(self, change: object) -> None: ...
 
 
-def handlers_of(engine: FakeEngine, networks: Any, local_volumes: Any) -> AgentHandlers:
+def handlers_of(engine: FakeEngine, networks: Any, local_volumes: Any) -> AgentComponents:
     """Return the handlers of an agent that runs its tasks on `engine`."""
     assert engine.volumes is not None
     unused: Any = _Unused()
-    return AgentHandlers(
+    return AgentComponents(
         networks=networks,
         paths=None,
         files=engine.files,

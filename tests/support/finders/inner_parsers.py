@@ -85,7 +85,7 @@ def _datagram(data: bytes) -> None:
     for message in codec.decode(data):
         if message.kind in (codec.NLMSG_ERROR, codec.NLMSG_DONE):
             codec.parse_ack(message)
-        notifications.is_relevant(message, [1], 1)
+        notifications.affects_links_or_rules(message, [1], 1)
 
 
 def _rule(rule: Message) -> None:
@@ -350,5 +350,7 @@ INNER_PARSERS = {
         [b"HTTP/1.1 302 Found\r\nLocation: /a\r\nContent-Length: 1\r\n\r\n"], ()
     ),
     "pem_file": Parser(pem_files.decode, [PEM, pem_files.encode(PEM)], DAMAGED),
-    "layer_size": Parser(layer_size.decode, [layer_size.encode(12)], (ValueError,)),
+    "layer_size": Parser(
+        layer_size.decode_size_file, [layer_size.encode_size_file(12)], (ValueError,)
+    ),
 }  # fmt: skip

@@ -16,11 +16,11 @@ import msgspec
 from cli.backups import recovery_kit
 from cli.client import ssh
 from cli.client.errors import CliError
-from cli.flags import container_create, swarm_settings, types
+from cli.flags import container_create, flag_types, swarm_settings
 from cli.output import logs
 from common import config, generic_resources
 from common.compose import decode_text, env_files, project, stack_spec
-from common.compose.problems import ComposeProblems
+from common.compose.error_collector import ComposeProblems
 from common.crypto import der
 from common.crypto.encryption import DataKey
 from common.docker import (
@@ -348,13 +348,13 @@ PARSERS = {
                         steps=1_000_000, memory=40 << 20),
     "restart": Parser(value_syntax.parse_restart_policy, ["on-failure:3"]),
     "detach_keys": Parser(detach_keys.parse_detach_keys, ["ctrl-p,a,ctrl-@"]),
-    "flag_publish": Parser(types.parse_publish, ["published=80,target=81,mode=host"], FLAG,
+    "flag_publish": Parser(flag_types.parse_publish, ["published=80,target=81,mode=host"], FLAG,
                            steps=1_000_000, memory=40 << 20),
-    "flag_mount": Parser(types.parse_mount, ['type=tmpfs,dst=/a,tmpfs-size=1m,tmpfs-mode=700',
+    "flag_mount": Parser(flag_types.parse_mount, ['type=tmpfs,dst=/a,tmpfs-size=1m,tmpfs-mode=700',
                                        'src=v,"target=/b",ro,volume-opt=a=b'], FLAG),
-    "flag_network": Parser(types.parse_network, ["name=a,alias=b"], FLAG),
-    "flag_gpus": Parser(types.parse_gpus, ["device=a", "2"], FLAG),
-    "flag_ulimit": Parser(types.parse_ulimit, ["nofile=1024:2048"], FLAG),
+    "flag_network": Parser(flag_types.parse_network, ["name=a,alias=b"], FLAG),
+    "flag_gpus": Parser(flag_types.parse_gpus, ["device=a", "2"], FLAG),
+    "flag_ulimit": Parser(flag_types.parse_ulimit, ["nofile=1024:2048"], FLAG),
     "flag_device": Parser(container_create.parse_device, ["/dev/a:/dev/b:rw"], FLAG),
     "flag_external_ca": Parser(swarm_settings.parse_external_ca, ["protocol=cfssl,url=https://a"],
         FLAG),

@@ -36,8 +36,8 @@ from common.protocol.endpoint_table import (
     Peer,
     PublishedPort,
     ServiceEntry,
-    SetDigest,
     Subnet,
+    UnorderedDigest,
     table_digest,
 )
 from common.wire.frames import FrameSender
@@ -211,7 +211,7 @@ def digests() -> Json:
         ),
         IngressBackend(task_id="t1", service_id="s1", node_id="n1", address="10.192.0.2"),
     ]
-    tasks = SetDigest()
+    tasks = UnorderedDigest()
     tasks.add(task_fingerprint(TASK))
     return {"network": table_digest(items), "tasks": tasks.hex}
 
@@ -279,7 +279,7 @@ def container_configuration() -> Json:
         ),
         files=(TmpfsFile("/run/secrets/word"),),
     )
-    around = oci_spec.NodeSpecInputs(
+    around = oci_spec.OciSpecInputs(
         directory=Path("/containers/c1"),
         lower=(Path("/layers/2"), Path("/layers/1")),
         images={"i2": (Path("/layers/3"),)},

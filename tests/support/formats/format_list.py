@@ -24,7 +24,7 @@ from common.protocol.ca import (
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.local_volumes import VolumeCopyMetadata
-from common.protocol.manager_addresses import ManagerNotice, ManagerNoticeReply
+from common.protocol.manager_addresses import ManagerListNotice, ManagerListReply
 from common.protocol.usage_history import RouteTraffic, UsageSeries
 from common.state_backups.backup_file import BackupSummary, _End, _Header
 from manager.history.recorder import _Saved as SavedTimeline
@@ -133,8 +133,8 @@ FORMATS: Formats = {
     "manager join answer": RaftJoined,
     "leave notice": LeaveRequest,
     "read index answer": ReadIndex,
-    "manager notice": ManagerNotice,
-    "manager notice answer": ManagerNoticeReply,
+    "manager notice": ManagerListNotice,
+    "manager notice answer": ManagerListReply,
     "digests of tables": Example(examples.digests),
     "digest of a task with its own ports": Example(examples.digest_with_ports),
     "digest of a node with more addresses": Example(examples.digest_with_addresses),

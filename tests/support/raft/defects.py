@@ -73,7 +73,7 @@ def old_terms_entry_committed(patch: Patch) -> None:
     """A leader commits an entry of an old term because a majority has it (Raft paper, figure 8)."""
 
     def wrong(self: LeaderState) -> None:
-        if self._log.commit_to(quorum.majority_value(self._voters, self._matched)):
+        if self._log.commit_to(quorum.highest_quorum_value(self._voters, self._matched)):
             self._announce = True
 
     patch.setattr(LeaderState, "advance_commit", wrong)

@@ -72,7 +72,7 @@ def real_files(real: bool = True) -> Iterator[FaultyFiles | None]:
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as scratch:
         files = FaultyFiles(Path(scratch))
-        with files.replacing_os("manager.raft", "common.disk.files"):
+        with files.replacing_os("manager.raft", "common.disk.atomic_files"):
             yield files
 
 

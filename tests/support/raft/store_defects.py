@@ -141,4 +141,4 @@ def log_is_not_synced(patch: Patch) -> None:
 
 def file_names_are_not_synced(patch: Patch) -> None:
     """Directories are not synced after new log files are created in them."""
-    patch.setattr("common.disk.files.sync_directory", lambda directory: None)
+    patch.setattr("common.disk.atomic_files.sync_directory", lambda directory: None)

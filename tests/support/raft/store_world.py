@@ -15,7 +15,7 @@ from typing import Any
 from common.asyncio_tasks import cancel_and_wait, run_as_task
 from common.errors import Unavailable
 from common.model.base import Object
-from manager.manager import TermProposer
+from manager.manager import SingleTermProposer
 from manager.raft.state_machine import StateMachine
 from manager.store.change import PROVISIONAL, Event
 from manager.store.store import Store, View, WatchLagged
@@ -235,7 +235,7 @@ async def _lead(process: Process, term: int) -> None:
     while True:
         with contextlib.suppress(Unavailable):
             await process.driver.read_barrier()
-            store.become_leader(TermProposer(process.driver, term))
+            store.become_leader(SingleTermProposer(process.driver, term))
             try:
                 await store.wait_read_only()
             finally:

@@ -26,7 +26,7 @@ from tests.support import build
 from tests.support.fakes.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.support.fakes.memory_stream import Wire
-from worker.agent.agent import Agent, AgentHost
+from worker.agent.agent import Agent, AgentEnvironment
 from worker.agent.task_secrets import TaskSecrets
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -44,7 +44,7 @@ class Machine:
         self.description = NodeDescription(hostname=self.id)
         self.storage: Any = CSIPlugins(world.directory / "csi")
         self.local_volumes: Any = NoLocalVolumes()
-        self.paths: Any = None  # see `AgentHandlers.paths`
+        self.paths: Any = None  # see `AgentComponents.paths`
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -58,7 +58,7 @@ class Machine:
         self.engine.files = TaskSecrets()  # these files exist only in the daemon's memory
         self.engine.volumes = ClusterVolumes(self.world.directory / self.id, self.storage)
         self._managers = [MANAGER]
-        host = AgentHost(
+        host = AgentEnvironment(
             describe=self._describe,
             task_db=self.world.directory / f"{self.id}.sqlite",
             boot_id=self.boot_id,

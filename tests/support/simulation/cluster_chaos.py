@@ -27,7 +27,7 @@ from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
-from manager.orchestrator.reaper import Reaper
+from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.update import is_in_progress
 from manager.scheduler.scheduler import Scheduler
 from manager.specs.outdated_tasks import is_task_outdated

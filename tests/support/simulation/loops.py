@@ -3,7 +3,7 @@
 import datetime as dt
 import functools
 
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.control.loop import Loop
 from manager.store.store import Store, Tx
 from tests.support.fakes.memory_proposer import LoopClock
@@ -23,7 +23,7 @@ class Loops:
         self._clock = LoopClock()
         view, self._watcher = store.view(), store.watch()
         for loop in loops:
-            run_all_steps(loop.load_state(view))
+            exhaust_iterator(loop.load_state(view))
 
     async def settle(self) -> None:
         """Run all loops until none has work. Raises AssertionError if they never finish."""

@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError
-from common.model.attachment import ContainerAttachment
 from common.model.cluster import NODE_POOL, ingress_address
 from common.model.network import IPAM, IPAMConfig, Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeDescription
 from common.model.service import Endpoint, Service, VirtualIP
 from common.model.task import NetworkAttachment, PortConfig, Task, TaskState

@@ -5,7 +5,7 @@ import pytest
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.api.services import count_service_tasks
 from manager.diagnosis import volume_problems
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError
-from cli.flags import types
+from cli.client.errors import ApiError, CliError, MalformedResponse
+from cli.flags import flag_types
 from cli.main import shoal
 from cli.output.command_helpers import for_each_ref
 
@@ -19,13 +19,13 @@ def test_env_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "env"
     file.write_bytes(b"\xff\xfe\xb0")
     with pytest.raises(click.BadParameter, match="is not text; write NAME=VALUE"):
-        types.parse_environment((), (str(file),), {})
+        flag_types.parse_environment((), (str(file),), {})
 
 
 def test_an_option_with_an_unclosed_quote_is_refused() -> None:
-    assert types.split_command("--args", "a 'b c'") == ["a", "b c"]
+    assert flag_types.split_command("--args", "a 'b c'") == ["a", "b c"]
     with pytest.raises(click.BadParameter, match="no closing quotation"):
-        types.split_command("--args", "'a b")
+        flag_types.split_command("--args", "'a b")
 
 
 @pytest.mark.parametrize("port", ["", "x", "0", "65536", "99999"])
@@ -66,7 +66,8 @@ def test_after_an_error_the_other_objects_are_still_processed(
 
 
 @pytest.mark.parametrize(
-    "error", [ConnectionResetError(), TimeoutError("timed out"), HttpError("connection closed")]
+    "error",
+    [ConnectionResetError(), TimeoutError("timed out"), MalformedResponse("connection closed")],
 )
 def test_a_broken_connection_to_the_daemon_is_reported(
     error: Exception, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

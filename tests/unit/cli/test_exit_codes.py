@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from cli.client.client import Client
 from cli.client.connection import Connection, read_response
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from cli.command_table import COMMANDS
 from cli.main import shoal
 from tests.unit.cli.fake_daemon import CHANGES, DIRECTORY, OBJECT
@@ -113,7 +113,7 @@ def check(tmp_path, monkeypatch):
             one.close()
         assert failed, f"no request has failed; see ARGUMENTS: {result.exception!r}"
         assert result.exit_code or result.return_value, f"exit code 0 after {failed}"
-        assert isinstance(result.exception, CliError | HttpError | SystemExit | None)
+        assert isinstance(result.exception, CliError | MalformedResponse | SystemExit | None)
 
     monkeypatch.setattr(Client, "require_shoal_daemon", lambda _: None)
     monkeypatch.setattr("cli.commands.containers.container_run.forward_signals", lambda _: None)

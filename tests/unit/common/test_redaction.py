@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.config import ProxyConfig, load_config
+from common.config import HttpProxyConfig, load_config
 from common.crypto import tls
 from common.errors import Invalid, ShoalError
 from common.log import KeyValueFormatter
@@ -99,12 +99,12 @@ async def test_the_password_of_a_proxy_is_in_no_error(tmp_path: Path) -> None:
 
     client = rpc.Client(tls.unverified_context())
     async with refusing_server() as address:
-        proxies = ProxyConfig(https=f"http://alice:{MARK}@{address}")
+        proxies = HttpProxyConfig(https=f"http://alice:{MARK}@{address}")
         web = HttpSessions(proxies)
         for attempt in (
             pull(),
             http_source.download("https://files.test/a", tmp_path, "", "/a", proxies),
-            external.make_post_function(client, proxies)("https://authority.test/sign", {}),
+            external.make_http_post(client, proxies)("https://authority.test/sign", {}),
         ):
             with pytest.raises(ShoalError, match="403") as caught:
                 await attempt

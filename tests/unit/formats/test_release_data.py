@@ -23,7 +23,7 @@ from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity
 from common.disk import state_files
 from common.errors import Locked
-from common.model.access import Access, AccessRole, AccessRoot
+from common.model.access_control import Access, AccessRole, AccessRoot
 from common.model.alert import Alert
 from common.model.audit import AuditPage
 from common.model.backups import BackupPlan, BackupStatus
@@ -72,7 +72,7 @@ from worker.network.local.config_only import ConfigOnlyNetworks
 from worker.network.local.network_store import LocalNetworkStore
 from worker.network.overlay.overlay import OverlayRecord
 from worker.network.sandbox.sandbox import SandboxRecord
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 from worker.runtime import state_file
 from worker.volumes.cluster_volumes import unmount_all
 
@@ -342,7 +342,7 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
 
 
 def test_sandboxes_and_local_networks_can_be_read(state: Path) -> None:
-    journal = RecordStore(state / "network")
+    journal = JsonFileStore(state / "network")
     sandboxes = journal.load_all("sandboxes", SandboxRecord)
     addresses = {one.spec.name: one.legs[0].address for one in sandboxes.values()}
     assert (addresses["keep"], addresses["far"]) == ("172.17.0.2/16", "10.0.0.7/24")
@@ -354,7 +354,7 @@ def test_sandboxes_and_local_networks_can_be_read(state: Path) -> None:
 
 
 def test_overlay_networks_on_a_node_can_be_read(state: Path, has_route: bool) -> None:
-    journal = RecordStore(state / "network")
+    journal = JsonFileStore(state / "network")
     member = journal.get("state", "member", ClusterMembership)
     assert member is not None
     assert (member.index, member.address) == (1, "192.168.231.1")

@@ -2,7 +2,7 @@ import pytest
 
 from common import legacy_messages
 from common.model.task import TaskStatus
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 
 
 @pytest.fixture(autouse=True)

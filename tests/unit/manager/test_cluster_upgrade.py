@@ -12,7 +12,7 @@ from common.errors import Conflict
 from common.model.base import docker_field_name
 from common.model.cluster import Cluster, ClusterSpec
 from common.model.node import EngineDescription, Node, NodeDescription, Role
-from common.releases import FIRST
+from common.release_versions import FIRST
 from manager.cluster_upgrade import WAIT, ClusterUpgrader
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put

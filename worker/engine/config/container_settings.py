@@ -21,7 +21,7 @@ from common.model.container import (
 )
 from common.model.image import ImageConfig
 from common.model.task import HealthConfig, Ulimit
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 from worker import signals
 from worker.engine.config import devices, namespaces
 from worker.engine.config.exposed_ports import expand_port_ranges
@@ -109,7 +109,7 @@ def merge_environment(image: tuple[str, ...], own: tuple[str, ...]) -> tuple[str
     """Return the variables in `own`, then those variables in `image` that `own` does not set.
 
     If `own` sets a variable twice, the last value counts. A line without an equals sign removes the
-    variable of `image`. As in Docker, this line stays in the list, and `process_environment` leaves
+    variable of `image`. As in Docker, this line stays in the list, and `build_process_env` leaves
     it out. PATH has a default value. Raises Invalid.
     """
     lines: dict[str, str] = {}
@@ -124,7 +124,7 @@ def merge_environment(image: tuple[str, ...], own: tuple[str, ...]) -> tuple[str
     return tuple(lines.values())
 
 
-def process_environment(env: tuple[str, ...] | None, hostname: str, tty: bool) -> list[str]:
+def build_process_env(env: tuple[str, ...] | None, hostname: str, tty: bool) -> list[str]:
     """Return the environment of a process in the container.
 
     It consists of the variables in `env`, of HOSTNAME, and of TERM if there is a terminal. HOSTNAME

@@ -10,7 +10,7 @@ from common.model.container import Limits
 _PART = re.compile(r"(\d{1,4})(?:-(\d{1,4}))?\Z")
 
 
-def read_online_set(kind: str) -> str:
+def read_online_cpuset(kind: str) -> str:
     """Return the online CPUs (`kind` "cpu") or memory nodes (`kind` "node"), such as 0-3,6."""
     try:
         return Path(f"/sys/devices/system/{kind}/online").read_text().strip()
@@ -18,7 +18,7 @@ def read_online_set(kind: str) -> str:
         return "0"
 
 
-def check_available(wanted: Limits, online: Callable[[str], str] = read_online_set) -> None:
+def check_available(wanted: Limits, online: Callable[[str], str] = read_online_cpuset) -> None:
     """Raise Invalid if the machine does not have the requested CPUs or memory nodes."""
     if wanted.nano_cpus:
         count = len(_members(online("cpu")))

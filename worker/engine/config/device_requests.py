@@ -39,7 +39,7 @@ def apply_device_requests(
     return add_device_access(body, keys, access)
 
 
-def add_assigned_resources(
+def add_generic_resources(
     body: ContainerCreate,
     resources: Iterable[GenericResource],
     access: Mapping[str, GenericResourceConfig],

@@ -98,7 +98,7 @@ def oci_namespaces(host: HostConfig, netns: str, joins: dict[str, str]) -> list[
     """Return the list `linux.namespaces` of the OCI configuration.
 
     If the list lacks a kind of namespace, the container uses that of the machine. Only the user
-    namespace is described elsewhere (`process_annotations` in `oci_spec.py`).
+    namespace is described elsewhere (`security_annotations` in `oci_spec.py`).
 
     `netns`: the path of the container's network namespace, or "" for the machine's own network.
     `joins`: the paths of namespaces that the container shares with other containers, by kind.

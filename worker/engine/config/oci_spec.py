@@ -65,7 +65,7 @@ class NamespaceOwner(NamedTuple):
         return f"/proc/{self.pid}/ns/{kind}"
 
 
-class NodeSpecInputs(NamedTuple):
+class OciSpecInputs(NamedTuple):
     """The node's own additions to a container's configuration, such as directories and devices."""
 
     directory: Path
@@ -89,7 +89,7 @@ class NodeSpecInputs(NamedTuple):
     limits: SupportedLimits = unsupported_limits.ALL
 
 
-def build_spec(record: ContainerRecord, around: NodeSpecInputs) -> dict[str, Any]:
+def build_spec(record: ContainerRecord, around: OciSpecInputs) -> dict[str, Any]:
     """Return the content of `config.json` for one start of the container."""
     config, host = record.config, record.host_config
     own_names = not host.uts_mode
@@ -100,7 +100,7 @@ def build_spec(record: ContainerRecord, around: NodeSpecInputs) -> dict[str, Any
         "domainname": config.domainname if own_names else "",
         "process": {
             "args": [record.path, *record.args],
-            **process_spec(config, host, device_filter=around.device_filter),
+            **build_process_spec(config, host, device_filter=around.device_filter),
             **apparmor_fields(around.apparmor),
         },
         "mounts": oci_mounts(record, around),
@@ -145,7 +145,7 @@ def adapt_to_external_runtime(
     return configuration | parts
 
 
-def process_spec(
+def build_process_spec(
     config: ContainerConfig,
     host: HostConfig,
     privileged: bool = False,
@@ -160,7 +160,7 @@ def process_spec(
     return {
         "terminal": config.tty,
         "consoleSize": {"height": rows, "width": columns},
-        "env": container_settings.process_environment(config.env, config.hostname, config.tty),
+        "env": container_settings.build_process_env(config.env, config.hostname, config.tty),
         "cwd": config.working_dir or "/",
         "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), names),
         "noNewPrivileges": no_new_privileges,
@@ -195,7 +195,7 @@ def granted_capabilities(
     return [name for name in names if wide or device_filter or name != "CAP_MKNOD"]
 
 
-def process_annotations(
+def security_annotations(
     config: ContainerConfig, host: HostConfig, seccomp: str, userns: str = ""
 ) -> dict[str, str]:
     """Return the annotations with a process's user, groups, seccomp filter and id mapping."""
@@ -207,10 +207,10 @@ def process_annotations(
     }
 
 
-def _annotations(record: ContainerRecord, around: NodeSpecInputs) -> dict[str, str]:
+def _annotations(record: ContainerRecord, around: OciSpecInputs) -> dict[str, str]:
     config, host = record.config, record.host_config
     notes = dict(host.annotations or {})
-    notes |= process_annotations(config, host, around.seccomp, around.userns)
+    notes |= security_annotations(config, host, around.seccomp, around.userns)
     notes |= {
         f"{PREFIX}overlay.lower": json.dumps([str(path) for path in around.lower]),
         f"{PREFIX}overlay.upper": f"{around.directory}/upper",
@@ -308,7 +308,7 @@ def _paths(
     return None if privileged else default
 
 
-def oci_mounts(record: ContainerRecord, around: NodeSpecInputs) -> list[dict[str, Any]]:
+def oci_mounts(record: ContainerRecord, around: OciSpecInputs) -> list[dict[str, Any]]:
     """Return a container's mounts in the order in which they are made.
 
     /dev and the kernel's file systems come first, then the user's other mounts and files such as
@@ -341,7 +341,7 @@ def oci_mounts(record: ContainerRecord, around: NodeSpecInputs) -> list[dict[str
 
 
 def _kernels(
-    host: HostConfig, around: NodeSpecInputs, dev: dict[str, Any] | None
+    host: HostConfig, around: OciSpecInputs, dev: dict[str, Any] | None
 ) -> list[dict[str, Any]]:
     """Return the mounts of /dev and the kernel's file systems.
 

@@ -74,7 +74,7 @@ class UsernsMap:
             raise Invalid(f"a secret's or config's owner: {error.strerror}") from error
 
 
-def id_in_container(ids: tuple[Range, ...], number: int) -> int:
+def to_container_uid_gid(ids: tuple[Range, ...], number: int) -> int:
     """Return the id in the container for an id on the machine, or 65534 if it is not mapped.
 
     If `ids` is empty, both ids are the same.

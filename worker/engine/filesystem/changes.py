@@ -30,7 +30,7 @@ from worker.engine.filesystem.tar_writer import (
     MAX_DEPTH,
     FixedLengthReader,
     build_tar_header,
-    tar_stream,
+    open_tar_writer,
 )
 from worker.engine.model.container_store import MOUNTS
 from worker.images.tar.fast_tar_writer import FastTarWriter
@@ -241,7 +241,7 @@ def write_layer(upper: Path, found: list[FileChange], out: IO[bytes]) -> None:
     links: dict[tuple[int, int], str] = {}
     opaque = {change.path for change in found if change.opaque}
     try:
-        with tar_stream(out) as tar:
+        with open_tar_writer(out) as tar:
             for change in found:
                 if change.kind == DELETED and change.path.rpartition("/")[0] in opaque:
                     continue  # overlayfs would list the whiteout, as a file that cannot be opened
@@ -287,7 +287,7 @@ def _add_member(tar: FastTarWriter, fd: int, name: str, links: dict[tuple[int, i
         tar.addfile(member, FixedLengthReader(file, member.size))
 
 
-def keep_only_changes(upper: Path, found: list[FileChange]) -> int:
+def remove_unchanged_files(upper: Path, found: list[FileChange]) -> int:
     """Remove sockets and all files that are not in `found`, to make `upper` an unpacked layer.
 
     Returns the total size of the remaining files, in bytes. Call this only if nothing else uses

@@ -260,7 +260,7 @@ class ContainerFiles:
             found = changes.find_changes(upper, lower, points)
             with packed.open("wb") as out:
                 changes.write_layer(upper, found, out)
-            size = changes.keep_only_changes(upper, found)
+            size = changes.remove_unchanged_files(upper, found)
             upper.rename(files)
             return size
 

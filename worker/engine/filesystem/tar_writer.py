@@ -21,7 +21,7 @@ from typing import IO
 import msgspec
 
 from common.errors import Invalid, NotFound
-from worker.engine.config.userns_remap import NO_MAPPING, id_in_container
+from worker.engine.config.userns_remap import NO_MAPPING, to_container_uid_gid
 from worker.engine.filesystem.rootfs import (
     DIRECTORY,
     open_in_root,
@@ -192,7 +192,7 @@ def pack(
     name = base_name(normalize_path(path))
     fd = open_path(root, path)
     try:
-        with tar_stream(out) as tar:
+        with open_tar_writer(out) as tar:
             packer = _Packer(tar, root, volumes, tmpfs, ids)
             packer.add(fd, "" if name == "/" else name, path_in_container(fd))
     finally:
@@ -201,13 +201,13 @@ def pack(
 
 def pack_root(root: int, out: IO[bytes]) -> None:
     """Write everything under `root` as a tar, without the contents of mounts."""
-    with tar_stream(out) as tar:
+    with open_tar_writer(out) as tar:
         packer = _Packer(tar, root, frozenset(), frozenset(), NO_MAPPING)
         packer.add_content(root, "", "/", os.fstat(root).st_dev)
 
 
 @contextlib.contextmanager
-def tar_stream(out: IO[bytes]) -> Iterator[FastTarWriter]:
+def open_tar_writer(out: IO[bytes]) -> Iterator[FastTarWriter]:
     """Yield a tar to which files can be added. It is written to `out` piece by piece.
 
     After an error within this context, the end of the tar is missing.
@@ -312,8 +312,8 @@ class _Packer:
     def _header(self, fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
         member = build_tar_header(fd, info, name)
         if member is not None:
-            member.uid = id_in_container(self._ids.uids, member.uid)
-            member.gid = id_in_container(self._ids.gids, member.gid)
+            member.uid = to_container_uid_gid(self._ids.uids, member.uid)
+            member.gid = to_container_uid_gid(self._ids.gids, member.gid)
         return member
 
     def _add_file(self, fd: int, member: tarfile.TarInfo) -> None:

@@ -18,7 +18,7 @@ from common.docker.go_template import BadTemplate, RenderBudget, Template, Templ
 from common.errors import Invalid, NotSupported, ShoalError
 from common.log import rate_limited_logger
 from common.model.container import LOG_DRIVERS, REMOTE_LOG_DRIVERS, HostConfig, LogConfig
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 from worker.engine.model.container import ContainerRecord
 from worker.logdrivers.bool_options import parse_bool_option
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.waiting import wait_for_event
 from worker.engine.logs.container_logs import ContainerLogs
 from worker.engine.logs.file_reader import LogPosition, LogReader
@@ -172,7 +172,7 @@ class LogForwarder:
         if self._mark != self._saved:
             # Ignore errors: the container is being removed, or the disk is full.
             with contextlib.suppress(OSError):
-                files.replace(self._path, state_files.encode(self._mark), sync=False)
+                atomic_files.replace(self._path, state_files.encode(self._mark), sync=False)
                 self._saved = self._mark
 
     async def _save_now_and_then(self) -> None:

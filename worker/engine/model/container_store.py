@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.disk.remove_tree import remove_tree, rename_for_deletion
 from worker.engine.model import overlay2_compat, record_recovery
 from worker.engine.model.container import ContainerRecord, ContainerState, RecordCorruption
@@ -178,7 +178,7 @@ def _link_mtab(own: Path, images: list[Path]) -> None:
 
 def replace_atomically(path: Path, data: bytes, sync: bool) -> None:
     """Replace a file in one step, so that a crash leaves the old or the new file."""
-    files.replace(path, data, sync=sync)
+    atomic_files.replace(path, data, sync=sync)
 
 
 # --- corrupt containers

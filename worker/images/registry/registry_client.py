@@ -16,12 +16,12 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from common.asyncio_tasks import read_in_thread
-from common.config import ProxyConfig
-from common.crypto.tls import public_client_context
+from common.config import HttpProxyConfig
+from common.crypto.tls import internet_client_context
 from common.docker import go_json_reader
 from common.errors import Forbidden, Invalid, ShoalError, Unauthorized, Unavailable, describe_error
 from common.model.image import RegistryAuth
-from common.reasons import Reason
+from common.reason_codes import Reason
 from common.wire.http_proxies import proxy_for
 from worker.images.registry import auth as authentication
 from worker.images.registry.auth import Challenge, TokenResponse
@@ -54,8 +54,8 @@ _OFF_LIMITS = "a loopback, link-local or metadata address; registries must not r
 class HttpSessions:
     """The connections to all registries, and to other servers to which they redirect."""
 
-    def __init__(self, proxies: ProxyConfig) -> None:
-        context = public_client_context()
+    def __init__(self, proxies: HttpProxyConfig) -> None:
+        context = internet_client_context()
         self.trusted = _session(context, None)
         self.guarded = _session(context, _RestrictedResolver())
         self._proxies = proxies

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from common.config import DaemonConfig
-from common.crypto.tls import public_client_context
+from common.crypto.tls import internet_client_context
 from common.docker.image_reference import DEFAULT_HOST
 from common.errors import Invalid
 from common.wire.http_proxies import is_in_subnets, is_loopback
@@ -95,7 +95,7 @@ class RegistryHosts:
         clients = sorted((self._certificates / name).glob("*.cert"))
         if not authorities and not clients:
             return not insecure
-        context = public_client_context()
+        context = internet_client_context()
         for path in (*authorities, *clients):
             try:
                 if path.suffix == ".crt":

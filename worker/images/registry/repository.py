@@ -17,7 +17,7 @@ from yarl import URL
 from common.asyncio_tasks import run_in_thread_shielded
 from common.docker.image_reference import Reference, is_digest
 from common.errors import Invalid, NotFound, ShoalError, Unauthorized, Unavailable, describe_error
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.images.registry.blob_writer import open_partial_blob, receive_blob
 from worker.images.registry.registry_client import (
     RegistryConnection,

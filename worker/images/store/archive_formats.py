@@ -19,7 +19,7 @@ import msgspec
 
 from common.docker.image_reference import Reference, is_digest, parse
 from common.errors import Invalid
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import ContentStore
 from worker.images.store.index import ImageRecord

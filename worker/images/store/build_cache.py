@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from worker.images.store.index import ImageRecord, Layer
 
 _NOTED_S = 600.0  # write a step's last use to disk if the time there is this many seconds older
@@ -200,7 +200,7 @@ class BuildCache:
     def _write(self, steps: list[CachedStep]) -> None:
         self._sync_store()  # first sync the layers that the steps refer to
         for step in steps:
-            files.replace(self._directory / step.key, state_files.encode(step), sync=False)
+            atomic_files.replace(self._directory / step.key, state_files.encode(step), sync=False)
 
     async def remove(self, step: CachedStep) -> None:
         for steps in (self._steps, self._unsaved, self._noted):

@@ -32,7 +32,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from common.disk import files, state_files
+from common.disk import atomic_files, state_files
 from common.disk.remove_tree import rename_for_deletion
 from common.docker.image_reference import is_digest, parse
 from common.errors import Unavailable
@@ -101,7 +101,7 @@ class ContentStore:
             state_files.replace(self.directory / _INDEX, state_files.encode(index))
         self.index = index
 
-    def save_smaller_index(self, index: StoreIndex) -> None:
+    def save_index_after_removal(self, index: StoreIndex) -> None:
         """Replace the index by one with fewer names. This is also possible on a full disk.
 
         The copy of the index is then deleted first, because it has the size of the new index.
@@ -122,7 +122,7 @@ class ContentStore:
             if self._unsynced:
                 self._unsynced = False
                 try:
-                    files.sync_file_system(self.directory)
+                    atomic_files.sync_file_system(self.directory)
                 except OSError:
                     self._unsynced = True
                     raise
@@ -245,7 +245,7 @@ class ContentStore:
         `size` is the total size of its files, in bytes. Call it in a thread: it blocks.
         """
         with translate_disk_full(self.directory):
-            (path / layer_size.NAME).write_text(layer_size.encode(size))
+            (path / layer_size.NAME).write_text(layer_size.encode_size_file(size))
         layer = self.layer_path(diff_id)
         if layer.exists() and not (layer / "fs").exists():
             self._discard(layer)  # the directory exists, but the layer's files are lost

@@ -31,7 +31,7 @@ _NAME = re.compile(r'"([^"\\]+)":"(sha256:[0-9a-f]{64})"')
 log = logging.getLogger(__name__)
 
 
-class StoreContent(Protocol):
+class ContentStoreReader(Protocol):
     """The blobs and unpacked layers to search. `ContentStore` implements this interface."""
 
     @property
@@ -42,7 +42,7 @@ class StoreContent(Protocol):
     def layer_size(self, diff_id: str) -> int: ...
 
 
-def rebuild_index(content: StoreContent, texts: Sequence[bytes]) -> StoreIndex:
+def rebuild_index(content: ContentStoreReader, texts: Sequence[bytes]) -> StoreIndex:
     """Return an index of all images whose layers exist, packed or unpacked.
 
     `texts` are the contents of the old index files, which may be corrupt.
@@ -68,7 +68,7 @@ def rebuild_index(content: StoreContent, texts: Sequence[bytes]) -> StoreIndex:
 
 
 def _known_layers(
-    content: StoreContent,
+    content: ContentStoreReader,
     texts: Iterable[bytes],
     found: Mapping[str, Manifest],
     configs: Mapping[str, ImageConfig],
@@ -94,18 +94,20 @@ def _known_layers(
     return known
 
 
-def _steps(content: StoreContent) -> Iterator[bytes]:
+def _steps(content: ContentStoreReader) -> Iterator[bytes]:
     for path in (content.directory / "steps").glob("*"):
         with contextlib.suppress(OSError):
             yield path.read_bytes()
 
 
-def _blobs(content: StoreContent) -> set[str]:
+def _blobs(content: ContentStoreReader) -> set[str]:
     digests = {f"sha256:{path.name}" for path in (content.directory / "blobs" / "sha256").iterdir()}
     return set(filter(is_digest, digests))
 
 
-def _documents(content: StoreContent) -> tuple[Mapping[str, Manifest], Mapping[str, ImageConfig]]:
+def _documents(
+    content: ContentStoreReader,
+) -> tuple[Mapping[str, Manifest], Mapping[str, ImageConfig]]:
     """Return the manifests and configurations among the blobs, without corrupt ones."""
     found, configs = {}, {}
     for digest in sorted(_blobs(content)):
@@ -153,7 +155,7 @@ def _layer(descriptor: manifests.Descriptor, diff_id: str) -> Layer:
     )
 
 
-def _unpacked(content: StoreContent, digests: Iterable[str]) -> Iterator[Layer]:
+def _unpacked(content: ContentStoreReader, digests: Iterable[str]) -> Iterator[Layer]:
     """Yield the layers in these blobs. Each blob is decompressed to find its diff id."""
     for digest in sorted(digests):
         path = content.blob_path(digest)

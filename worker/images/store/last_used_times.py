@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import files
+from common.disk import atomic_files
 
 _NOTED_S = 600.0  # write the file again when a last use has changed by this many seconds
 
@@ -60,5 +60,5 @@ class LastUsedTimes:
             abs(at - self._written[id]) < _NOTED_S for id, at in known.items()
         )
         if not same:
-            files.replace(self._path, msgspec.json.encode(known), sync=False)
+            atomic_files.replace(self._path, msgspec.json.encode(known), sync=False)
             self._written = known

@@ -11,7 +11,7 @@ import logging
 import os
 from pathlib import Path
 
-from common.disk import files
+from common.disk import atomic_files
 from common.disk.disk_usage import disk_usage
 
 NAME = "size"
@@ -20,11 +20,11 @@ _CHECK = 61  # a prime number, so that a changed digit always changes the remain
 log = logging.getLogger(__name__)
 
 
-def encode(size: int) -> str:
+def encode_size_file(size: int) -> str:
     return f"{' ' * (size % _CHECK + 1)}\n{size}"
 
 
-def decode(text: str) -> int:
+def decode_size_file(text: str) -> int:
     """Return the size in `text`, the content of a layer's file named `size`.
 
     Raises ValueError if the text is corrupt.
@@ -32,7 +32,7 @@ def decode(text: str) -> int:
     digits = text.strip()
     if digits.isascii() and digits.isdigit():
         size = int(digits)
-        if text in (digits, encode(size)):
+        if text in (digits, encode_size_file(size)):
             return size
     raise ValueError("it has no size" if text else "it is empty")
 
@@ -43,13 +43,13 @@ def read_layer_size(layer: str) -> int:
     If this file cannot be read, the layer is measured. A corrupt or missing file is written again.
     """
     try:
-        return decode(_read(f"{layer}/{NAME}"))
+        return decode_size_file(_read(f"{layer}/{NAME}"))
     except (FileNotFoundError, ValueError) as error:
         path = Path(layer, NAME)
         size = disk_usage(path.with_name("fs"))
         log.warning("%s is damaged or missing (%s); the layer was measured again", path, error)
         with contextlib.suppress(OSError):  # if the disk is full, the next start measures it again
-            files.replace(path, encode(size).encode(), sync=False)
+            atomic_files.replace(path, encode_size_file(size).encode(), sync=False)
     except OSError as error:  # keep the file, because it may be readable later
         size = disk_usage(Path(layer, "fs"))
         log.warning("cannot read the size of layer %s (%s); it was measured", layer, error)

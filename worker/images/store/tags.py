@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from common.docker.image_reference import Reference, parse, with_tag
+from common.docker.image_reference import Reference, from_repo_and_tag, parse
 from common.errors import Conflict, Invalid, NotFound
-from common.reasons import Reason
+from common.reason_codes import Reason
 from worker.images.store.index import ImageRecord, StoreIndex
 
 _SHORTEST_PREFIX = 2
@@ -98,7 +98,7 @@ def tags_to_push(index: StoreIndex, repository: str, tag: str) -> list[Reference
     `repository` can also contain the tag. Raises NotFound, Invalid.
     """
     given = bool(tag) or ":" in repository.rpartition("/")[2]
-    reference = with_tag(repository, tag)
+    reference = from_repo_and_tag(repository, tag)
     every = [parse(key) for key in sorted(index.tags)]
     found = [one for one in every if one.repository == reference.repository]
     if given:

@@ -20,15 +20,15 @@ from worker.network.controller.mtu import set_sandbox_mtus
 from worker.network.controller.vips import VipManager
 from worker.network.endpoint_table import EndpointTable, RemoteEndpoint, TableChanges
 from worker.network.ingress.nat_table import NatTable
-from worker.network.ipam import tunnel_address
+from worker.network.ipam import wireguard_address
 from worker.network.netlink.connection import NetlinkSocket
 from worker.network.netns import NetnsThread
 from worker.network.overlay.encryption import OVERHEAD as TUNNEL_OVERHEAD
 from worker.network.overlay.encryption import TunnelPeer, WireGuardTunnel, tunnel_peers
 from worker.network.overlay.overlay import Overlay, OverlayRecord
-from worker.network.sandbox.sandbox import Endpoint, EndpointLink, SandboxNamespace
+from worker.network.sandbox.sandbox import Endpoint, EndpointLinkSpec, SandboxNamespace
 from worker.network.sandbox.sandbox_table import SandboxTable
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 VXLAN_OVERHEAD = 50  # bytes that VXLAN adds to a packet: Ethernet 14, IPv4 20, UDP 8, VXLAN 8
 MTU6 = 1280  # smallest MTU that IPv6 allows (RFC 8200), in bytes
@@ -63,7 +63,7 @@ class AttachedNetworks:
         self,
         *,
         helper: NetnsThread,
-        journal: RecordStore,
+        journal: JsonFileStore,
         directory: Path,
         present: SandboxTable,
         flows: ConntrackSweepQueue,
@@ -100,22 +100,22 @@ class AttachedNetworks:
         elif endpoint.network_id:
             self._ensure(endpoint.network_id, table)
 
-    def prepare_link(self, endpoint: Endpoint, namespace: int) -> EndpointLink:
+    def prepare_link(self, endpoint: Endpoint, namespace: int) -> EndpointLinkSpec:
         if endpoint.network_id in self.overlays:
             overlay = self.overlays[endpoint.network_id]
-            return EndpointLink(endpoint, overlay.descriptor, overlay.record.mtu)
+            return EndpointLinkSpec(endpoint, overlay.descriptor, overlay.record.mtu)
         if not endpoint.near:
             self._bridges.create_endpoint_link(endpoint, namespace)
-            return EndpointLink(endpoint, -1, 0)
+            return EndpointLinkSpec(endpoint, -1, 0)
         if endpoint.network_id:
-            return EndpointLink(
+            return EndpointLinkSpec(
                 endpoint, self._helper.host_netns, self._bridges.mtu(endpoint.network_id)
             )
         # Packets of published ports can go through a VXLAN, so leave room for its headers.
         mtu = self.underlay_mtu - VXLAN_OVERHEAD
         if self._bridge.create_macvlan(endpoint, namespace, mtu):
-            return EndpointLink(endpoint, -1, 0)
-        return EndpointLink(endpoint, self._helper.host_netns, mtu)
+            return EndpointLinkSpec(endpoint, -1, 0)
+        return EndpointLinkSpec(endpoint, self._helper.host_netns, mtu)
 
     def attach(self, endpoint: Endpoint) -> None:
         if endpoint.network_id in self.overlays:
@@ -279,7 +279,7 @@ class AttachedNetworks:
     def sync_overlay(self, network_id: str, table: EndpointTable) -> None:
         """Set an overlay's remote endpoints, and read its virtual IPs, from `table`."""
         self._program(network_id, table)
-        self.vips.read_from_table(network_id, table)
+        self.vips.read_network_vips(network_id, table)
 
     def apply_changes(self, touched: TableChanges, table: EndpointTable) -> None:
         """Update the overlays' remote endpoints after a change of the table."""
@@ -346,4 +346,4 @@ class AttachedNetworks:
 
 def _vxlan_address(member: ClusterMembership, encrypted: bool) -> str:
     """Return the address from which this node sends the packets of an overlay."""
-    return str(tunnel_address(member.index)) if encrypted else member.tunnel_source
+    return str(wireguard_address(member.index)) if encrypted else member.tunnel_source

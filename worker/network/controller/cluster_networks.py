@@ -14,12 +14,12 @@ from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.endpoint_planner import EndpointPlanner
 from worker.network.controller.host_network_watcher import HostNetworkWatcher
 from worker.network.controller.local_network_operations import LocalNetworkOperations
-from worker.network.controller.operation_queue import OperationQueue, operation_error
+from worker.network.controller.operation_queue import OperationQueue, wrap_os_error
 from worker.network.drift import DriftCounters
 from worker.network.endpoint_table import EndpointTable
 from worker.network.ipam import node_subnet
 from worker.network.netns import NetnsThread
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 _SAVE_AFTER_S = 2.0
 # A large table is written less often, because it is written whole. But after a crash, the kernel
@@ -39,7 +39,7 @@ class ClusterNetworks:
         helper: NetnsThread,
         machine: DataPlane,
         table: EndpointTable,
-        journal: RecordStore,
+        journal: JsonFileStore,
         planner: EndpointPlanner,
         counts: DriftCounters,
         operations: OperationQueue,
@@ -117,7 +117,7 @@ class ClusterNetworks:
                     "this program, or create the cluster with another port: "
                     "swarm init --data-path-port"
                 ) from error
-            raise operation_error(what, error) from error
+            raise wrap_os_error(what, error) from error
         finally:
             if is_new:
                 self._planner.node = machine.build_ipam()

@@ -4,7 +4,7 @@ import logging
 import random
 from collections.abc import Iterable, Sequence
 
-from common.protocol.data_path_checks import SENDERS_MAX, PathCheck, PathReport
+from common.protocol.overlay_probes import SENDERS_MAX, PathCheck, PathReport
 from worker.network.conntrack_capacity import ConntrackCapacity
 from worker.network.controller import peer_probes
 from worker.network.controller.dataplane import DataPlane

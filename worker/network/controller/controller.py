@@ -23,8 +23,8 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
-from common.protocol.data_path_checks import PathCheck, PathReport
 from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, OverlayNetwork
+from common.protocol.overlay_probes import PathCheck, PathReport
 from common.waiting import wait_for_event
 from worker.network.controller.attached_networks import ClusterMembership
 from worker.network.controller.cluster_networks import ClusterNetworks
@@ -40,7 +40,7 @@ from worker.network.controller.endpoint_planner import (
 )
 from worker.network.controller.host_network_watcher import HostNetworkWatcher
 from worker.network.controller.local_network_operations import LocalNetworkOperations
-from worker.network.controller.operation_queue import OperationQueue, operation_error
+from worker.network.controller.operation_queue import OperationQueue, wrap_os_error
 from worker.network.controller.sandbox_operations import SandboxOperations
 from worker.network.controller.standalone_attachments import Lost, StandaloneAttachments
 from worker.network.dns.resolv_conf import HostResolvConf
@@ -55,7 +55,7 @@ from worker.network.local.network_store import LocalNetworkStore
 from worker.network.model import Attachment, Sandbox, SandboxSpec
 from worker.network.netns import NetnsThread
 from worker.network.sandbox.sandbox import SandboxRecord, network_sysctls
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -90,7 +90,7 @@ class NetworkController:
         self._config = config
         self._clock = clock
         self._rng = rng
-        self._journal = RecordStore(config.state_dir / "network")
+        self._journal = JsonFileStore(config.state_dir / "network")
         self._table = EndpointTable()
         self.local = LocalNetworkStore(self._journal)
         self.configs = ConfigOnlyNetworks(self._journal)
@@ -203,7 +203,7 @@ class NetworkController:
             saved = journal.get("state", "table", NetworkChange)
         except OSError as error:
             what = f"read {error.filename or 'the state of the network'}; check the disk"
-            raise operation_error(what, error) from error
+            raise wrap_os_error(what, error) from error
         if saved is not None and member is not None:
             table.apply(saved)
         try:
@@ -214,7 +214,7 @@ class NetworkController:
             self.configs.load()
             await helper.run(machine.start, member, records, self.local.load(records))
         except OSError as error:
-            raise operation_error("open the node's network", error) from error
+            raise wrap_os_error("open the node's network", error) from error
         for record in records:
             if record.spec.id not in machine.records:  # the container ended, as by a reboot
                 self.local.release_addresses(record.legs)

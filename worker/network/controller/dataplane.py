@@ -36,7 +36,7 @@ from worker.network.drift import Drift, KernelFact, diff_state
 from worker.network.endpoint_table import EndpointTable, TableChanges
 from worker.network.host_subnets import HostSubnets, find_host_subnets
 from worker.network.host_sysctls import HostSysctls
-from worker.network.ingress.filter_rules import RulesetNames
+from worker.network.ingress.filter_rules import TableAndLinkNames
 from worker.network.ingress.firewalld import Firewalld
 from worker.network.ingress.host_firewall import HostFirewall
 from worker.network.ingress.nat_table import DroppedPackets, NatTable
@@ -57,7 +57,7 @@ from worker.network.sandbox.isolator import Isolator
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
 from worker.network.sandbox.sandbox_manager import SandboxManager
 from worker.network.sandbox.sandbox_table import SandboxTable
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 Part = tuple[str, str]
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class DataPlane:
         *,
         config: DaemonConfig,
         helper: NetnsThread,
-        journal: RecordStore,
+        journal: JsonFileStore,
         table: EndpointTable,
         rng: random.Random,
     ) -> None:
@@ -159,14 +159,14 @@ class DataPlane:
     def _init_rules(self, config: DaemonConfig) -> None:
         """Create the parts that write NAT and firewall rules, for IPv4 and IPv6."""
         name, link = self._bridge.name, self._bridge.link
-        self._names = RulesetNames(
+        self._names = TableAndLinkNames(
             table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.blocked_links
         )
         sources = [IPv4Network(source) for source in config.data_path_sources]
         self._nat = NatTable(
             channel=self._filter, names=self._names, flows=self.flows, sources=sources
         )
-        names6 = RulesetNames(
+        names6 = TableAndLinkNames(
             nft.Ip6TableName(name),
             link,
             self._names.mesh,
@@ -418,7 +418,7 @@ class DataPlane:
     def _restore(self) -> None:
         """Restore links, overlays and sandboxes, and read again what `_program` builds on."""
         self._restore_links()
-        self.sandboxes.finish_interrupted(self._table)
+        self.sandboxes.finish_interrupted_changes(self._table)
         self._networks.remove_unused()
         private = {name: one for name, one in self.records.items() if one.spec.mode == "private"}
         for record in private.values():

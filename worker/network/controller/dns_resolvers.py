@@ -5,7 +5,7 @@ import functools
 import random
 from pathlib import Path
 
-from worker.network.dns.forwarder import DnsForwarder, SandboxSockets
+from worker.network.dns.forwarder import DnsForwarder, SandboxSocketFactory
 from worker.network.dns.recent_task_lookups import RecentTaskLookups
 from worker.network.dns.resolver import Resolver
 from worker.network.dns.upstream import Upstream
@@ -13,8 +13,8 @@ from worker.network.endpoint_table import EndpointTable
 from worker.network.local.network_store import (
     LocalNetworkStore,
     SandboxNameTable,
+    container_link_aliases,
     dns_scopes,
-    link_aliases,
 )
 from worker.network.sandbox.sandbox import SandboxNamespace, SandboxRecord
 
@@ -39,7 +39,7 @@ class SandboxResolvers:
         self._upstream = upstream
         self._bridge = bridge
         self._rng = rng
-        self._sockets = SandboxSockets()
+        self._sockets = SandboxSocketFactory()
         self.served: dict[str, Resolver] = {}
         self.listed = RecentTaskLookups()
 
@@ -59,7 +59,7 @@ class SandboxResolvers:
         )
         resolver = Resolver(
             table=SandboxNameTable(
-                self._table, self._here, link_aliases(record), self._note_listed
+                self._table, self._here, container_link_aliases(record), self._note_listed
             ),
             scopes=dns_scopes(record, self._bridge),
             upstream=forwarder,

@@ -21,7 +21,7 @@ from worker.network import ipv6_forwarding
 from worker.network.drift import Drift, KernelFact, diff_state
 from worker.network.endpoint_table import EndpointTable
 from worker.network.host_sysctls import HostSysctls
-from worker.network.ingress.filter_rules import RulesetNames
+from worker.network.ingress.filter_rules import TableAndLinkNames
 from worker.network.ingress.nat_table import NatTable
 from worker.network.ingress.port_publisher import Backends, PortPublisher, published_port_backends
 from worker.network.ipam import gateway, node_subnet
@@ -58,7 +58,7 @@ class IngressIPv6:
         self,
         *,
         home: NetlinkSocket,
-        names: RulesetNames,
+        names: TableAndLinkNames,
         table: NatTable,
         published: PortPublisher,
         sandboxes: SandboxManager,

@@ -11,7 +11,7 @@ from common.errors import ShoalError
 from common.model.network import NetworkSpec
 from worker.network.controller.dataplane import DataPlane
 from worker.network.controller.host_network_watcher import HostNetworkWatcher
-from worker.network.controller.operation_queue import operation_error
+from worker.network.controller.operation_queue import wrap_os_error
 from worker.network.endpoint_table import EndpointTable
 from worker.network.local import api_json
 from worker.network.local.config_only import ConfigOnlyNetworks
@@ -70,7 +70,7 @@ class LocalNetworkOperations:
             await self._write(self._local.remove, network_id)
             if isinstance(error, OSError):
                 self._machine.damaged = True  # the repair removes what is left of the interface
-                raise operation_error(f"make network {network.name}", error) from error
+                raise wrap_os_error(f"make network {network.name}", error) from error
             raise
         await self._watch.read_host_networks()
         self._node_networks.publish_event("create", network.id, network.name, network.driver)
@@ -97,7 +97,7 @@ class LocalNetworkOperations:
             await self._helper.run(self._machine.bridges.remove, network_id)
         except OSError as error:
             self._machine.damaged = True  # the repair removes the interface
-            raise operation_error(f"remove the interface of network {name}", error) from error
+            raise wrap_os_error(f"remove the interface of network {name}", error) from error
         await self._watch.read_host_networks()
         self._node_networks.publish_event("destroy", network_id, name, driver)
 
@@ -117,4 +117,4 @@ class LocalNetworkOperations:
         try:
             await run_in_thread_shielded(write, item)
         except OSError as error:
-            raise operation_error(f"write to {self._state_dir}", error) from error
+            raise wrap_os_error(f"write to {self._state_dir}", error) from error

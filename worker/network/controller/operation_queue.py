@@ -61,5 +61,5 @@ class OperationQueue:
         await self.running.wait()
 
 
-def operation_error(what: str, error: OSError) -> Unavailable:
+def wrap_os_error(what: str, error: OSError) -> Unavailable:
     return Unavailable(f"cannot {what}: {error.strerror or error}")

@@ -14,10 +14,10 @@ import struct
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from common.protocol.data_path_checks import SAMPLES
+from common.protocol.overlay_probes import SAMPLES
 from common.waiting import at_most
 from worker.network.controller.attached_networks import VXLAN_OVERHEAD
-from worker.network.ingress.nat_table import mac_key
+from worker.network.ingress.nat_table import mesh_mac_bytes
 
 _ETHERTYPE = 0x88B5  # IEEE 802 leaves this number to local use
 _HEAD = struct.Struct("!BQH")  # kind, number of the attempt, size of the packet between the nodes
@@ -80,7 +80,7 @@ class PeerProber:
         try:
             for number, index in sent.items():
                 self._waiting[number] = 0, asyncio.Event()
-                self._send(mac_key(index), _PROBE, number, _SAMPLE_BYTES)
+                self._send(mesh_mac_bytes(index), _PROBE, number, _SAMPLE_BYTES)
             async with at_most(_WAIT_S):
                 for number in sent:
                     await self._waiting[number][1].wait()
@@ -91,18 +91,18 @@ class PeerProber:
 
     def has_recent_probe_from(self, index: int) -> bool:
         """Whether a probe of this node has arrived lately. If so, its packets get here."""
-        last = self._heard.get(mac_key(index), -math.inf)
+        last = self._heard.get(mesh_mac_bytes(index), -math.inf)
         return asyncio.get_running_loop().time() - last < _HEARD_S
 
     async def _largest(self, index: int, full: int) -> int:
-        self._heard.setdefault(mac_key(index), -math.inf)
+        self._heard.setdefault(mesh_mac_bytes(index), -math.inf)
         number, answered = self._rng.getrandbits(64), asyncio.Event()
         self._waiting[number] = 0, answered
         sizes = [full]
         try:
             for _ in range(_ATTEMPTS):
                 for size in sizes:
-                    self._send(mac_key(index), _PROBE, number, size)
+                    self._send(mesh_mac_bytes(index), _PROBE, number, size)
                 async with at_most(_WAIT_S):
                     while self._waiting[number][0] < full:
                         await answered.wait()

@@ -17,7 +17,7 @@ from worker.network.controller.endpoint_planner import (
 )
 from worker.network.controller.host_network_watcher import HostNetworkWatcher
 from worker.network.controller.local_network_operations import LocalNetworkOperations
-from worker.network.controller.operation_queue import OperationQueue, operation_error
+from worker.network.controller.operation_queue import OperationQueue, wrap_os_error
 from worker.network.dns.resolv_conf import HostResolvConf
 from worker.network.endpoint_table import EndpointTable
 from worker.network.local.network_planner import LocalNetworkPlanner, sandbox_network_ids
@@ -94,7 +94,7 @@ class SandboxOperations:
             if unused is not None:
                 await self._helper.run(unused.remove)
             if isinstance(error, OSError):
-                raise operation_error(
+                raise wrap_os_error(
                     f"create the network of container {spec.id[:12]}", error
                 ) from error
             raise
@@ -138,7 +138,7 @@ class SandboxOperations:
             if record is not None and sandbox_id not in self._machine.records:
                 self._give_back_later(record.legs)
             self._machine.damaged = True
-            raise operation_error(
+            raise wrap_os_error(
                 f"remove the network of container {sandbox_id[:12]}", error
             ) from error
         if record is not None:
@@ -198,7 +198,7 @@ class SandboxOperations:
                 self._give_back_later(gone)
                 await self._announce(old, now)
             if isinstance(error, OSError):
-                raise operation_error(f"connect container {sandbox_id[:12]}", error) from error
+                raise wrap_os_error(f"connect container {sandbox_id[:12]}", error) from error
             raise
         self._planner.release_addresses(gone)
         if record.sandbox.host_ports:
@@ -239,7 +239,7 @@ class SandboxOperations:
         try:
             await self._helper.run(self._machine.sandboxes.save_record, record)
         except OSError as error:
-            raise operation_error(f"write to {self._state_dir}", error) from error
+            raise wrap_os_error(f"write to {self._state_dir}", error) from error
 
 
 def _read(path: Path) -> str:

@@ -42,7 +42,7 @@ class VipManager:
     def __contains__(self, network_id: str) -> bool:
         return network_id in self._groups
 
-    def read_from_table(self, network_id: str, table: EndpointTable) -> None:
+    def read_network_vips(self, network_id: str, table: EndpointTable) -> None:
         """Read a network's VIPs from `table`, without updating the load balancers."""
         self._groups[network_id] = _groups(table, network_id)
 

@@ -51,7 +51,7 @@ class DnsForwarder:
         return address.version == 6 and not self._routed6
 
 
-class SandboxSockets:
+class SandboxSocketFactory:
     """Opens sockets in the network namespaces of sandboxes.
 
     It has a thread of its own, so that queries do not wait for changes of the node's networks.

@@ -23,7 +23,7 @@ _LOOPBACK = IPv4Network("127.0.0.0/8")
 _LINK_LOCAL6 = IPv6Network("fe80::/10")
 
 
-class RulesetNames(NamedTuple):
+class TableAndLinkNames(NamedTuple):
     """Names of the nftables table, and of the network interfaces that its rules mention.
 
     `bridge`: the node's interface to its sandboxes. `mesh`: the VXLAN for published ports. Their
@@ -43,7 +43,7 @@ class RulesetNames(NamedTuple):
 
 
 def block_direct_access_rules(
-    names: RulesetNames, subnets: Sequence[Range], pool: Range | None
+    names: TableAndLinkNames, subnets: Sequence[Range], pool: Range | None
 ) -> list[Message]:
     """Return rules that drop packets to the addresses of containers, unless a node sends them.
 
@@ -66,7 +66,7 @@ def block_direct_access_rules(
 
 
 def block_gateway_rules(
-    names: RulesetNames, subnets: Sequence[Range], pool: Range | None
+    names: TableAndLinkNames, subnets: Sequence[Range], pool: Range | None
 ) -> list[Message]:
     """Return rules that keep other machines from the addresses that the node has for containers.
 
@@ -81,7 +81,7 @@ def block_gateway_rules(
     return [nft.add_rule(names.table, "first", *expr.match_daddr(one), *hidden) for one in own]
 
 
-def anti_spoofing_rules(names: RulesetNames, subnets: Sequence[Range]) -> list[Message]:
+def anti_spoofing_rules(names: TableAndLinkNames, subnets: Sequence[Range]) -> list[Message]:
     """Return rules that drop packets from sandboxes and other nodes if their addresses are wrong.
 
     A sandbox may use only sources that the node routes to it. The kernel has checks for that, but
@@ -114,7 +114,7 @@ def match_spoofed_source(link: str, subnets: Sequence[Range], *, ipv6: bool) -> 
 
 
 def vxlan_port_rules(
-    names: RulesetNames, port: int, sources: Sequence[IPv4Network] = ()
+    names: TableAndLinkNames, port: int, sources: Sequence[IPv4Network] = ()
 ) -> list[Message]:
     """Return the rules for the UDP port of the overlays: only nodes may use the VNIs in `vnis`.
 
@@ -150,6 +150,6 @@ def vxlan_port_rules(
     ]
 
 
-def vni_key(vni: int) -> bytes:
+def encode_vni_key(vni: int) -> bytes:
     """Return the element of the set `vnis` for a VNI."""
     return (vni << 8).to_bytes(4, "big")

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common import subprocesses
-from common.host import forwarding_rules
+from common.host import firewall_forwarding
 from worker.network import netns
 from worker.network.drift import KernelFact
 from worker.network.host_sysctls import FORWARDING
@@ -65,7 +65,7 @@ class BlockingChain(NamedTuple):
         machines.
         """
         place = " ".join(self)
-        return _warning(place, forwarding_rules.nft_commands(place, rules, bridges))
+        return _warning(place, firewall_forwarding.nft_commands(place, rules, bridges))
 
 
 def _warning(place: str, commands: Sequence[str]) -> str:

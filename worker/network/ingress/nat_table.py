@@ -30,7 +30,7 @@ from worker.network.ingress.conntrack_zones import (
     remove_unzoned_table,
     zone_rules,
 )
-from worker.network.ingress.filter_rules import MESH_VNI, RulesetNames, vni_key
+from worker.network.ingress.filter_rules import MESH_VNI, TableAndLinkNames, encode_vni_key
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import (
     BackendGroups,
@@ -98,7 +98,7 @@ def node_index_from_mac(mac: str) -> int:
 
 
 def ruleset(
-    names: RulesetNames,
+    names: TableAndLinkNames,
     subnets: Sequence[Range],
     vxlan: int = 0,
     narrow: Narrow = _EVERYWHERE,
@@ -148,7 +148,7 @@ def ruleset(
     ]
 
 
-def _steer(names: RulesetNames) -> list[Message]:
+def _steer(names: TableAndLinkNames) -> list[Message]:
     """Return rules that mark connections from other nodes, and the replies to them.
 
     The mark selects the route back to the entry node. All packets of the machine pass these rules.
@@ -185,7 +185,7 @@ def _steer(names: RulesetNames) -> list[Message]:
     ]
 
 
-def _pass_by(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
+def _pass_by(names: TableAndLinkNames, narrow: Narrow) -> list[list[bytes]]:
     """Return rules for published ports that answer only at some of the node's addresses.
 
     These rules exclude packets to the node's other addresses from the redirection.
@@ -199,7 +199,7 @@ def _pass_by(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
     return found
 
 
-def _enter(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
+def _enter(names: TableAndLinkNames, narrow: Narrow) -> list[list[bytes]]:
     """Return rules that redirect requests to published ports.
 
     Ports that are published for a single container come first, then ports of services.
@@ -219,11 +219,11 @@ def _enter(names: RulesetNames, narrow: Narrow) -> list[list[bytes]]:
             shape.dnat_expression,
         ],
         *_pass_by(names, narrow),
-        [*expr.match_local_address(), *nft_maps.select_backend_rule(shape)],
+        [*expr.match_local_address(), *nft_maps.backend_selection_rule(shape)],
     ]
 
 
-def _leave(names: RulesetNames, subnets: Sequence[Range]) -> list[Message]:
+def _leave(names: TableAndLinkNames, subnets: Sequence[Range]) -> list[Message]:
     """Return rules that replace the source address of packets by the node's own address.
 
     Without this, there would be no replies to redirected packets from loopback addresses, from one
@@ -281,7 +281,7 @@ def _leave(names: RulesetNames, subnets: Sequence[Range]) -> list[Message]:
     return found
 
 
-def mac_key(index: int) -> bytes:
+def mesh_mac_bytes(index: int) -> bytes:
     return bytes.fromhex(mesh_mac(index).replace(":", ""))
 
 
@@ -290,7 +290,7 @@ def _link_key(name: str) -> bytes:
 
 
 def _host_key(port: HostPortMapping) -> tuple[str, bytes]:
-    key = nft_maps.port_key(port.protocol, port.published)
+    key = nft_maps.encode_port_key(port.protocol, port.published)
     return ("hp", key) if port.host in ("", "::") else ("hpa", address_key(port.host) + key)
 
 
@@ -318,7 +318,7 @@ class NatTable:
         self,
         *,
         channel: NetlinkSocket,
-        names: RulesetNames,
+        names: TableAndLinkNames,
         flows: ConntrackSweepQueue,
         sources: Sequence[IPv4Network] = (),
     ) -> None:
@@ -333,7 +333,11 @@ class NatTable:
         self._hosts: set[HostPortMapping] = set()
         self._vxlan = 0
         # the sets that the rules of `filter_rules.py` and `_leave` read
-        self._sets = {"vnis": {vni_key(MESH_VNI)}, "inside": {_link_key("lo")}, "callers": set()}
+        self._sets = {
+            "vnis": {encode_vni_key(MESH_VNI)},
+            "inside": {_link_key("lo")},
+            "callers": set(),
+        }
         self._pool: Range | None = None
         self._narrow: Narrow = _EVERYWHERE
         # number of nftables changes by all programs, and by Shoal, at the last call of
@@ -466,9 +470,9 @@ class NatTable:
         self._flows.flush_before_reuse(address for to in ports.values() for address, _ in to)
         edits: list[MapEdit] = []
         for protocol, port in gone:
-            edits += self._groups.set_backends(nft_maps.port_key(protocol, port), None)
+            edits += self._groups.set_backends(nft_maps.encode_port_key(protocol, port), None)
         for (protocol, port), backends in ports.items():
-            key = nft_maps.port_key(protocol, port)
+            key = nft_maps.encode_port_key(protocol, port)
             edits += self._groups.set_backends(key, nft_maps.encode_backends(backends))
         if edits:
             self._carry_out(edits)
@@ -524,7 +528,7 @@ class NatTable:
         table = self._names.table
         lost, new = _all(old) - _all(nodes), _all(nodes) - _all(old)
         requests = [
-            *nft.delete_elements(table, "nodes", map(mac_key, old.keys() - nodes.keys())),
+            *nft.delete_elements(table, "nodes", map(mesh_mac_bytes, old.keys() - nodes.keys())),
             *nft.delete_elements(table, "vteps", [address_key(text) for text in lost]),
             *self._add_nodes(nodes.keys() - old.keys(), new),
         ]
@@ -539,7 +543,7 @@ class NatTable:
 
     def set_vni_filter(self, vni: int, exists: bool) -> None:
         """Begin or cease to drop the packets that strangers send to an overlay of this node."""
-        key, others = {vni_key(vni)}, self._sets["vnis"]
+        key, others = {encode_vni_key(vni)}, self._sets["vnis"]
         self._fill("vnis", others | key if exists else others - key, again=key if exists else ())
 
     def set_bridges(self, links: Iterable[str]) -> None:
@@ -565,7 +569,7 @@ class NatTable:
 
     def _add_nodes(self, indexes: Iterable[int], addresses: Iterable[str]) -> list[Message]:
         by_mac = [
-            nft.Element(mac_key(index), struct.pack("=I", ingress_fwmark(index)))
+            nft.Element(mesh_mac_bytes(index), struct.pack("=I", ingress_fwmark(index)))
             for index in indexes
         ]
         by_address = [nft.Element(address_key(text), bytes(4)) for text in addresses]
@@ -597,17 +601,17 @@ class NatTable:
         if not self._needed:
             return set()
         groups = {
-            nft_maps.port_key(*port): [nft_maps.encode_backend(*item) for item in backends]
+            nft_maps.encode_port_key(*port): [nft_maps.encode_backend(*item) for item in backends]
             for port, backends in ports.items()
         }
         rules = nft_maps.count_rules(self._ruleset()) + len(self._chains)
-        found = drift.backend_group_state(groups) | {("rules", rules)}
+        found = drift.desired_balancer_state(groups) | {("rules", rules)}
         found |= {(name, key, b"") for name, keys in self._sets.items() for key in keys}
         for host in hosts:
             name, key = _host_key(host)
             found.add((name, key, nft_maps.encode_backend(host.address, host.target)))
         for index in nodes:
-            found.add(("nodes", mac_key(index), struct.pack("=I", ingress_fwmark(index))))
+            found.add(("nodes", mesh_mac_bytes(index), struct.pack("=I", ingress_fwmark(index))))
         return found | {("vteps", address_key(address), bytes(4)) for address in _all(nodes)}
 
     @property
@@ -635,7 +639,7 @@ class NatTable:
             return
         backends: dict[int, set[tuple[bytes, int]]] = {}
         for port in [port for protocol, port in ports if protocol == "udp"]:
-            group = self._groups.members.get(nft_maps.port_key("udp", port), ())
+            group = self._groups.members.get(nft_maps.encode_port_key("udp", port), ())
             backends[port] = {nft_maps.decode_backend(backend) for backend in group}
         for host in self._hosts:
             if host.protocol == "udp" and host.published in backends:

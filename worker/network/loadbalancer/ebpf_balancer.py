@@ -162,9 +162,9 @@ class CgroupHooks:
             )
             try:
                 if hook in self._links:
-                    bpf_syscall.update_link(self._links[hook], program)
+                    bpf_syscall.replace_link_program(self._links[hook], program)
                 else:
-                    self._links[hook] = bpf_syscall.create_link(program, root, hook)
+                    self._links[hook] = bpf_syscall.create_cgroup_link(program, root, hook)
             finally:
                 os.close(program)
 

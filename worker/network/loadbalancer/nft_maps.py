@@ -183,7 +183,7 @@ def add_maps(table: str, shape: TableLayout) -> list[Message]:
     ]
 
 
-def select_backend_rule(shape: TableLayout) -> list[bytes]:
+def backend_selection_rule(shape: TableLayout) -> list[bytes]:
     """Return the code of a rule that sends packets to the chain that chooses their backend.
 
         meta priority set KEY map @vips meta priority vmap @by
@@ -303,7 +303,7 @@ def read_table_state(channel: NetlinkSocket, table: str, *, maps: bool = True) -
         if error.errno != errno.ENOENT:
             raise
         return set()
-    return (drift.kernel_map_state(*found) if found else set()) | {("rules", count)}
+    return (drift.actual_balancer_state(*found) if found else set()) | {("rules", count)}
 
 
 def _data(edit: MapEdit) -> bytes | None:
@@ -312,14 +312,14 @@ def _data(edit: MapEdit) -> bytes | None:
     return _count(edit.add) if edit.add else None
 
 
-def port_key(protocol: str, port: int) -> bytes:
+def encode_port_key(protocol: str, port: int) -> bytes:
     """Return the key of a published port in nftables maps. Each field begins in a new register."""
     number = {"tcp": 6, "udp": 17}[protocol]
     return bytes([number, 0, 0, 0]) + struct.pack("!H2x", port)
 
 
 def decode_port_key(key: bytes) -> tuple[str, int]:
-    """Return the protocol and port in a key that `port_key` returned."""
+    """Return the protocol and port in a key that `encode_port_key` returned."""
     return {6: "tcp", 17: "udp"}[key[0]], int(struct.unpack_from("!H", key, 4)[0])
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from common.errors import Invalid, NotFound
 from common.model.network import NetworkSpec
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 _KIND = "configs"
 
@@ -29,7 +29,7 @@ class ConfigOnlyNetworks:
     A change takes effect when it is on the disk.
     """
 
-    def __init__(self, journal: RecordStore) -> None:
+    def __init__(self, journal: JsonFileStore) -> None:
         self._journal = journal
         self._found: dict[str, ConfigOnlyNetwork] = {}
 
@@ -55,7 +55,7 @@ class ConfigOnlyNetworks:
 
         Raises NotFound, Invalid.
         """
-        name = config_network_name(spec)
+        name = config_from_name(spec)
         if not name:
             return spec
         if spec.options or (spec.ipam is not None and spec.ipam.config):
@@ -77,7 +77,7 @@ class ConfigOnlyNetworks:
         )
 
 
-def config_network_name(spec: NetworkSpec) -> str:
+def config_from_name(spec: NetworkSpec) -> str:
     """Return the name of the configuration network that `spec` uses, or ""."""
     return (spec.config_from or {}).get("Network", "")
 
@@ -92,5 +92,5 @@ def check_spec(spec: NetworkSpec) -> None:
             "configuration network can only contain network specific fields. Network operator "
             "fields like [ ingress | internal | attachable | scope ] are not supported."
         )
-    if config_network_name(spec):
+    if config_from_name(spec):
         raise Invalid("a configuration network cannot depend on another configuration network")

@@ -27,7 +27,7 @@ from worker.network.ipam import Address, Ipam
 from worker.network.local.spec import BRIDGE, LocalNetwork, LocalSubnet
 from worker.network.model import Interface, SandboxSpec
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 _KIND = "networks"
 _SHORT = 12
@@ -39,7 +39,7 @@ class LocalNetworkStore:
     A change is written to disk before it is made in the kernel.
     """
 
-    def __init__(self, journal: RecordStore) -> None:
+    def __init__(self, journal: JsonFileStore) -> None:
         self._journal = journal
         self._networks: dict[str, LocalNetwork] = {}
         # network id -> free and used addresses, for IPv4 and for IPv6
@@ -151,7 +151,7 @@ class LocalNetworkStore:
         ipams = self._ipams.get(network_id, ())
         return [(ipam, cidr) for ipam, cidr in zip(ipams, cidrs, strict=False) if ipam and cidr]
 
-    def as_overlay(self, network_id: str) -> OverlayNetwork | None:
+    def get_as_cluster_network(self, network_id: str) -> OverlayNetwork | None:
         """Return a bridge network of this node in the form of a cluster network, or else None.
 
         Macvlan and ipvlan share their subnets with machines that only other DNS servers know.
@@ -258,7 +258,7 @@ class SandboxNameTable:
         self._on_listed = on_listed
 
     def network(self, network_id: str) -> OverlayNetwork | None:
-        return self._cluster.network(network_id) or self._here.as_overlay(network_id)
+        return self._cluster.network(network_id) or self._here.get_as_cluster_network(network_id)
 
     def _table(self, network_id: str) -> EndpointTable:
         endpoints = self._cluster.network(network_id)
@@ -296,7 +296,7 @@ def dns_scopes(record: SandboxRecord, bridge: str) -> list[NetworkScope]:
     ]
 
 
-def link_aliases(record: SandboxRecord) -> dict[tuple[str, str], set[str]]:
+def container_link_aliases(record: SandboxRecord) -> dict[tuple[str, str], set[str]]:
     found: dict[tuple[str, str], set[str]] = {}
     for item in record.spec.attachments:
         for link in item.links:

@@ -15,9 +15,9 @@ from common import reserved_subnets
 from common.docker import value_syntax
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
-from common.numbers import is_whole_number
+from common.whole_numbers import is_whole_number
 from worker.network.ipam import Address, Range
-from worker.network.local.config_only import config_network_name
+from worker.network.local.config_only import config_from_name
 
 BRIDGE, MACVLAN, IPVLAN = "bridge", "macvlan", "ipvlan"
 DRIVERS = (BRIDGE, MACVLAN, IPVLAN)
@@ -143,7 +143,7 @@ def plan_network(
         attachable=spec.attachable,
         labels=spec.labels,
         options=options,
-        config=config_network_name(spec),
+        config=config_from_name(spec),
         shared=spec.scope == "swarm",
         subnet6=resolve_subnet(ipv6, lambda: ipv6_ula_subnet(network_id))
         if spec.enable_ipv6

@@ -136,7 +136,7 @@ def load_vni(register: int) -> bytes:
 
 
 @reused
-def set_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
+def rewrite_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
     """Return the expression that changes a port and the checksum: `tcp|udp dport|sport set`."""
     return _expression(
         "payload",

@@ -74,7 +74,7 @@ class Notifications:
             sock.close()
 
     def any_relevant(self, links: Collection[int], mesh: int, own: int) -> bool:
-        """Read the waiting notifications, and return whether `is_relevant` is true for one of them.
+        """Read the waiting notifications, and return whether one affects links or rules.
 
         Changes that Shoal requested through the channel with the port `own` are ignored. The result
         is also True if notifications were lost, or if there are too many to read at once.
@@ -85,7 +85,9 @@ class Notifications:
                 try:
                     data = sock.recv(1 << 16)
                     if not found and struct.unpack_from("=I", data, _SENDER)[0] != own:
-                        found = any(is_relevant(message, links, mesh) for message in decode(data))
+                        found = any(
+                            affects_links_or_rules(message, links, mesh) for message in decode(data)
+                        )
                 except BlockingIOError:
                     break
                 except OSError:  # ENOBUFS: some notifications were lost; or one cannot be read
@@ -149,7 +151,7 @@ def drain(sock: socket.socket) -> bool:
 
 
 @translate_parse_errors
-def is_relevant(message: Message, links: Collection[int], mesh: int) -> bool:
+def affects_links_or_rules(message: Message, links: Collection[int], mesh: int) -> bool:
     """Whether a notification is about a removed routing rule, or about Shoal's links.
 
     `links`: interface numbers of Shoal's links, whose removed addresses and routes count, too.

@@ -28,7 +28,7 @@ from common.errors import Unavailable
 from common.protocol.endpoint_table import Peer
 from worker.network import netns
 from worker.network.drift import Drift, KernelFact, diff_state
-from worker.network.ipam import TUNNELS, tunnel_address
+from worker.network.ipam import TUNNELS, wireguard_address
 from worker.network.netlink import rtnl, wireguard
 from worker.network.netlink.connection import (
     GENERIC,
@@ -82,7 +82,7 @@ def _key(text: str) -> bytes:
 
 def desired_peer_state(ends: Mapping[int, TunnelPeer]) -> set[KernelFact]:
     """Return the WireGuard peers that the tunnel should have, to compare them with the kernel's."""
-    return {("peer", end.key, str(tunnel_address(index))) for index, end in ends.items()}
+    return {("peer", end.key, str(wireguard_address(index))) for index, end in ends.items()}
 
 
 class WireGuardTunnel:
@@ -260,7 +260,7 @@ class WireGuardDevice:
         if port != self._port:
             self._port, self._known = port, {}  # the other nodes use this port, too
         self._devices.send([wireguard.set_device(self._family, _DEVICE, port=port)])
-        address = IPv4Interface((tunnel_address(index), TUNNELS.prefixlen))
+        address = IPv4Interface((wireguard_address(index), TUNNELS.prefixlen))
         found = map(rtnl.parse_address, self.channel.dump(rtnl.get_addresses(socket.AF_INET)))
         before = [item.interface for item in found if item.index == _INDEX]
         self.channel.send(
@@ -281,7 +281,7 @@ class WireGuardDevice:
         for index, end in ends.items():
             if self._known.get(index) != end:
                 place = IPv4Address(end.address)
-                peer = wireguard.Peer(end.key, place, self._port, tunnel_address(index))
+                peer = wireguard.Peer(end.key, place, self._port, wireguard_address(index))
                 requests.append(wireguard.add_peer(self._family, _DEVICE, peer))
         # If the kernel refuses a request, it is not known which nodes it has. Then the next call
         # sends all nodes again.

@@ -19,7 +19,7 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from worker.network.drift import KernelFact
-from worker.network.ingress.nat_table import ingress_fwmark, mac_key, mesh_mac
+from worker.network.ingress.nat_table import ingress_fwmark, mesh_mac, mesh_mac_bytes
 from worker.network.ipam import Address, Range
 from worker.network.netlink import expr, nft, nft_reload, routing_rules, rtnl
 from worker.network.netlink.codec import Message
@@ -204,7 +204,7 @@ def _writing(table: nft.NetdevTableName, link: str) -> list[Message]:
             table,
             "out",
             expr.ether_destination(0),
-            expr.compare(0, mac_key(ANY)),
+            expr.compare(0, mesh_mac_bytes(ANY)),
             expr.load_mark(0),
             expr.bitwise_and(0, _NODE.to_bytes(4, sys.byteorder)),
             expr.to_network_order(0),

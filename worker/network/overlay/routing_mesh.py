@@ -11,7 +11,7 @@ from common.model.cluster import ingress_address
 from common.protocol.endpoint_table import Peer
 from worker.network.drift import KernelFact
 from worker.network.host_sysctls import HostSysctls
-from worker.network.ingress.filter_rules import MESH_VNI, RulesetNames
+from worker.network.ingress.filter_rules import MESH_VNI, TableAndLinkNames
 from worker.network.ingress.nat_table import mesh_mac, node_index_from_mac
 from worker.network.ipam import gateway, node_subnet
 from worker.network.netlink import nft, rtnl
@@ -38,7 +38,7 @@ class RoutingMesh:
         *,
         home: NetlinkSocket,
         filter: NetlinkSocket,
-        names: RulesetNames,
+        names: TableAndLinkNames,
         settings: HostSysctls,
         pool: str,
         own: int,
@@ -209,11 +209,11 @@ class RoutingMesh:
         return found
 
 
-def _table(names: RulesetNames) -> nft.NetdevTableName:
+def _table(names: TableAndLinkNames) -> nft.NetdevTableName:
     return nft.NetdevTableName(names.table)
 
 
-def remove_mesh(home: NetlinkSocket, filter: NetlinkSocket, names: RulesetNames) -> None:
+def remove_mesh(home: NetlinkSocket, filter: NetlinkSocket, names: TableAndLinkNames) -> None:
     """Remove the VXLAN device, its routes and its rules, even those of an earlier daemon."""
     remove_routing_rules(home, names.bridge)
     nft.delete_table_if_exists(filter, _table(names))

@@ -61,7 +61,7 @@ def load_balancing_rules(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequ
     udp = expr.load_l4proto(0), expr.compare(0, b"\x11")
     translated = expr.match_ct_flag(expr.CT_STATUS, expr.STATUS_DNAT)
     new = *expr.match_ct_flag(expr.CT_STATE, expr.STATE_NEW), expr.goto("opened")
-    behind, choose = expr.iifname_lacks_prefix("eth"), nft_maps.select_backend_rule(shape)
+    behind, choose = expr.iifname_lacks_prefix("eth"), nft_maps.backend_selection_rule(shape)
     return [
         *nft_maps.add_maps(table, shape),
         *nft_maps.nat_chains(table, "out", nft.OUTPUT, nft.OUTNAT, [choose]),
@@ -148,5 +148,5 @@ def _redirect(protocol: int, port: int, *, answer: bool) -> Message:
         expr.source_port(0) if answer else expr.destination_port(0),
         expr.compare(0, struct.pack("!H", old)),
         expr.load_immediate(0, struct.pack("!H", new)),
-        expr.set_port(0, tcp=protocol == socket.IPPROTO_TCP, source=answer),
+        expr.rewrite_port(0, tcp=protocol == socket.IPPROTO_TCP, source=answer),
     )

@@ -158,7 +158,7 @@ class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
         return [endpoint for endpoint in self.legs if endpoint.network_id == network_id]
 
 
-class EndpointLink(NamedTuple):
+class EndpointLinkSpec(NamedTuple):
     """An endpoint, and where to create its outer end.
 
     `namespace`: descriptor of the namespace for the outer end. -1 means that the link exists
@@ -170,7 +170,7 @@ class EndpointLink(NamedTuple):
     mtu: int
 
 
-def link_setup_messages(links: Sequence[EndpointLink]) -> list[Message]:
+def link_setup_messages(links: Sequence[EndpointLinkSpec]) -> list[Message]:
     """Return netlink messages to create a sandbox's links, with their IPv4 addresses and routes."""
     found = [rtnl.set_link_up(1)]
     for endpoint, namespace, mtu in links:
@@ -328,7 +328,7 @@ class SandboxNamespace:
         for family in self._open.keys() - self._kept:
             self._open.pop(family).close()
 
-    def create_links(self, links: Sequence[EndpointLink]) -> None:
+    def create_links(self, links: Sequence[EndpointLinkSpec]) -> None:
         """Create the links of these endpoints unless they exist, and set their addresses.
 
         The outer ends of new links are still down, and on no bridge.
@@ -523,10 +523,10 @@ class SandboxNamespace:
                 rules[way.table_layout] += len(way.subnets)
         ipv4 = {key: value for key, value in groups.items() if len(key) == 4}
         own = nft_maps.count_rules(dns_redirect_rules(0, 0)) + rules.get(BY_ADDRESS, 0)
-        found = drift.backend_group_state(ipv4) | {("rules", own)}
+        found = drift.desired_balancer_state(ipv4) | {("rules", own)}
         if BY_ADDRESS6 in rules:
             ipv6 = {key: value for key, value in groups.items() if len(key) > 4}
-            more = drift.backend_group_state(ipv6) | {("rules", rules[BY_ADDRESS6])}
+            more = drift.desired_balancer_state(ipv6) | {("rules", rules[BY_ADDRESS6])}
             found |= {("ipv6", *fact) for fact in more}
         return found
 

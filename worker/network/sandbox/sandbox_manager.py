@@ -26,12 +26,12 @@ from worker.network.sandbox.isolator import Isolator
 from worker.network.sandbox.sandbox import (
     EmptyNamespace,
     Endpoint,
-    EndpointLink,
+    EndpointLinkSpec,
     SandboxNamespace,
     SandboxRecord,
 )
 from worker.network.sandbox.sandbox_table import SandboxTable
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class NetworkAttacher(Protocol):
         """
         ...
 
-    def prepare_link(self, endpoint: Endpoint, namespace: int) -> EndpointLink:
+    def prepare_link(self, endpoint: Endpoint, namespace: int) -> EndpointLinkSpec:
         """Return where to create the outer end of the endpoint's veth pair.
 
         A macvlan or ipvlan link has no outer end: this call creates the link itself, in
@@ -84,7 +84,7 @@ class SandboxManager:
         self,
         *,
         helper: NetnsThread,
-        journal: RecordStore,
+        journal: JsonFileStore,
         directory: Path,
         ports: PortAllocator,
         attacher: NetworkAttacher,
@@ -192,7 +192,7 @@ class SandboxManager:
                 self.isolator.set_up_host_routing(self.namespaces[container_id], record)
                 self._keep_derived(record)
 
-    def finish_interrupted(self, table: EndpointTable) -> None:
+    def finish_interrupted_changes(self, table: EndpointTable) -> None:
         """Complete the interrupted changes of all sandboxes. Errors are only logged."""
         for container_id, record in list(self.records.items()):
             if record.changing:
@@ -414,7 +414,8 @@ class SandboxManager:
                 namespace.set_default_routes(record.legs)
             self._keep(record)
         except BaseException:
-            # If the old endpoints cannot be restored now, `finish_interrupted` does it later.
+            # If the old endpoints cannot be restored now, `finish_interrupted_changes` does it
+            # later.
             unfinished = (*old.unfinished, *changed)
             self.records[container_id] = replace(old, changing=True, unfinished=unfinished)
             namespace.remove_links(changed)

@@ -26,7 +26,7 @@ from tests.kernel.network.rig import (
     sh,
 )
 from worker.network.conntrack_cleanup import ConntrackSweepQueue
-from worker.network.ingress.filter_rules import RulesetNames
+from worker.network.ingress.filter_rules import TableAndLinkNames
 from worker.network.ingress.nat_table import HostPortMapping, NatTable
 from worker.network.ipam import Address
 from worker.network.model import HostPort, SandboxSpec
@@ -354,7 +354,7 @@ def test_a_long_range_of_ports_can_be_the_first_for_ipv6() -> None:
     """The table does not exist yet, and the kernel's errors must fit into the socket's buffer."""
     helper = NetnsThread()
     namespace, channel = helper.create(lambda: NetlinkSocket.open(NETFILTER))
-    names = RulesetNames(nft.Ip6TableName("shoal0"), "shoal0", "shoal0-ing")
+    names = TableAndLinkNames(nft.Ip6TableName("shoal0"), "shoal0", "shoal0-ing")
     table = NatTable(channel=channel, names=names, flows=ConntrackSweepQueue())
     ports = [HostPortMapping("::", "udp", port, "fd00::2", port) for port in range(10000, 15000)]
     try:

@@ -21,7 +21,7 @@ import msgspec.inspect as types
 
 from common.config import DaemonConfig
 from common.model import extension_labels as labels
-from common.model.access import AccessRole
+from common.model.access_control import AccessRole
 from common.model.secret import SecretSpec
 from lab.api import ApiError
 from node.api import app

@@ -32,7 +32,7 @@ from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher import node_status, status_updates
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.reaper import Reaper
+from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.scheduler.scheduler import Scheduler
 from manager.state_backups.restored_state import build_restored_state, raft_index_after_restore

@@ -140,7 +140,7 @@ class Machine:
         return uses
 
     def serve(self, request: VolumeRequest) -> VolumeReply:
-        """Answer a request of the leader, as `worker/volumes/leader_requests.py` does."""
+        """Answer a request of the leader, as `worker/volumes/request_handler.py` does."""
         name, found = request.name, []
         match request.action:
             case actions.LIST:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cli.client.client import Client
 from cli.client.connection import Response, TcpConnection, UnixConnection, read_response
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 from tests.support.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -40,7 +40,7 @@ def test_a_body_is_complete_or_an_error(pieces: list[bytes]) -> None:
         assert b"".join(received(data)) == body
         for cut in range(len(data)):
             for read in (list, lambda response: response.read(100)):
-                with pytest.raises(HttpError):
+                with pytest.raises(MalformedResponse):
                     read(received(data[:cut]))
 
 
@@ -68,7 +68,7 @@ def test_the_end_of_a_body_is_found(method: str, data: bytes, body: bytes) -> No
     ],
 )
 def test_other_protocols_are_errors(data: bytes) -> None:
-    with pytest.raises(HttpError):
+    with pytest.raises(MalformedResponse):
         received(data).read()
 
 

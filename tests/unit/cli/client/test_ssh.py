@@ -13,7 +13,7 @@ import pytest
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.client.ssh import SshDestination, explain_ssh_failure, parse_ssh_url
+from cli.client.ssh import SshUrl, explain_ssh_failure, parse_ssh_url
 from cli.console.daemon_client import DaemonClient
 from cli.console.socket_proxy import proxy_daemon_socket
 from tests.unit.cli.client.fake_ssh import programs
@@ -25,18 +25,18 @@ __all__ = ["programs"]
 @pytest.mark.parametrize(
     ("address", "found", "options"),
     [
-        ("ssh://node", SshDestination("node"), "-- node shoal system dial-stdio"),
-        ("ssh://me@Node:22", SshDestination("Node", "me", 22), "-l me -p 22 -- Node shoal system"),
-        ("ssh://me@[::1]/", SshDestination("::1", "me"), "-l me -- ::1 shoal system dial-stdio"),
+        ("ssh://node", SshUrl("node"), "-- node shoal system dial-stdio"),
+        ("ssh://me@Node:22", SshUrl("Node", "me", 22), "-l me -p 22 -- Node shoal system"),
+        ("ssh://me@[::1]/", SshUrl("::1", "me"), "-l me -- ::1 shoal system dial-stdio"),
         (
             "ssh://node/srv/a b.sock",
-            SshDestination("node", path="/srv/a b.sock"),
+            SshUrl("node", path="/srv/a b.sock"),
             "-- node shoal --host 'unix:///srv/a b.sock' system dial-stdio",
         ),
     ],
 )
 def test_an_ssh_address_becomes_a_command_line_for_ssh(
-    address: str, found: SshDestination, options: str
+    address: str, found: SshUrl, options: str
 ) -> None:
     assert parse_ssh_url(address) == found
     assert " ".join(found.command()).startswith(

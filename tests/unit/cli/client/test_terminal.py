@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from cli.client import terminal
 from cli.client.client import Client
-from cli.client.errors import HttpError
+from cli.client.errors import MalformedResponse
 from cli.main import shoal
 from tests.unit.cli.fake_daemon import OBJECT
 
@@ -110,7 +110,7 @@ def test_a_resize_during_a_request_is_sent_after_it(monkeypatch: pytest.MonkeyPa
 def test_output_that_ends_within_a_frame_is_an_error() -> None:
     ours, theirs = socket.socketpair()
     theirs.close()
-    with ours, pytest.raises(HttpError):
+    with ours, pytest.raises(MalformedResponse):
         terminal.relay_terminal(ours, b"\1\0\0\0\0\0\0\4du", stdin=False, is_tty=False)
 
 

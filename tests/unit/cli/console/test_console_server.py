@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, HttpError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.console.compose_deploy import compose_to_spec, deploy, plan
 from cli.console.daemon_client import DaemonClient
 from cli.console.server import ConsoleServer
@@ -265,7 +265,7 @@ def test_a_built_service_keeps_its_image_unless_its_build_has_changed():
 
 async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
     def lose(*_, **__):
-        raise HttpError("connection closed")
+        raise MalformedResponse("connection closed")
 
     monkeypatch.setattr(Client, "get", lose)
     source = "services: {web: {image: web}}"

@@ -3,7 +3,7 @@
 import pytest
 
 from cli.commands.containers.container import container
-from cli.flags.docker_syntax import normalize_arguments
+from cli.flags.docker_compat import normalize_arguments
 from cli.main import shoal
 
 

@@ -1,6 +1,6 @@
 """Tests the warning for `--mount src=$UNSET`."""
 
-from cli.flags.types import parse_mount
+from cli.flags.flag_types import parse_mount
 
 
 def test_only_an_empty_source_gets_a_warning(capsys):

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cli.flags import types
+from cli.flags import flag_types
 
 
 @pytest.mark.parametrize(
@@ -20,13 +20,13 @@ from cli.flags import types
     ],
 )
 def test_a_duration_is_converted_to_nanoseconds(text: str, nanoseconds: int) -> None:
-    assert types.DURATION.convert(text, None, None) == nanoseconds
+    assert flag_types.DURATION.convert(text, None, None) == nanoseconds
 
 
 @pytest.mark.parametrize("text", ["", "10", "s", "10s!", "ten", "-1s", "1s 2m"])
 def test_an_invalid_duration_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a duration"):
-        types.DURATION.convert(text, None, None)
+        flag_types.DURATION.convert(text, None, None)
 
 
 @pytest.mark.parametrize(
@@ -34,13 +34,13 @@ def test_an_invalid_duration_is_refused(text: str) -> None:
     [("1", 1), ("64m", 64 << 20), ("1g", 1 << 30), ("512KiB", 512 << 10), ("1.5G", 3 << 29)],
 )
 def test_a_size_is_converted_to_bytes(text: str, count: int) -> None:
-    assert types.SIZE.convert(text, None, None) == count
+    assert flag_types.SIZE.convert(text, None, None) == count
 
 
 @pytest.mark.parametrize("text", ["", "m", "-1m", "1q", "1 m b"])
 def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a size"):
-        types.SIZE.convert(text, None, None)
+        flag_types.SIZE.convert(text, None, None)
 
 
 def _as_tuples(ports: list[dict[str, object]]) -> list[tuple[object, ...]]:
@@ -65,7 +65,7 @@ def _as_tuples(ports: list[dict[str, object]]) -> list[tuple[object, ...]]:
 def test_publish_takes_the_short_and_the_long_form(
     text: str, ports: list[tuple[object, ...]]
 ) -> None:
-    assert _as_tuples(types.parse_publish(text)) == ports
+    assert _as_tuples(flag_types.parse_publish(text)) == ports
 
 
 @pytest.mark.parametrize(
@@ -74,16 +74,18 @@ def test_publish_takes_the_short_and_the_long_form(
 )
 def test_invalid_published_ports_are_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match=r"write (8080:80|\{target: 80)"):
-        types.parse_publish(text)
+        flag_types.parse_publish(text)
 
 
 def test_a_port_can_be_published_on_a_single_address() -> None:
     text = "published=8080,target=80,mode=host,host_ip=127.0.0.1"
-    assert types.parse_publish(text)[0]["HostIp"] == "127.0.0.1"
+    assert flag_types.parse_publish(text)[0]["HostIp"] == "127.0.0.1"
 
 
 def test_mount_options_set_the_fields_of_the_api() -> None:
-    assert types.parse_mount("type=bind,src=/srv,dst=/data,readonly,bind-propagation=rslave") == {
+    assert flag_types.parse_mount(
+        "type=bind,src=/srv,dst=/data,readonly,bind-propagation=rslave"
+    ) == {
         "Type": "bind",
         "Source": "/srv",
         "Target": "/data",
@@ -91,9 +93,9 @@ def test_mount_options_set_the_fields_of_the_api() -> None:
         "BindOptions": {"Propagation": "rslave"},
     }
     for flat in ("bind-nonrecursive", "bind-recursive=disabled"):
-        made = types.parse_mount(f"type=bind,src=/srv,dst=/data,consistency=cached,{flat}")
+        made = flag_types.parse_mount(f"type=bind,src=/srv,dst=/data,consistency=cached,{flat}")
         assert (made["BindOptions"], made["Consistency"]) == ({"NonRecursive": True}, "cached")
-    assert types.parse_mount("source=v,target=/v,volume-label=a=b,volume-nocopy")[
+    assert flag_types.parse_mount("source=v,target=/v,volume-label=a=b,volume-nocopy")[
         "VolumeOptions"
     ] == {
         "Labels": {"a": "b"},
@@ -103,11 +105,11 @@ def test_mount_options_set_the_fields_of_the_api() -> None:
         "source=v,target=/v,volume-subpath=a/b,volume-driver=local,volume-opt=type=nfs,"
         '"volume-opt=o=addr=nas,ro"'
     )
-    assert types.parse_mount(driven)["VolumeOptions"] == {
+    assert flag_types.parse_mount(driven)["VolumeOptions"] == {
         "Subpath": "a/b",
         "DriverConfig": {"Name": "local", "Options": {"type": "nfs", "o": "addr=nas,ro"}},
     }
-    assert types.parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777")[
+    assert flag_types.parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777")[
         "TmpfsOptions"
     ] == {
         "SizeBytes": 1 << 20,
@@ -131,32 +133,32 @@ def test_mount_options_set_the_fields_of_the_api() -> None:
 )
 def test_an_invalid_mount_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="write type="):
-        types.parse_mount(text)
+        flag_types.parse_mount(text)
 
 
 def test_env_without_a_value_takes_the_value_of_the_shell() -> None:
     """If the shell has no such variable, neither has the container, even if the image sets it."""
-    assert types.parse_environment(("A=1", "B", "C"), (), {"B": "2"}) == ["A=1", "B=2", "C"]
+    assert flag_types.parse_environment(("A=1", "B", "C"), (), {"B": "2"}) == ["A=1", "B=2", "C"]
 
 
 def test_env_options_override_env_files(tmp_path: Path) -> None:
     file = tmp_path / "env"
     file.write_text("# comment\nA=1\n\nB\nGONE\n")
-    assert types.parse_environment(("A=2",), (str(file),), {"B": "x"}) == ["A=1", "B=x", "A=2"]
+    assert flag_types.parse_environment(("A=2",), (str(file),), {"B": "x"}) == ["A=1", "B=x", "A=2"]
 
 
 def test_networks_take_aliases_and_filters_can_be_repeated() -> None:
-    assert types.parse_network("net") == {"Target": "net"}
-    assert types.parse_network("name=net,alias=a,alias=b") == {
+    assert flag_types.parse_network("net") == {"Target": "net"}
+    assert flag_types.parse_network("name=net,alias=a,alias=b") == {
         "Target": "net",
         "Aliases": ["a", "b"],
     }
-    assert types.parse_filters(("name=a", "name=b", "label=x=y")) == {
+    assert flag_types.parse_filters(("name=a", "name=b", "label=x=y")) == {
         "name": ["a", "b"],
         "label": ["x=y"],
     }
     with pytest.raises(click.BadParameter, match="write NAME=VALUE"):
-        types.parse_filters(("name",))
+        flag_types.parse_filters(("name",))
 
 
 @pytest.mark.parametrize("line", ["export A=hidden", "A = hidden", "A: hidden", "=hidden"])
@@ -164,5 +166,5 @@ def test_a_line_of_an_env_file_needs_a_name_without_spaces(tmp_path: Path, line:
     file = tmp_path / "env"
     file.write_text(f"  # a comment\n  B=two words \n{line}\n")
     with pytest.raises(click.BadParameter, match="line 3") as caught:
-        types.parse_environment((), (str(file),), {})
+        flag_types.parse_environment((), (str(file),), {})
     assert "hidden" not in caught.value.message

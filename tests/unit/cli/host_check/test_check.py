@@ -25,7 +25,7 @@ from cli.host_check.facts import (
 )
 from cli.host_check.read_facts import lacks_kernel_option
 from cli.host_check.rules import HostCheckResult, run_host_checks
-from common.host import forwarding_rules
+from common.host import firewall_forwarding
 
 KERNEL = KernelFacts(
     "6.1.0-18-amd64",
@@ -147,7 +147,7 @@ def test_each_problem_is_reported_with_its_remedy(
         {"firewall": FirewallFacts(drops=(ForwardDropChain("ip", "filter", "FORWARD"),))},
         # a chain to which the admin has added the rules that `shoal check` shows
         {"firewall": FirewallFacts(drops=(ForwardDropChain("ip", "a", "b", "".join(
-            forwarding_rules.nft_commands("ip a b", ""))),))},
+            firewall_forwarding.nft_commands("ip a b", ""))),))},
         {"firewall": FirewallFacts(ufw="### tuple ### allow any any 0.0.0.0/0 any 10.0.0.0/24 in")},
         {"firewall": FirewallFacts(ufw="### tuple ### allow tcp 2377 0.0.0.0/0 any 192.0.2.2 in\n"
                                   "### tuple ### allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in_wg0")},

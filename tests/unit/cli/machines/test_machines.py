@@ -207,11 +207,11 @@ def test_only_a_whole_package_of_the_right_kind_is_accepted(tmp_path: Path) -> N
     with pytest.raises(ValueError, match="the package docker, not shoal"):
         debian_package.parse(packed(tmp_path / "other", "docker"))
     given = {"arm64": debian_package.parse(data)}
-    debian_package.check_available(given, {"arm64"}, VERSION)
-    debian_package.check_available({}, {"amd64"}, VERSION)
+    debian_package.check_architectures(given, {"arm64"}, VERSION)
+    debian_package.check_architectures({}, {"amd64"}, VERSION)
     for packages, arch, release in ((given, "amd64", VERSION), ({}, "arm64", "9.0.0")):
         with pytest.raises(CliError, match=f"give --package shoal_{release}_{arch}.deb"):
-            debian_package.check_available(packages, {arch}, release)
+            debian_package.check_architectures(packages, {arch}, release)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 
 from cli.client.client import Client
 from cli.migrate import compose_projects, prechecks, specs, steps
-from cli.migrate.state import Cluster, Json, MigrationState, ShoalService
+from cli.migrate.state import ClusterInventory, Json, MigrationState, ShoalService
 from tests.unit.cli.migrate.clusters import Killed
 
 FILE = """
@@ -89,7 +89,7 @@ class Docker(Client):
         return None
 
     def world(self) -> MigrationState:
-        empty = Cluster({}, ())
+        empty = ClusterInventory({}, ())
         return compose_projects.ComposeProjects(self, self.shoal, "m1").add_to_state(
             MigrationState(empty, empty, {}, {})
         )

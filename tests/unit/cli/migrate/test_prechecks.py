@@ -6,12 +6,12 @@ import pytest
 
 from cli.migrate import prechecks, specs
 from cli.migrate.state import (
-    Cluster,
+    ClusterInventory,
     DockerService,
     Json,
     MigrationState,
     Node,
-    PlacementRecord,
+    OriginalPlacement,
     ShoalService,
     Task,
     TaskLocation,
@@ -30,16 +30,21 @@ def task(node: str, slot: int = 1, state: str = "running") -> Task:
 
 def in_docker(spec: Json, *tasks: Task) -> MigrationState:
     old = DockerService("shop_db", "shop", spec)
-    return MigrationState(Cluster(READY, tasks), Cluster(READY, ()), {old.name: old}, {})
+    return MigrationState(
+        ClusterInventory(READY, tasks), ClusterInventory(READY, ()), {old.name: old}, {}
+    )
 
 
 def in_shoal(spec: Json, places: tuple[TaskLocation, ...], *tasks: Task) -> MigrationState:
-    old = DockerService("shop_db", "shop", spec, PlacementRecord(places), is_stopped=True)
+    old = DockerService("shop_db", "shop", spec, OriginalPlacement(places), is_stopped=True)
     new = ShoalService(
-        "id", 1, specs.running_shoal_spec(spec, PlacementRecord(places), NODES, is_open=True)
+        "id", 1, specs.running_shoal_spec(spec, OriginalPlacement(places), NODES, is_open=True)
     )
     return MigrationState(
-        Cluster(READY, ()), Cluster(READY, tasks), {old.name: old}, {old.name: new}
+        ClusterInventory(READY, ()),
+        ClusterInventory(READY, tasks),
+        {old.name: old},
+        {old.name: new},
     )
 
 

@@ -6,18 +6,18 @@ from cli.client.errors import CliError
 from cli.migrate import prechecks, specs
 from cli.migrate.state import (
     RECORD,
-    Cluster,
+    ClusterInventory,
     DockerService,
     Json,
     MigrationState,
-    PlacementRecord,
+    OriginalPlacement,
     ShoalService,
     TaskLocation,
-    read_placement_record,
+    read_original_placement,
 )
 from tests.unit.cli.migrate.clusters import NODES, service
 
-TWO = PlacementRecord((TaskLocation(1, "m1"), TaskLocation(2, "m3")))
+TWO = OriginalPlacement((TaskLocation(1, "m1"), TaskLocation(2, "m3")))
 NFS = {"VolumeOptions": {"DriverConfig": {"Name": "local", "Options": {"type": "nfs"}}}}
 
 
@@ -38,7 +38,7 @@ def test_ids_of_docker_become_names_and_chosen_ports_stay() -> None:
     assert specs.referenced_objects(made) == [("network", "net"), ("secret", "pw")]
     assert [one["PublishedPort"] for one in specs.ports(made)] == [30001, 80]
     assert specs.container_spec(made)["Mounts"][0]["Source"] == "/run/shoal/shoal.sock"
-    assert not specs.cannot_overlap_reason(made)
+    assert not specs.parallel_run_blocker(made)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_ids_of_docker_become_names_and_chosen_ports_stay() -> None:
 def test_services_with_files_run_once_and_stay_with_them(
     mount: Json, why: str, pins: list[str]
 ) -> None:
-    assert specs.cannot_overlap_reason(mounting(mount)) == why
+    assert specs.parallel_run_blocker(mounting(mount)) == why
     assert specs.pinning_constraints(mounting(mount), TWO, NODES) == pins
 
 
@@ -67,12 +67,12 @@ def test_replicas_that_had_a_volume_each_do_not_share_one() -> None:
 
 def test_a_damaged_record_is_an_error() -> None:
     with pytest.raises(CliError, match=f"shop_db: label {RECORD} = '7' is damaged"):
-        read_placement_record(service("db", Labels={RECORD: "7"}))
+        read_original_placement(service("db", Labels={RECORD: "7"}))
 
 
 def refusal(spec: Json, **new: ShoalService) -> str:
     old = DockerService("shop_db", "shop", spec, TWO)
-    world = MigrationState(Cluster({}, ()), Cluster({}, ()), {old.name: old}, new)
+    world = MigrationState(ClusterInventory({}, ()), ClusterInventory({}, ()), {old.name: old}, new)
     return "".join(prechecks.move_blockers(world, ["shop"]))
 
 
@@ -94,7 +94,9 @@ def test_a_database_that_was_started_in_docker_again_is_reported() -> None:
 
 
 def test_on_a_worker_of_docker_the_error_names_the_managers() -> None:
-    world = MigrationState(Cluster({}, ()), Cluster({}, ()), {}, {}, is_on_worker=True)
+    world = MigrationState(
+        ClusterInventory({}, ()), ClusterInventory({}, ()), {}, {}, is_on_worker=True
+    )
     assert list(prechecks.move_blockers(world, ["shop"])) == [prechecks.NO_MANAGER]
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from cli.client.client import Client
 from cli.commands.monitoring.audit import audit
 from cli.main import shoal
-from cli.output import safe_terminal
+from cli.output import sanitize_terminal
 from cli.output.fit_table import fit_columns
 from cli.output.views.dry_run_plan import show_plan
 from cli.output.views.local_volumes import show_remaining_volumes
@@ -42,7 +42,7 @@ def shown(monkeypatch):
             patch.setattr(sys, "stderr", terminal)
             patch.setenv("COLUMNS", "80")
             patch.setenv("NO_COLOR", "1")
-            safe_terminal.install_output_filter()
+            sanitize_terminal.install_output_filter()
             show()
             click.echo("END")
             text = b""

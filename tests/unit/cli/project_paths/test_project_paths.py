@@ -11,8 +11,8 @@ import pytest
 
 from cli.client.errors import ApiError, CliError
 from cli.console.compose_deploy import compose_to_spec
-from cli.project_paths.checkout import BYTES_MAX
-from cli.project_paths.resolve import resolve_relative_mounts
+from cli.project_paths.project_directory import BYTES_MAX
+from cli.project_paths.resolve_mounts import resolve_relative_mounts
 from common.compose import project, stack_spec
 from common.errors import Invalid
 from common.model import project_mounts

@@ -11,7 +11,7 @@ from cli.client.errors import ApiError, CliError, NoResponse
 from cli.commands.stacks import stack_deployments
 from cli.waiting import legacy_polling, manager_retry
 from cli.waiting.service_progress import wait_converged
-from cli.waiting.volume_move import OperationWatcher
+from cli.waiting.volume_move import VolumeMoveWatcher
 
 
 @pytest.fixture(autouse=True)
@@ -93,14 +93,14 @@ def test_a_move_is_followed_under_the_next_leader(capsys, verdict, code):
     first, lost = {"ID": "1", "Step": "stopping"}, {"Error": "new leader", "Verdict": "waiting"}
     last = {"Error": "done, but", "Verdict": verdict} if code else {"IsDone": True}
     daemon = Daemon([first, lost], *BREAKS, [first, {"Step": "starting"}, last])
-    assert exit_code(OperationWatcher(daemon, "data").wait) == code
+    assert exit_code(VolumeMoveWatcher(daemon, "data").wait) == code
     end = "" if code else "The move or restore of data is complete.\n"
     assert capsys.readouterr().out == f"stopping\nstarting\n{end}"
 
 
 def test_the_success_of_another_move_does_not_count():
     daemon = Daemon([{"ID": "2"}], [{"ID": "1"}, {"IsDone": True}])
-    assert exit_code(OperationWatcher(daemon, "data").wait) == 1
+    assert exit_code(VolumeMoveWatcher(daemon, "data").wait) == 1
 
 
 @verdicts

@@ -67,7 +67,7 @@ def services(specs: list[Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", names())
 def test_a_stack_equals_the_requests_of_docker_stack_deploy(name: str) -> None:
-    made, _ = stack_spec.convert_with_builds(load(name), "s")
+    made, _ = stack_spec.convert_stack_and_builds(load(name), "s")
     text = json.dumps(made).replace(f"{STACKS}/", "./")
     ours, theirs = json.loads(text), EXPECTED[name]
     assert services(ours["Services"]) == services(theirs["services"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from common.compose.problems import ComposeProblems
+from common.compose.error_collector import ComposeProblems
 from common.compose.yaml_document import load_yaml
 from common.errors import Invalid
 

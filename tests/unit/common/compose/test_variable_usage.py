@@ -38,7 +38,7 @@ def deployed(directory, files, shell, **request):
     found = project.load_project(
         project.LoadOptions(Path(directory), name="s", **request), shell, read
     )
-    spec, builds = stack_spec.convert_with_builds(found, "s", build_all=True)
+    spec, builds = stack_spec.convert_stack_and_builds(found, "s", build_all=True)
     return spec, collect_stack_inputs(found, (), builds)
 
 

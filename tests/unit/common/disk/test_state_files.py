@@ -119,7 +119,7 @@ def test_a_file_that_could_not_be_created_does_not_appear_later(path, monkeypatc
         raise OSError(28, "No space left on device")
 
     state_files.remove(path)
-    monkeypatch.setattr(state_files.files, "replace", full)
+    monkeypatch.setattr(state_files.atomic_files, "replace", full)
     with pytest.raises(OSError, match="No space left"):
         state_files.create(path, state_files.encode(VALUE))
     with pytest.raises(FileNotFoundError):
@@ -175,14 +175,14 @@ def test_replacing_a_file_also_replaces_its_copy(path):
 
 
 def test_a_file_can_be_replaced_without_room_for_its_copy(path, monkeypatch, caplog):
-    write = state_files.files.replace
+    write = state_files.atomic_files.replace
 
     def full_for_copies(place, data, **options):
         if place.name.endswith(state_files.COPY):
             raise OSError(28, "No space left on device")
         write(place, data, **options)
 
-    monkeypatch.setattr(state_files.files, "replace", full_for_copies)
+    monkeypatch.setattr(state_files.atomic_files, "replace", full_for_copies)
     state_files.replace(path, state_files.encode(Example("new")))
     assert state_files.read(path, parse) == Example("new")
     assert "No space left on device" in caplog.text
@@ -211,7 +211,7 @@ def test_a_file_is_restored_from_its_copy_on_a_full_disk(path, monkeypatch, dama
 
     path.write_bytes(damaged)
     with monkeypatch.context() as patch:
-        patch.setattr(state_files.files, "replace", full)
+        patch.setattr(state_files.atomic_files, "replace", full)
         assert state_files.read(path, parse) == VALUE
         assert parse(path.read_bytes()) == VALUE
     assert state_files.read(path, parse) == VALUE

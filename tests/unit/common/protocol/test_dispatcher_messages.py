@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import ShoalError, describe_error
 from common.model.task import TaskStatus
-from common.protocol import validate_reports
+from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import UnknownMessage, decode_from_agent, decode_to_agent, encode
 from common.protocol.local_volumes import VolumeReply
 from worker.volumes.disk_errors import translate_disk_errors
@@ -34,4 +34,6 @@ def test_an_error_about_a_file_name_that_is_not_utf8_can_be_sent() -> None:
 @pytest.mark.parametrize("time", ["9999-12-31T23:59:59-23:00", "0001-01-01T00:00:00+23:00"])
 def test_a_status_whose_time_cannot_be_stored_is_refused(time: str) -> None:
     data = msgspec.msgpack.encode({"State": "running", "Timestamp": time})
-    assert not validate_reports.is_valid_agent_status(msgspec.msgpack.decode(data, type=TaskStatus))
+    assert not validate_agent_reports.is_valid_agent_status(
+        msgspec.msgpack.decode(data, type=TaskStatus)
+    )

@@ -14,7 +14,7 @@ from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity
 from common.errors import Conflict, Forbidden, Unavailable
 from common.wire import rpc, socket_relay
-from common.wire.frames import MESSAGE_LIMIT, accept_frames
+from common.wire.frames import MESSAGE_LIMIT, receive_frames
 from common.wire.message_stream import StreamClosed
 from manager.ca import certificates
 from node.membership.peer_api import task_api_relay
@@ -189,7 +189,7 @@ async def test_frames_arrive_complete_and_in_order() -> None:
             all_here.set()
 
     async def handler(request: web.Request) -> web.StreamResponse:
-        return await accept_frames(request, take)
+        return await receive_frames(request, take)
 
     async with server(handler) as address, client(credentials("caller", "manager")) as caller:
         sender = await caller.open_frame_sender(address, "/", host="manager")
@@ -221,7 +221,7 @@ async def test_a_failed_connection_for_frames_is_an_error() -> None:
 
 async def test_a_frame_that_is_too_long_ends_the_connection() -> None:
     async def handler(request: web.Request) -> web.StreamResponse:
-        return await accept_frames(request, lambda message: None)
+        return await receive_frames(request, lambda message: None)
 
     async with server(handler) as address, client(credentials("caller", "manager")) as caller:
         sender = await caller.open_frame_sender(address, "/", host="manager")

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from common.wire.frames import FrameReader, FrameSender
-from common.wire.transports import abort, write
+from common.wire.transport_compat import abort, write
 from node.api.server.streaming import ResponseWriter
 
 

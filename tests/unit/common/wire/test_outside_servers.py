@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from tests.support.certificates import Authority
 from worker.builder.http_source import download
 from worker.images.registry.registry_client import HttpSessions
@@ -33,7 +33,7 @@ async def test_servers_with_certificates_of_local_cas_are_trusted(
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
         url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/file"
-        web = HttpSessions(ProxyConfig())
+        web = HttpSessions(HttpProxyConfig())
         try:
             async with web.trusted.get(url) as answer:
                 assert await answer.read() == b"hi"

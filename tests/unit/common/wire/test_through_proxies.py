@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins
 from common.wire import rpc
 from manager.ca import external
@@ -26,7 +26,7 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 @asynccontextmanager
-async def proxy(server: int) -> AsyncIterator[tuple[ProxyConfig, list[bytes]]]:
+async def proxy(server: int) -> AsyncIterator[tuple[HttpProxyConfig, list[bytes]]]:
     """Run a proxy that forwards all requests to the port `server`, and records them."""
     asked, running = list[bytes](), set[asyncio.Task[None] | None]()
 
@@ -50,7 +50,7 @@ async def proxy(server: int) -> AsyncIterator[tuple[ProxyConfig, list[bytes]]]:
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
     async with listening:
         address = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        yield ProxyConfig(http=address, https=address), asked
+        yield HttpProxyConfig(http=address, https=address), asked
         await asyncio.gather(*filter(None, running))
 
 
@@ -63,7 +63,7 @@ async def test_an_external_ca_is_called_through_the_proxy(tmp_path: Path) -> Non
     trusting.load_verify_locations(files / "ca.pem")
     client = rpc.Client(trusting)
     async with server, proxy(server.sockets[0].getsockname()[1]) as (proxies, asked):
-        post = external.make_post_function(client, proxies)
+        post = external.make_http_post(client, proxies)
         assert b"Implements" in await post(f"https://{FAR}/sign", {})
         assert asked == [f"CONNECT {FAR}:443 HTTP/1.1".encode()]
         await client.close()

@@ -20,7 +20,7 @@ from tests.support import build
 from tests.unit.node.api.access.backup_job import back_up_by
 from tests.unit.node.api.access.conftest import encoded, service, stack
 from tests.unit.node.api.access.spec_parts import AS_BIND, BIND, JOB, image, spec_of, volume
-from worker.agent.container_config import container_plan
+from worker.agent.container_config import container_create_args
 from worker.network.model import ISOLATED
 
 HOST_VOLUME = volume("shop_hostvol", DriverConfig=AS_BIND)
@@ -272,7 +272,7 @@ async def test_a_backup_job_without_a_network_stays_off_the_bridge(api):
     assert (await api.deploy(service("shop_saver") | JOB))[0] == 201
     job = await back_up_by(api, "saver")
     task = replace(build.task(job), spec=job.spec.task_template, service_annotations=job.spec)
-    [bridge] = container_plan(task, NodeDescription()).attachments
+    [bridge] = container_create_args(task, NodeDescription()).attachments
     assert ISOLATED in bridge.options
 
 

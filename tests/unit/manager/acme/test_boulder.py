@@ -13,7 +13,7 @@ from common.errors import Conflict
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, AcmeOrder
 from manager.acme import account, acme_session
 from manager.acme.acme_session import AcmeSession
-from manager.acme.authority import Issued, Pending
+from manager.acme.authority_protocol import Issued, Pending
 from tests.support.certificates import Authority
 from tests.support.fakes.boulder import UNPAUSE, Boulder, id_of
 from tests.support.fakes.internet import serving

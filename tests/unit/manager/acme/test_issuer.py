@@ -15,7 +15,7 @@ from common.model.service import Service
 from lab.routes import certificate
 from manager.acme import account
 from manager.acme.account import AccountSettings
-from manager.acme.authority import Failure, Pending
+from manager.acme.authority_protocol import Failure, Pending
 from manager.acme.host_certificates import describe_certificates
 from manager.diagnosis.certificate_problems import certificate_problems
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot

@@ -14,7 +14,7 @@ from common.crypto import der
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, AcmeOrder
 from manager.acme import acme_session
 from manager.acme.acme_session import AcmeSession
-from manager.acme.authority import Advised, Failure
+from manager.acme.authority_protocol import Advised, Failure
 from tests.support.certificates import Authority
 from tests.support.fakes.internet import serving
 

@@ -11,10 +11,10 @@ from yarl import URL
 
 from common import legacy_messages
 from common.model.certificates import PROBE_PATH
-from common.reasons import Cause
+from common.reason_codes import Cause
 from manager.acme import dns_lookup, https_checks, redirect_follower
 from manager.acme.challenge_probe import evaluate_replies, probe_host
-from manager.acme.dns_lookup import NoAddress, resolve_host
+from manager.acme.dns_lookup import DnsLookupError, resolve_host
 from manager.acme.redirect_follower import FinalResponse
 from manager.acme.remedies import suggest_remedy
 from manager.routes.listing import ServiceRoute
@@ -67,7 +67,7 @@ async def test_a_lookup_skips_the_stub_of_systemd_and_dead_servers(net, tmp_path
     monkeypatch.setattr(dns_lookup, "BEHIND_STUB", tmp_path / "behind")
     dns_lookup.RESOLV_CONF.write_text("nameserver 127.0.0.53\n")
     dns_lookup.BEHIND_STUB.write_text("nameserver 127.0.0.2\nnameserver nonsense\n")
-    with pytest.raises(NoAddress, match=r"fails at 127\.0\.0\.2, nonsense"):
+    with pytest.raises(DnsLookupError, match=r"fails at 127\.0\.0\.2, nonsense"):
         await resolve_host(APP)
     dns_lookup.BEHIND_STUB.write_text("nameserver 127.0.0.2\nnameserver 127.0.0.1\n")
     assert await resolve_host(APP) == ["127.0.0.1"]

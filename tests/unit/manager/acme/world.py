@@ -6,10 +6,10 @@ import datetime as dt
 
 from common.asyncio_tasks import cancel_and_wait
 from common.model.certificates import Certificate
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 from manager.acme import account
 from manager.acme.account import AccountSettings
-from manager.acme.authority import Advised, Issued, Pending, Placed, Registered
+from manager.acme.authority_protocol import Advised, Issued, Pending, Placed, Registered
 from manager.acme.host_certificates import describe_certificates
 from manager.acme.issuer import Issuer
 from manager.diagnosis.certificate_problems import certificate_problems

@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.errors import Conflict, Invalid
 from common.ids import IdGenerator
 from common.model.alert import Alert, AlertCreate
@@ -40,7 +40,9 @@ async def server():
 
 
 async def call(url, text="text", **more):
-    return (await webhook.call(ProxyConfig(), Alert(id="a", name="a", url=url, **more), text)).error
+    return (
+        await webhook.call(HttpProxyConfig(), Alert(id="a", name="a", url=url, **more), text)
+    ).error
 
 
 async def test_a_message_is_text_for_each_receiver(server):
@@ -130,7 +132,7 @@ async def test_alerts_wait_for_the_end_of_an_upgrade():
 async def test_retry_after_is_read(server, value, seconds):
     query = f"status=429&Retry-After={value}&Date=1+Jan+2030+00:00:00+GMT"
     alert = Alert(id="a", name="a", url=f"http://127.0.0.1:{server.port}/?{query}")
-    assert (await webhook.call(ProxyConfig(), alert, "text")).retry_after_s == seconds
+    assert (await webhook.call(HttpProxyConfig(), alert, "text")).retry_after_s == seconds
 
 
 def test_only_teams_gets_a_card():

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import routes
-from common.model.attachment import ContainerAttachment
 from common.model.cluster import NODE_POOL, max_node_count
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeStatus, Role
 from common.model.service import EndpointSpec, Service
 from common.model.task import NetworkAttachmentConfig, Task, TaskState, TaskStatus

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from common.model.attachment import ContainerAttachment
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState

@@ -10,7 +10,7 @@ from common.model.secret import ConfigSpec, Secret, SecretSpec
 from common.model.service import ReplicatedJob, ServiceMode, UpdateStatus
 from common.model.stack import Stack, StackSpec
 from common.model.task import TaskState
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.orchestrator.garbage_collector import PAUSE, PERIOD, GarbageCollector
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -132,7 +132,7 @@ async def test_old_versions_of_a_secret_stay_while_a_task_may_need_them(world: W
     for data in (b"two", b"three"):  # afterwards, the previous spec has version 2
         await world.api.secrets.rotate("key", SecretSpec(data=data))
     loop = GarbageCollector()
-    run_all_steps(loop.load_state(world.store.view()))
+    exhaust_iterator(loop.load_state(world.store.view()))
     await collect(world, loop, NOW)
     assert loop.wake_at == NOW + PAUSE
     await collect(world, loop, NOW + PAUSE)
@@ -152,7 +152,7 @@ async def test_the_record_of_a_stack_is_deleted_after_its_last_service(world: Wo
     """Docker's client removes the parts one after the other."""
     await world.api.stacks.deploy(StackSpec(name="s", services=(build.service("s_web").spec,)))
     loop = GarbageCollector()
-    run_all_steps(loop.load_state(world.store.view()))
+    exhaust_iterator(loop.load_state(world.store.view()))
     for at, left in ((NOW, True), (NOW + PAUSE, True)):
         await collect(world, loop, at)
         assert bool(world.store.view().count(Stack)) is left

@@ -11,7 +11,7 @@ from common.model.mounts import Mount
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
 from manager.api.service_warnings import collect_warnings
-from manager.specs.revisions import with_revision
+from manager.specs.revisions import with_new_revision
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 from tests.unit.manager.api.stack_specs import ON_A_SERVER
@@ -83,7 +83,7 @@ async def test_the_gap_of_a_route_is_named_when_its_only_task_is_replaced(
 async def test_the_gap_is_named_only_at_the_first_update(world: World) -> None:
     service, texts = web(labels=ROUTED), []
     for image in ("web:2", "web:3"):
-        service = with_revision(service, web(image, labels=ROUTED).spec, "", service.created_at)
+        service = with_new_revision(service, web(image, labels=ROUTED).spec, "", service.created_at)
         texts.append(await said(world, service, web(labels=ROUTED)))
     assert ["loses requests" in text for text in texts] == [True, False]
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK
 from common.model.mounts import BindOptions, Mount, TmpfsOptions
@@ -623,7 +623,7 @@ async def with_history(world: World, history: str) -> Service:
         template = service.spec.task_template
         container = replace(template.container_spec, image=word.rstrip("!?"))
         changed = replace(service.spec, task_template=replace(template, container_spec=container))
-        service = revisions.with_revision(service, changed, cause, service.created_at)
+        service = revisions.with_new_revision(service, changed, cause, service.created_at)
     await world.put(service)
     return world.api.services.get("web")
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import race
 from common.errors import Conflict, Forbidden, Invalid, Unavailable
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.extension_labels import API, API_STACKS, BACKUP, STACK
 from common.model.mounts import Mount

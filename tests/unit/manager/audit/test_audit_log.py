@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from common.audit_context import AuditContext, use_audit_context
 from common.errors import Conflict
 from common.ids import IdGenerator
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.audit import AuditPage, AuditRecord
 from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK

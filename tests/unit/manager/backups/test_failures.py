@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.backups import (
     BackupPlan,
     BackupPlanCreate,
     BackupStatus,
-    Recovery,
+    ClusterRestoreState,
     VolumeAge,
     backup_version,
 )
@@ -87,7 +87,7 @@ async def test_lost_data_sends_an_alert_and_keeps_its_last_version(disks, nodes,
     with pytest.raises(Conflict, match=f"add --version {backup_version(good.made_at)}"):
         await nodes.restore("db")
     for one in (good, nodes.of("data")[-1]):
-        recovery = Recovery(snapshot=one, volumes={"data": one.made_at})
+        recovery = ClusterRestoreState(snapshot=one, volumes={"data": one.made_at})
         said = " ".join(summary_lines(nodes.store.view(), recovery))
         assert ("may have lost its data" in said) == (one != good)
     await nodes.run("data")
@@ -145,7 +145,7 @@ async def test_a_lock_only_delays_the_removal_of_old_versions(nodes, db):
 async def test_a_drill_only_reads(nodes, db):
     [plan], recovery = (
         nodes.store.view().find(BackupPlan),
-        Recovery(snapshot=nodes.snapshots[0], is_drill=True),
+        ClusterRestoreState(snapshot=nodes.snapshots[0], is_drill=True),
     )
     await nodes.store.update(lambda tx: tx.put(replace(plan, recovery=recovery)))
     await asyncio.sleep(2 * DAY)
@@ -196,7 +196,7 @@ async def test_a_volumes_own_label_counts_unless_a_mount_says_otherwise(
     await disks.world.create("app", container_spec=ContainerSpec(image="app", mounts=mounts))
     await disks.rest()
     view = nodes.store.view()
-    assert [one.name for one in coverage.list_targets(view)] == ["data", "on"]
+    assert [one.name for one in coverage.covered_volumes(view)] == ["data", "on"]
     assert [(one.name, one.is_wanted) for one in coverage.find_uncovered_data(view)] == [
         ("cache", True)
     ]

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, NotFound
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.backups import CLUSTER, BackupPlan, BackupPlanCreate, BackupStatus, backup_version
 from common.model.base import to_json
 from common.model.caller_context import acting_as

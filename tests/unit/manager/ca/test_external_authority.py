@@ -60,7 +60,7 @@ async def test_if_an_external_ca_fails_the_next_ca_is_asked() -> None:
 
 def test_a_certificate_that_does_not_match_the_request_is_refused() -> None:
     good = certificates.sign(*ROOT, REQUEST, NODE, NOW)
-    assert certificates.check_issued(ROOT[0], good, REQUEST, NODE) == good
+    assert certificates.verify_issued_cert(ROOT[0], good, REQUEST, NODE) == good
     manager = Identity("n1", "manager", "c")
     for wrong in (
         certificates.sign(*OTHER, REQUEST, NODE, NOW),
@@ -69,7 +69,7 @@ def test_a_certificate_that_does_not_match_the_request_is_refused() -> None:
         b"nonsense",
     ):
         with pytest.raises(Invalid, match=r"certificate (was not signed by|does not match)"):
-            certificates.check_issued(ROOT[0], wrong, REQUEST, NODE)
+            certificates.verify_issued_cert(ROOT[0], wrong, REQUEST, NODE)
 
 
 def test_a_certificate_without_the_node_s_host_names_is_refused() -> None:
@@ -88,7 +88,7 @@ def test_a_certificate_without_the_node_s_host_names_is_refused() -> None:
         .sign(key, SHA256())
     )
     with pytest.raises(Invalid, match="does not match the request"):
-        certificates.check_issued(ROOT[0], nameless.public_bytes(Encoding.PEM), REQUEST, NODE)
+        certificates.verify_issued_cert(ROOT[0], nameless.public_bytes(Encoding.PEM), REQUEST, NODE)
 
 
 @pytest.mark.parametrize("url", ["http://ca/sign", "https:///sign", "https://[ca", "https://ca:x/"])

@@ -80,7 +80,7 @@ def check_issued(key: Any, *extensions: x509.ExtensionType) -> bytes:
     subject, (_, request) = x509.Name.from_rfc4514_string("CN=n1,OU=worker,O=c"), new_csr()
     names = x509.SubjectAlternativeName([x509.DNSName("n1"), x509.DNSName("worker")])
     made = signed(key, subject, x509.load_pem_x509_csr(request).public_key(), names, *extensions)
-    return certificates.check_issued(root, made, request, Identity("n1", "worker", "c"))
+    return certificates.verify_issued_cert(root, made, request, Identity("n1", "worker", "c"))
 
 
 @pytest.mark.parametrize("is_external", [False, True])

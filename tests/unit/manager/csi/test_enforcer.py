@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from common.model.node import Availability
 from common.model.task import Task, TaskState, VolumeAttachment
 from common.model.volume import PublishState, PublishStatus
-from manager.orchestrator.volume_enforcer import VolumeEnforcer
+from manager.orchestrator.volume_drain import VolumeEnforcer
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 from tests.support.simulation.loops import Loops

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import routes
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.caller_context import acting_as
 from common.model.node import GONE, NodeState, Role
 from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.access.scoped_view import ScopedView
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.checks import diagnose, run_checks

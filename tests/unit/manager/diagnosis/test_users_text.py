@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cli.commands.monitoring.why import format_problem
-from cli.output.safe_terminal import replace_control_chars
+from cli.output.sanitize_terminal import replace_control_chars
 from common.model.alert import Alert
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.alert import Incident, IncidentKind
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.usage_history import RouteTraffic
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.access.scoped_view import ScopedView
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.crash_problems import crash_problems

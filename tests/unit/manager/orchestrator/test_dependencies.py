@@ -12,7 +12,7 @@ from common.model.extension_labels import STACK
 from common.model.node import Availability, NodeState
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import RestartPolicy, Task, TaskState
-from common.reasons import Reason
+from common.reason_codes import Reason
 from manager.orchestrator import dependencies
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.store.store import View

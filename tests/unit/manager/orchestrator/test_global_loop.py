@@ -12,7 +12,7 @@ from common.model.base import Version
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.store.store import Event, Tx
 from tests.support import build
@@ -156,7 +156,7 @@ async def test_when_a_node_is_ready_again_only_global_services_are_checked(
     monkeypatch.setattr(orchestrator, "_reconcile", looked)
 
     async def wanted(old: Node, new: Node) -> set[str]:
-        run_all_steps(orchestrator.load_state(store.view()))
+        exhaust_iterator(orchestrator.load_state(store.view()))
         await store.update(lambda tx: orchestrator.reconcile(tx, START))
         looked_at.clear()
         orchestrator.on_event(Event("update", new, old))

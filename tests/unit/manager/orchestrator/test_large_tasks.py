@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from common.model.node import Node
 from common.model.task import ContainerSpec, Task, TaskState
 from manager.api.nodes import Nodes
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.dispatcher import node_status
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.store.store import Store
@@ -36,7 +36,7 @@ async def orphan_tasks(store: Store) -> None:
 
 async def enforce_constraints(store: Store) -> None:
     loop = ConstraintEnforcer()
-    run_all_steps(loop.load_state(store.view()))
+    exhaust_iterator(loop.load_state(store.view()))
     while loop.is_dirty:
         await store.update(lambda tx: loop.reconcile(tx, LoopClock().now()))
 

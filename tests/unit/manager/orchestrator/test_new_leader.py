@@ -15,18 +15,18 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.control import chunked_iteration
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.control.loop import Loop
-from manager.dispatcher.requests.task_usage import TaskUsageCache
-from manager.dispatcher.store_watcher import observe_all
+from manager.dispatcher.requests.task_stats import TaskUsageCache
+from manager.dispatcher.store_watcher import replay_stored_objects
 from manager.orchestrator import orchestrator as loop
 from manager.orchestrator import slot_tracker
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.orchestrator import Orchestrator
-from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.reconcile_state import Slot
+from manager.orchestrator.task_reaper import Reaper
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
 from manager.store.view import O
@@ -103,7 +103,7 @@ async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
 
     monkeypatch.setattr(slot_tracker, "Slot", slot)
     learning = [make().load_state(view) for make in LOOPS]
-    learning.append(observe_all(view, lambda object: None))
+    learning.append(replay_stored_objects(view, lambda object: None))
     for each in learning:
         before = view.shown
         for _ in itertools.chain(each, [None]):
@@ -120,13 +120,13 @@ async def test_tasks_that_are_sorted_in_steps_have_the_same_order_as_in_the_stor
     def learn() -> Iterator[None]:
         found.extend((yield from chunked_iteration.sorted_by_age(store.view().all(Task))))
 
-    run_all_steps(learn())
+    exhaust_iterator(learn())
     assert found == store.view().find(Task)
 
 
 async def test_a_new_leader_replaces_only_tasks_that_failed_or_should_not_run(store: Store) -> None:
     orchestrator = Orchestrator(IDS)
-    run_all_steps(orchestrator.load_state(store.view()))
+    exhaust_iterator(orchestrator.load_state(store.view()))
     assert not orchestrator.is_dirty
     large = store.view().find(Service, name="large")[0]
     failed, lost, drained = store.view().find(Task, service_id=large.id)[:3]

@@ -15,9 +15,9 @@ from common.model.node import Availability, NodeState
 from common.model.service import Service, UpdateConfig, UpdateStatus
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
 from manager.orchestrator.orchestrator import plan_service
-from manager.orchestrator.reaper import expired_tasks
 from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan
 from manager.orchestrator.replicated import surplus_slots
+from manager.orchestrator.task_reaper import expired_tasks
 from manager.orchestrator.update import is_in_progress
 from manager.store.store import View
 from manager.store.tables import Tables

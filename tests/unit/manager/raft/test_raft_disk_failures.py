@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from common.disk import files
+from common.disk import atomic_files
 from manager.force_new_cluster import make_sole_member
 from manager.raft import file_io
 from manager.raft.errors import LogCorrupted, StorageFailed
@@ -272,8 +272,10 @@ def test_an_old_segment_is_erased_only_after_its_removal_is_synced(
 ) -> None:
     """Otherwise, a power failure could bring the erased file back."""
     steps: list[str] = []
-    real_sync, real_write = files.sync_directory, file_io.write_at
-    monkeypatch.setattr(files, "sync_directory", lambda at: (steps.append("names"), real_sync(at)))
+    real_sync, real_write = atomic_files.sync_directory, file_io.write_at
+    monkeypatch.setattr(
+        atomic_files, "sync_directory", lambda at: (steps.append("names"), real_sync(at))
+    )
     monkeypatch.setattr(
         file_io, "write_at", lambda *args: (steps.append("zeros"), real_write(*args))
     )

@@ -18,13 +18,13 @@ def test_a_majority_is_more_than_half(voters: int, needed: int) -> None:
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=7))
 def test_highest_returns_the_highest_number_that_a_majority_has(numbers: list[int]) -> None:
     voters = [str(place) for place in range(len(numbers))]
-    found = quorum.majority_value(voters, lambda voter: numbers[int(voter)])
+    found = quorum.highest_quorum_value(voters, lambda voter: numbers[int(voter)])
     assert sum(number >= found for number in numbers) * 2 > len(numbers)
     assert sum(number > found for number in numbers) * 2 <= len(numbers)
 
 
 def test_without_voters_there_is_no_majority() -> None:
-    assert quorum.majority_value((), lambda voter: 5) == 0
+    assert quorum.highest_quorum_value((), lambda voter: 5) == 0
     assert not quorum.has_majority((), lambda voter: True)
 
 

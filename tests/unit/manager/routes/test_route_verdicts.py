@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.protocol.usage_history import RouteTraffic
-from common.verdict import VerdictState
+from common.readiness_verdict import VerdictState
 from manager.deployments import route_checks
 from manager.diagnosis import route_problems
 from manager.routes import proxy_service

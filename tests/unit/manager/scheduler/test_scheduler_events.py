@@ -15,7 +15,7 @@ from common.model.mounts import Mount
 from common.model.node import NodeState
 from common.model.task import ContainerSpec, Task, TaskState
 from manager import leader_loops
-from manager.control.chunked_iteration import run_all_steps
+from manager.control.chunked_iteration import exhaust_iterator
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
@@ -70,7 +70,7 @@ async def test_the_schedulers_records_always_equal_those_of_a_new_leader(seed: i
         if rng.random() < 0.3:
             await loops.settle()
             new = Scheduler()
-            run_all_steps(new.load_state(store.view()))
+            exhaust_iterator(new.load_state(store.view()))
             assert records_of(scheduler.nodes) == records_of(new.nodes)
 
 
@@ -152,7 +152,7 @@ async def test_a_task_does_not_leave_its_volume_because_of_an_unread_event(unrea
     if unread == "the home has connected":
         await put(ended, build.node("home", state=NodeState.UNKNOWN))
     await put(build.node("other"), build.task(db, id="new", state=S.PENDING))
-    run_all_steps(scheduler.load_state(store.view()))
+    exhaust_iterator(scheduler.load_state(store.view()))
     await put(ended, build.node("home"))
     await store.update(lambda tx: scheduler.reconcile(tx, LoopClock().now()))
     await loops.settle()

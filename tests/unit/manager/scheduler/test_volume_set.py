@@ -7,7 +7,13 @@ from common.model.node import Availability, Node
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, PublishState
 from manager.scheduler.scheduler import CROWDED_OUT
-from manager.scheduler.volume_set import LINGER, VolumeSet, VolumeUse, VolumeUsers, can_use_volume
+from manager.scheduler.volume_set import (
+    LINGER,
+    TasksUsingVolume,
+    TaskVolumeClaim,
+    VolumeSet,
+    can_use_volume,
+)
 from tests.support import build
 from tests.unit.manager.scheduler.world import World
 
@@ -34,11 +40,11 @@ async def set_publish_state(world: World, state: PublishState, name: str = "data
     await world.put(replace(found, publish_status=statuses))
 
 
-def users(*uses: tuple[str, bool]) -> VolumeUsers:
+def users(*uses: tuple[str, bool]) -> TasksUsingVolume:
     """Return the users of a volume: (node, whether it writes)."""
-    found = VolumeUsers()
+    found = TasksUsingVolume()
     for number, use in enumerate(uses):
-        found.put(f"task-{number}", VolumeUse(*use))
+        found.put(f"task-{number}", TaskVolumeClaim(*use))
     return found
 
 
@@ -79,7 +85,7 @@ def test_only_a_ready_volume_in_reach_of_the_node_can_be_used(
     made: ClusterVolume, fits: bool
 ) -> None:
     """The node must have the plugin of the volume, too."""
-    assert can_use_volume(made, VolumeUsers(), build.node("n1", zone="a"), writes=True) is fits
+    assert can_use_volume(made, TasksUsingVolume(), build.node("n1", zone="a"), writes=True) is fits
 
 
 async def test_a_task_is_assigned_to_a_node_in_reach_of_its_volume(world: World) -> None:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.alert import Alert
-from common.model.backups import BackupPlan, Recovery, RecoveryKit, Repository, Snapshot
+from common.model.backups import BackupPlan, ClusterRestoreState, RecoveryKit, Repository, Snapshot
 from common.model.base import Object, Version
 from common.model.certificates import AcmeAccount
 from common.model.cluster import Cluster
@@ -154,7 +154,7 @@ async def test_a_drill_does_nothing_in_the_name_of_the_original(is_drill: bool) 
     store = memory_store()
     await store.update(lambda tx: [*map(tx.put, (build.cluster(), plan, job, run, *outside))])
     snapshot = Snapshot(id="", name="", made_at=at, size=0, cluster_id="", plan_id="old")
-    recovered = replace(plan, recovery=Recovery(snapshot=snapshot, is_drill=is_drill))
+    recovered = replace(plan, recovery=ClusterRestoreState(snapshot=snapshot, is_drill=is_drill))
     after = finished(build_restored_state(store.view().fork(), NEW, INDEX, recovered))
     schedules = RecoveryGate(CronJobs(), in_drills=True)
     list(schedules.load_state(after))

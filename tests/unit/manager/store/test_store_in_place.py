@@ -17,7 +17,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.store.change import Put, UnreadableEntry, decode_entry, encode_entry, encode_put
-from manager.store.persistent_map import PersistentMap, TransientOwner
+from manager.store.persistent_map import MutationToken, PersistentMap
 from manager.store.store import Store, Tx
 from manager.store.tables import KINDS
 from tests.support import build
@@ -29,7 +29,7 @@ STEPS = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 200)), max_size=400
 @given(STEPS)
 def test_changes_in_place_do_not_affect_earlier_readers(steps: list[tuple[int, int]]) -> None:
     """A 0 in the steps is a reader. After it, the writer must copy the parts that it changes."""
-    trie, own, expected = PersistentMap[int, int](), TransientOwner(), dict[int, int]()
+    trie, own, expected = PersistentMap[int, int](), MutationToken(), dict[int, int]()
     seen: list[tuple[PersistentMap[int, int], dict[int, int]]] = []
     for number, (step, key) in enumerate(steps):
         if step == 0:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from common.model.task import Task, TaskState
 from manager.store import secondary_index
-from manager.store.persistent_map import PersistentMap, TransientOwner
+from manager.store.persistent_map import MutationToken, PersistentMap
 from manager.store.secondary_index import Index
 from manager.store.store import Tx
 from tests.support import build
@@ -30,13 +30,13 @@ def test_earlier_states_of_an_index_keep_their_content(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(secondary_index, "NOTED_MAX", noted_max)
         model: Model = {}
-        now = Index(PersistentMap()).fork(TransientOwner())
+        now = Index(PersistentMap()).fork(MutationToken())
         seen: list[tuple[Index, Model]] = []
         for step, number, keys in steps:
             id = f"id{number}"
             if step == 0:
                 seen.append((now, model.copy()))
-                now = now.fork(TransientOwner())
+                now = now.fork(MutationToken())
             elif step == 1:
                 _check(now, model)
             else:
@@ -57,7 +57,7 @@ def _check(found: Index, model: Model) -> None:
 
 
 def test_many_ids_can_be_added_to_a_key_and_removed() -> None:
-    now, model = Index(PersistentMap()).fork(TransientOwner()), Model()
+    now, model = Index(PersistentMap()).fork(MutationToken()), Model()
     for keys in (frozenset({1}), frozenset({1, 2}), frozenset({2}), frozenset[int]()):
         for half in (0, 1):
             for number in range(half, 300, 2):

@@ -16,14 +16,14 @@ from manager.volume_operations.abandoned_copies import AbandonedCopies
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 from worker.volumes.change_reports import VolumeReportFeed
-from worker.volumes.directories import incoming_directory
-from worker.volumes.leader_requests import VolumeRequestHandler
+from worker.volumes.directories import incoming_move_directory
+from worker.volumes.request_handler import VolumeRequestHandler
 
 OPEN, GIVEN_UP = "a" * 25, "z" * 25
 
 
 async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> None:
-    directories = [incoming_directory(tmp_path, id) for id in (OPEN, f"{OPEN}2", GIVEN_UP)]
+    directories = [incoming_move_directory(tmp_path, id) for id in (OPEN, f"{OPEN}2", GIVEN_UP)]
     for directory in directories:
         directory.mkdir()
     move = VolumeMove(

@@ -9,7 +9,7 @@ from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, NotFound, Unavailable
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.extension_labels import STACK
 from common.model.node import EngineDescription
 from common.model.service import Service, VolumeMove
@@ -20,7 +20,7 @@ from common.protocol.local_volumes import LocalVolume, ReportedVolume, VolumeRep
 from common.version import VERSION
 from manager.api.node_removal import volume_loss_warnings
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.orchestrator.reaper import Reaper
+from manager.orchestrator.task_reaper import Reaper
 from manager.volume_operations import copy_listing, sizes
 from manager.volume_operations.removal import VolumeRemoval
 from manager.volume_operations.stack_ownership import VolumeOwnerReconciler

@@ -4,7 +4,7 @@ import pytest
 
 from common.errors import Conflict
 from common.model.mounts import Mount
-from common.model.service import MovedVolume, Service
+from common.model.service import CompanionVolume, Service
 from common.model.task import ContainerSpec
 from manager.specs.outdated_tasks import constraints
 from manager.store.tables import Tables
@@ -15,7 +15,9 @@ from tests.support import build
 
 OLD = build.node("old", id="1", labels={"disk": "ssd"})
 NEW = build.node("new", id="2", labels={"disk": "ssd", "zone": "b"})
-MOVE = Move(id="m", source="1", destination="2", volumes=(MovedVolume(name="data", old_name=""),))
+MOVE = Move(
+    id="m", source="1", destination="2", volumes=(CompanionVolume(name="data", old_name=""),)
+)
 
 
 def after_move(service: Service) -> tuple[str, ...]:

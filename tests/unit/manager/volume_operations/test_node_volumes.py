@@ -14,7 +14,7 @@ from common.protocol.dispatcher import LogEnd
 from common.protocol.local_volumes import CANCEL, LIST, LocalVolume, VolumeReply, VolumeRequest
 from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.store.node_version_checks import check_release
+from manager.store.node_version_checks import require_min_release
 from manager.volume_operations.node_volumes import services_using_volume
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
@@ -119,5 +119,5 @@ def test_a_node_with_an_old_release_is_refused_with_the_needed_release() -> None
     node = build.node("n1")
     node = type(node)(id="n1", description=NodeDescription(hostname="m1", engine=engine))
     with pytest.raises(Conflict, match=r"install release 0\.2\.0 on m1 first"):
-        check_release(node, "0.2.0")
-    check_release(node, "0.1.0")
+        require_min_release(node, "0.2.0")
+    require_min_release(node, "0.1.0")

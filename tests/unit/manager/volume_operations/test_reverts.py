@@ -17,7 +17,7 @@ from common.protocol.local_volumes import PLACE, SET_ASIDE, SWAP, LocalVolume
 from manager.backups.restore.request import RestoreRequest
 from manager.specs.outdated_tasks import constraints
 from manager.volume_operations.reverts import VolumeReverts
-from manager.volume_rules.old_copies import OldCopies
+from manager.volume_rules.retained_copies import RetainedCopies
 from tests.unit.manager.volume_operations.disks import Disks, other
 from tests.unit.manager.volume_operations.move_cluster import Moving, moving, said_by
 from tests.unit.manager.volume_operations.scenarios import with_backups
@@ -189,7 +189,7 @@ async def test_the_next_leader_finishes_a_return_whose_swap_was_not_answered(
 
 def test_copies_with_equal_numbers_belong_together_only_if_none_was_removed() -> None:
     def choose(*names: str) -> object:
-        copies = OldCopies("n1", (LocalVolume(name=name, changed_at=86400) for name in names))
+        copies = RetainedCopies("n1", (LocalVolume(name=name, changed_at=86400) for name in names))
         return copies.choose_copies(["data", "wal"], ["data.before-restore"])["wal"]
 
     names = (

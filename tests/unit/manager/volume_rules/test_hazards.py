@@ -24,7 +24,7 @@ from tests.unit.manager.volume_operations.scenarios import (
     warnings,
     with_backups,
 )
-from worker.volumes.copy_metadata_file import UNREADABLE
+from worker.volumes.per_copy_metadata_file import UNREADABLE
 
 DOWN, READY = NodeState.DOWN, NodeState.READY
 

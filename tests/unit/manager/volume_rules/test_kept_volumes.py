@@ -4,7 +4,7 @@ import pytest
 
 from common.model.node import Availability, Node
 from common.protocol.local_volumes import SWAP, ReportedVolume, VolumeCopyMetadata
-from manager.volume_rules.node_reports import desired_mark
+from manager.volume_rules.node_reports import desired_copy_metadata
 from tests.unit.manager.volume_operations.disks import NODES, Disks, other
 from tests.unit.manager.volume_operations.scenarios import with_backups
 
@@ -16,7 +16,7 @@ def kept(disks: Disks) -> set[tuple[str, str]]:
         (n, name)
         for n in NODES
         for name in disks.on[n]
-        if desired_mark(view, view.get(Node, n), ReportedVolume(name=name)).is_kept
+        if desired_copy_metadata(view, view.get(Node, n), ReportedVolume(name=name)).is_kept
     }
 
 
@@ -65,9 +65,11 @@ async def test_a_volume_with_options_stays_while_a_service_names_it(disks):
     assert [(name, mark.is_kept) for name, mark in asked[:3]] == [("data", True)] * 3
     view = disks.world.store.view()
     marked = ReportedVolume(name="data", is_plain=False, mark=asked[0][1])
-    assert desired_mark(view, view.get(Node, NODES[0]), marked).is_kept
+    assert desired_copy_metadata(view, view.get(Node, NODES[0]), marked).is_kept
     await disks.remove(db)
-    assert not desired_mark(disks.world.store.view(), view.get(Node, NODES[0]), marked).is_kept
+    assert not desired_copy_metadata(
+        disks.world.store.view(), view.get(Node, NODES[0]), marked
+    ).is_kept
 
 
 @pytest.mark.parametrize("is_refused", [False, True])

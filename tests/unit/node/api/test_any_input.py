@@ -18,7 +18,7 @@ from aiohttp import web
 from common.docker import docker_plugins
 from node.api.app import make_app
 from node.buildkit import session as build_session
-from node.host.limits import HEAD_LIMIT
+from node.host.daemon_limits import HEAD_LIMIT
 from tests.support.api_daemon import api_daemon
 from tests.unit.node.api.random_requests import (
     create_objects,

@@ -8,7 +8,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError
 from common.asyncio_tasks import read_in_thread
 from common.errors import Hidden, NoLeader, NotFound, Unavailable
-from common.reasons import Reason
+from common.reason_codes import Reason
 from node.api.app import _errors
 
 

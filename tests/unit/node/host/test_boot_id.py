@@ -50,6 +50,6 @@ def test_a_full_disk_is_named_if_the_boot_id_cannot_be_written(
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("common.disk.files.replace", refuse)
+    monkeypatch.setattr("common.disk.atomic_files.replace", refuse)
     with pytest.raises(Unavailable, match=r"cannot write .*boot: No space left on device"):
         node_description.boot_id(tmp_path, RNG)

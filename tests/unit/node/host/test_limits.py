@@ -5,7 +5,7 @@ import sys
 
 _SCRIPT = """
 import resource
-from node.host.limits import raise_nofile_limit
+from node.host.daemon_limits import raise_nofile_limit
 _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (hard // 2, hard))
 before = raise_nofile_limit()

@@ -15,18 +15,18 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.client.tls import client_context
 from common.config import DaemonConfig, load_config
-from common.crypto.tls import public_client_context
+from common.crypto.tls import internet_client_context
 from common.errors import Invalid
 from node.api.server.hijack import attach_stream
 from node.listeners import tls_transport
 from node.listeners.http_connection import serve_http
-from node.listeners.unauthenticated_limits import connections_max
+from node.listeners.unauthenticated_limits import max_connections
 from tests.support.certificates import Authority
 from tests.unit.node.tls_settings import settings
 
 pytestmark = pytest.mark.real_time
 
-CAP = connections_max() // 8  # of one address
+CAP = max_connections() // 8  # of one address
 
 
 class Echo:
@@ -137,7 +137,7 @@ async def test_clients_without_a_trusted_certificate_are_refused(
         await asyncio.to_thread(Client(address, tls=wrong).get, "/info")  # noqa: TID251
     with pytest.raises(CliError, match="use --tlsverify"):
         await asyncio.to_thread(Client(address).get, "/info")  # noqa: TID251
-    nobody = public_client_context(files(own)[0])
+    nobody = internet_client_context(files(own)[0])
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=nobody)
     writer.write(b"GET /info HTTP/1.0\r\n\r\n")
     with pytest.raises(ssl.SSLError):

@@ -5,10 +5,10 @@ import socket
 
 from aiohttp import web
 
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from node.api.access.authentication import IDENTIFY, identify_caller
 from node.listeners.authenticated_connection import serve_authenticated
-from node.listeners.client_limits import client_for_task
+from node.listeners.client_limits import metered_task_client
 
 
 async def test_the_sender_is_the_task_and_not_the_daemon() -> None:
@@ -20,7 +20,7 @@ async def test_the_sender_is_the_task_and_not_the_daemon() -> None:
         return web.Response()
 
     server, (ours, theirs) = web.Server(answer), socket.socketpair()
-    await serve_authenticated(theirs, server, {IDENTIFY: lambda: task}, client_for_task(task))
+    await serve_authenticated(theirs, server, {IDENTIFY: lambda: task}, metered_task_client(task))
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     writer.write(b"GET / HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n")
     assert b" 200 " in await reader.read()

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from common.clock import SystemClock
 from common.config import DaemonConfig
-from common.model.access import ROOT_NAME, AccessRole, Caller
-from node.host.limits import API_BODY_LIMIT, HEAD_LIMIT
+from common.model.access_control import ROOT_NAME, AccessRole, Caller
+from node.host.daemon_limits import API_BODY_LIMIT, HEAD_LIMIT
 from node.listeners import client_limits, tls_transport
 from node.listeners.authenticated_connection import serve_authenticated
 from node.listeners.http_connection import serve_http
@@ -78,7 +78,7 @@ class Port:
         caller = Caller(name="edge", via="service", role=AccessRole.DISCOVER, stacks=("shop",))
         ours, theirs = socket.socketpair()
         await serve_authenticated(
-            theirs, self.runner.server, {}, client_limits.client_for_task(caller)
+            theirs, self.runner.server, {}, client_limits.metered_task_client(caller)
         )
         return await self._kept(asyncio.open_unix_connection(sock=ours))
 

@@ -91,7 +91,7 @@ async def test_a_stranger_cannot_send_much(listener) -> None:
 
 
 async def test_old_connections_make_room_and_nodes_are_served(listener, monkeypatch) -> None:
-    monkeypatch.setattr(cluster_server, "connections_max", lambda: 8)
+    monkeypatch.setattr(cluster_server, "max_connections", lambda: 8)
     async with listener() as (address, _), connections() as opened:
         for number in range(20):
             opened.append(await connect(address, None if number % 2 else b"GET /", "127.0.0.9"))
@@ -191,7 +191,7 @@ def test_a_limited_log_drops_lines_and_says_how_many() -> None:
 
 
 async def test_an_ended_connection_frees_its_tls_state_without_the_collector(monkeypatch) -> None:
-    monkeypatch.setattr(cluster_server, "connections_max", lambda: 2)
+    monkeypatch.setattr(cluster_server, "max_connections", lambda: 2)
     alive = weakref.WeakSet()
 
     class Watched(cluster_server._Tls):

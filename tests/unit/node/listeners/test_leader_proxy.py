@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 
 from common.errors import Conflict, ProposalUncertain, Unavailable
 from common.wire.rpc import RequestAttempt
-from common.wire.transports import abort
+from common.wire.transport_compat import abort
 from node.api.app import make_app
 from node.api.server import streaming
 from node.listeners import leader_proxy as forwarding

@@ -1,7 +1,7 @@
 """The stored identities of nodes."""
 
 from common.crypto.tls import Credentials, Identity
-from common.protocol.dispatcher import Manager
+from common.protocol.dispatcher import ManagerAddress
 from manager.ca.certificates import sign
 from node.membership.credentials.identity import NodeIdentity
 from tests.unit.manager.ca.sample_root import KEY, NOW, REQUEST, ROOT
@@ -12,14 +12,14 @@ STATE = NodeIdentity(
     address="192.0.2.1:2377",
     listen="0.0.0.0:2377",
     data_address="192.0.2.1",
-    managers=(Manager(node_id="m", address="192.0.2.2:2377"),),
+    managers=(ManagerAddress(node_id="m", address="192.0.2.2:2377"),),
 )
 HELD = Credentials(
     root=ROOT[0],
     certificate=sign(*ROOT, REQUEST, Identity("n" * 25, "worker", "c" * 25), NOW),
     key=KEY,
 )
-OTHER = Manager(node_id="other", address="192.0.2.1:2377")
+OTHER = ManagerAddress(node_id="other", address="192.0.2.1:2377")
 
 
 def stored_identity(
@@ -30,7 +30,7 @@ def stored_identity(
     data_path: str = "",
     has_own_address: bool = True,
 ) -> NodeIdentity:
-    own = Manager(node_id="me", address=address)
+    own = ManagerAddress(node_id="me", address=address)
     return NodeIdentity(
         node_id="me",
         cluster_id="c",

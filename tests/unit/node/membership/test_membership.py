@@ -18,7 +18,7 @@ from common.crypto.tls import MANAGER, Credentials, Identity
 from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailable
 from common.ids import IdGenerator
 from common.protocol.ca import RaftJoined
-from common.protocol.dispatcher import Manager
+from common.protocol.dispatcher import ManagerAddress
 from manager.ca.authority import node_removed_error
 from manager.ca.certificates import sign
 from manager.raft.errors import LogCorrupted
@@ -32,7 +32,7 @@ from node.membership.credentials.identity import IdentityFiles, NodeIdentity, St
 from node.membership.leave_cluster import leave_cluster
 from node.membership.local_state import Failed
 from node.membership.recover_cluster import force_new_cluster
-from node.membership.swarm import Swarm
+from node.membership.swarm_lifecycle import Swarm
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.support.formation import machines
 from tests.support.ports import free_port
@@ -129,7 +129,7 @@ async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recover
     monkeypatch.setattr(recovery, "machine_interfaces", list)
     monkeypatch.setattr(recovery, "salvage_raft_log", no_work)
     swarm = Swarm(deps, no_work)
-    state = replace(STATE, managers=(Manager(node_id=STATE.node_id, address=STATE.address),))
+    state = replace(STATE, managers=(ManagerAddress(node_id=STATE.node_id, address=STATE.address),))
     before = ClusterMembership(deps, state, CREDENTIALS)
     swarm.phase = Failed("damaged", before, LogCorrupted(deps.files.raft_directory, 0, "damaged"))
     monkeypatch.setattr(swarm, "run", started.append)
@@ -169,7 +169,7 @@ async def test_a_manager_behind_a_router_renews_its_certificate_at_its_local_add
     deps: MembershipDeps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many routers do not let a machine connect to itself at the router's address."""
-    own, other = (Manager(node_id=id, address=f"{id}:2377") for id in ("router", "other"))
+    own, other = (ManagerAddress(node_id=id, address=f"{id}:2377") for id in ("router", "other"))
     state = replace(STATE, address=own.address, managers=(own, other))
     member, asked = ClusterMembership(deps, state, CREDENTIALS), []
 
@@ -197,7 +197,7 @@ async def test_a_manager_behind_a_router_renews_its_certificate_at_its_local_add
 async def test_another_machine_at_a_managers_address_does_not_prevent_a_renewal(
     deps: MembershipDeps, monkeypatch: pytest.MonkeyPatch, answers: list[Any], ends: Any
 ) -> None:
-    managers = tuple(Manager(node_id=id, address=f"{id}:2377") for id in "ab")
+    managers = tuple(ManagerAddress(node_id=id, address=f"{id}:2377") for id in "ab")
     member, left = ClusterMembership(deps, replace(STATE, managers=managers), HELD), iter(answers)
 
     async def ask(*_: object) -> str:

@@ -9,7 +9,7 @@ from common.errors import Invalid, NotSupported
 from common.model.cluster import CAConfig, ClusterSpec, ExternalCA, RaftConfig
 from node.membership.addresses.init_join_requests import InitRequest
 from node.membership.cluster_bootstrap import check_init_request
-from node.membership.credentials.root_ca import requested_root_ca
+from node.membership.credentials.root_ca import user_supplied_root_ca
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ ONE, OTHER = _pem("one"), _pem("other")
     ],
 )
 def test_a_new_cluster_can_get_a_given_root_certificate(config: CAConfig, root: str) -> None:
-    assert requested_root_ca(config) == root.strip()
+    assert user_supplied_root_ca(config) == root.strip()
 
 
 @pytest.mark.parametrize(
@@ -91,4 +91,4 @@ def test_a_new_cluster_can_get_a_given_root_certificate(config: CAConfig, root: 
 )
 def test_a_root_certificate_without_its_key_is_refused(config: CAConfig, refused: str) -> None:
     with pytest.raises(Invalid, match=refused):
-        requested_root_ca(config)
+        user_supplied_root_ca(config)

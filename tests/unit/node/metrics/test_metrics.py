@@ -13,7 +13,7 @@ from aiohttp import ClientSession
 from common.histogram import Histogram
 from common.model.container import ContainerCreate
 from common.model.task import TaskState
-from node.listeners.unauthenticated_limits import connections_max
+from node.listeners.unauthenticated_limits import max_connections
 from node.metrics.collector import MetricsCollector, serve_metrics
 from node.metrics.engine_metrics import network_drift_metrics
 from node.metrics.prometheus_text import Metric, gauge, render
@@ -102,7 +102,7 @@ async def test_the_metrics_address_serves_only_the_metrics(daemon):
         assert (await client.get("/containers/json")).status == 404
         assert (await client.post("/metrics")).status == 405
         host, port = address.split(":")
-        flood = [await asyncio.open_connection(host, port) for _ in range(connections_max() // 4)]
+        flood = [await asyncio.open_connection(host, port) for _ in range(max_connections() // 4)]
         assert await flood[0][0].read() == b""
         async with ClientSession(f"http://{address}") as later:
             assert (await later.get("/metrics")).status == 200

@@ -23,7 +23,7 @@ from common.model.task import (
     TaskSpec,
 )
 from tests.support import build
-from worker.agent.container_config import ContainerPlan, container_plan, stop_grace_s
+from worker.agent.container_config import ContainerCreateArgs, container_create_args, stop_grace_s
 from worker.network.model import ISOLATED, HostPort
 from worker.volumes.cluster_volumes import MountedVolume
 
@@ -44,8 +44,8 @@ def task(container: ContainerSpec | None = None, *, slot: int = 3, **spec: objec
     )
 
 
-def plan_container(**container: object) -> ContainerPlan:
-    return container_plan(task(ContainerSpec(image="web:1", **container)), NODE)  # type: ignore[arg-type]
+def plan_container(**container: object) -> ContainerCreateArgs:
+    return container_create_args(task(ContainerSpec(image="web:1", **container)), NODE)  # type: ignore[arg-type]
 
 
 def mount(text: str) -> Mount:
@@ -73,14 +73,14 @@ def test_placeholders_are_filled_in_for_variables_and_mounts(text: str, expect: 
 
 def test_the_slot_placeholder_of_a_global_task_is_its_node_id() -> None:
     container = ContainerSpec(image="web:1", hostname="h-{{.Task.Slot}}")
-    assert container_plan(task(container, slot=0), NODE).body.hostname == "h-n1"
+    assert container_create_args(task(container, slot=0), NODE).body.hostname == "h-n1"
 
 
 def test_devices_and_privileged_mode_need_service_rights_on_the_node() -> None:
     container = ContainerSpec(image="web:1", devices=("/dev/a:/dev/b:r",), privileged=True)
     with pytest.raises(Forbidden, match="services may not use devices on node machine-1"):
-        container_plan(task(container), NODE)
-    host = container_plan(
+        container_create_args(task(container), NODE)
+    host = container_create_args(
         task(container), replace(NODE, service_rights=SERVICE_RIGHTS)
     ).body.host_config
     assert host.privileged
@@ -96,7 +96,7 @@ def test_tasks_without_data_or_a_memory_size_are_killed_first() -> None:
     assert score() == score(mounts=(replace(mount("data"), read_only=True),)) > 0
     assert (score(mounts=(mount("data"),)), score(oom_score_adj=-5)) == (0, -5)
     reserved = build.task(spec=build.task_spec(memory=1 << 30))
-    assert container_plan(reserved, NODE).body.host_config.oom_score_adj == 0
+    assert container_create_args(reserved, NODE).body.host_config.oom_score_adj == 0
 
 
 def test_the_error_names_an_unknown_placeholder() -> None:
@@ -131,7 +131,7 @@ def test_container_settings_of_a_task_become_engine_options() -> None:
         memory_swappiness=9,
     )
     log = LogDriver(name="json-file", options={"max-size": "1m"})
-    body = container_plan(task(container, resources=resources, log_driver=log), NODE).body
+    body = container_create_args(task(container, resources=resources, log_driver=log), NODE).body
     host = body.host_config
     assert (body.entrypoint, body.cmd, body.working_dir) == (("/bin/web",), ("-v",), "/srv")
     assert (host.nano_cpus, host.memory, host.pids_limit, host.memory_reservation) == (5, 6, 7, 4)
@@ -167,7 +167,7 @@ def test_a_container_gets_the_tasks_networks_and_host_mode_ports() -> None:
             ),
         ),
     )
-    found = container_plan(given, NODE)
+    found = container_create_args(given, NODE)
     assert found.attachments is not None
     assert [(a.network_id, a.address, a.mac) for a in found.attachments] == [
         ("o1", "10.0.1.5/24", "m")
@@ -179,7 +179,7 @@ def test_a_container_gets_the_tasks_networks_and_host_mode_ports() -> None:
 
 
 def test_a_task_can_use_the_hosts_network() -> None:
-    found = container_plan(task(networks=(NetworkAttachmentConfig(target="host"),)), NODE)
+    found = container_create_args(task(networks=(NetworkAttachmentConfig(target="host"),)), NODE)
     assert found.attachments is None
     assert found.body.host_config.network_mode == "host"
 
@@ -213,15 +213,17 @@ def test_a_task_can_use_a_network_created_by_its_node() -> None:
     """The service's name is an alias on this network. Published ports use the node's bridge."""
     lan = NetworkAttachment(network_id="n1", network_name="lan", aliases=("www",), config="ranges")
     made = replace(task(), networks_attachments=(lan,))
-    found = container_plan(made, NODE).attachments
+    found = container_create_args(made, NODE).attachments
     assert found is not None
     assert [(item.network_name, item.address, item.aliases) for item in found] == [
         ("lan", "", ("web", "www"))
     ]
-    found = container_plan(replace(made, ports=(PortConfig(target_port=80),)), NODE).attachments
+    found = container_create_args(
+        replace(made, ports=(PortConfig(target_port=80),)), NODE
+    ).attachments
     assert found is not None
     assert [(item.network_name, item.priority) for item in found] == [("lan", 0), ("bridge", 1)]
-    bridged = container_plan(
+    bridged = container_create_args(
         task(networks=(NetworkAttachmentConfig(target="bridge"),)), NODE
     ).attachments
     assert bridged is not None
@@ -239,7 +241,7 @@ def test_cluster_volumes_are_mounted_from_the_plugins_directory() -> None:
         "/v2": MountedVolume("/csi/b/published", is_block=True),
         "/v3": MountedVolume("/csi/c/published", is_block=True),
     }
-    host = container_plan(
+    host = container_create_args(
         task(ContainerSpec(image="web:1", mounts=mounts)), NODE, places
     ).body.host_config
     assert host.mounts == (Mount(type="bind", source="/csi/a/published", target="/3"),)
@@ -255,7 +257,7 @@ def test_the_soft_memory_limit_never_exceeds_the_limit(limit: int, soft_limit: i
         limits=Resources(memory_bytes=limit), reservations=Resources(memory_bytes=64)
     )
     assert (
-        container_plan(task(resources=resources), NODE).body.host_config.memory_reservation
+        container_create_args(task(resources=resources), NODE).body.host_config.memory_reservation
         == soft_limit
     )
 
@@ -267,5 +269,5 @@ def test_published_ports_reach_a_task_on_a_network_of_its_node_and_open_nothing_
     overlay = NetworkAttachment(network_id="n2", addresses=("10.0.1.5/24",))
     networks = (NetworkAttachment(network_id="n1"), *[overlay] * overlays)
     made = replace(task(), networks_attachments=networks, ports=(PortConfig(target_port=80),))
-    *_, last = container_plan(made, NODE).attachments
+    *_, last = container_create_args(made, NODE).attachments
     assert (last.network_name, last.priority, last.options) == ("bridge", 1, {ISOLATED: "true"})

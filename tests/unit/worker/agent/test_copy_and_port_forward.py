@@ -8,7 +8,7 @@ import tarfile
 import pytest
 
 from common.errors import Conflict, Invalid
-from worker.agent.copy_and_port_forward import IDLE_S, TransferProcess
+from worker.agent.copy_and_port_forward import IDLE_S, CopyOrForwardProcess
 from worker.engine.filesystem.tar_extractor import unpack
 
 
@@ -20,7 +20,7 @@ async def echo(chunks):
 
 
 async def test_output_comes_before_the_error():
-    process = TransferProcess(echo)
+    process = CopyOrForwardProcess(echo)
     for data in (b"a", b"b", b"bad"):
         await process.write(data)
     assert [await process.read() for _ in range(3)] == [(1, b"a"), (1, b"b"), None]
@@ -30,7 +30,7 @@ async def test_output_comes_before_the_error():
 
 @pytest.mark.parametrize("unread", [0, 3])
 async def test_a_silent_client_loses_its_turn(unread):
-    process = TransferProcess(echo)
+    process = CopyOrForwardProcess(echo)
     for _ in range(unread):
         await process.write(b"a")
     await asyncio.sleep(IDLE_S + 1)

@@ -13,7 +13,7 @@ from common.model.container import ContainerConfig, HostConfig, LogConfig
 from common.model.node import NodeDescription
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.task_usage import TaskUsage
-from worker.agent.executor import EngineExecutor, host_port_status, task_usage
+from worker.agent.executor import EngineExecutor, host_port_status, task_resource_usage
 from worker.agent.task_secrets import TaskSecrets
 from worker.engine.logs.container_logs import LogQuery
 from worker.network.model import HostPort
@@ -89,7 +89,7 @@ def test_memory_use_of_a_task_excludes_inactive_file_cache(
         "cpu_stats": {"cpu_usage": {"total_usage": 5}},
         "memory_stats": {"usage": 100, "stats": stats},
     }
-    assert task_usage("t1", sample) == TaskUsage(task_id="t1", cpu_ns=5, memory=memory)
+    assert task_resource_usage("t1", sample) == TaskUsage(task_id="t1", cpu_ns=5, memory=memory)
 
 
 @pytest.mark.parametrize(("opened", "reported"), [(("", "::"), ""), (("",), ""), (("::",), "::")])

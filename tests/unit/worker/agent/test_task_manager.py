@@ -14,7 +14,7 @@ from common.errors import Unavailable
 from common.model.base import Annotations
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.timeouts import WORK_S
-from common.reasons import Reason
+from common.reason_codes import Reason
 from tests.support import build
 from tests.support.fakes.fake_engine import FakeEngine
 from tests.support.fakes.memory_proposer import LoopClock

@@ -21,7 +21,7 @@ from common.protocol.dispatcher import Assign
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 from tests.support.simulation.assignments import load
-from worker.agent.task_secrets import TaskSecrets, required_files
+from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
 
 NODE = NodeDescription(hostname="m1")
 GOLANG = Driver(name="golang")
@@ -54,7 +54,7 @@ def task(
 
 
 def test_secrets_go_to_run_secrets_and_configs_to_their_own_path() -> None:
-    paths = [file.path for file in required_files(task(("key",), ("app.conf",)))]
+    paths = [file.path for file in secret_and_config_files(task(("key",), ("app.conf",)))]
     assert paths == ["/run/secrets/key", "/etc/app.conf"]
 
 
@@ -142,7 +142,7 @@ async def test_a_secret_that_arrives_at_the_last_moment_can_be_used(
 ) -> None:
     files, consumer = TaskSecrets(), task(("key",))
     files.apply_assignment(Assign(sequence=1), [consumer])
-    answers = iter([required_files(consumer), required_files(consumer), []])
+    answers = iter([secret_and_config_files(consumer), secret_and_config_files(consumer), []])
     monkeypatch.setattr(files, "_lacking", lambda _: next(answers))
     await files.wait_ready(consumer)
 

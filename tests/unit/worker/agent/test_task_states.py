@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.task import ContainerStatus, TaskState, TaskStatus
-from common.reasons import Cause, Reason
+from common.reason_codes import Cause, Reason
 from worker.agent.task_states import (
     ObservedContainer,
     TaskStep,

@@ -4,7 +4,7 @@ import pytest
 
 from common.errors import Invalid
 from common.model.backups import Repository
-from worker.backups.repository_access import redact_credentials, restic_access
+from worker.backups.repository_access import build_restic_settings, redact_credentials
 
 KEYS = {"access_key_id": "the-id", "secret_access_key": "the-secret"}
 SSH = {"ssh_key": "the-key", "known_hosts": "the-host"}
@@ -26,7 +26,7 @@ SSH = {"ssh_key": "the-key", "known_hosts": "the-host"}
 )
 def test_other_addresses_are_refused(address: str) -> None:
     with pytest.raises(Invalid) as caught:
-        restic_access(Repository(address=address, password="p", **KEYS, **SSH))
+        build_restic_settings(Repository(address=address, password="p", **KEYS, **SSH))
     assert "the-secret" not in str(caught.value)
 
 
@@ -34,7 +34,9 @@ def test_other_addresses_are_refused(address: str) -> None:
 @pytest.mark.parametrize("value", ["", " ", "\0"])
 def test_s3_needs_both_keys(missing: str, value: str) -> None:
     with pytest.raises(Invalid, match="needs an access key"):
-        restic_access(Repository(address="s3:host/bucket", password="p", **KEYS | {missing: value}))
+        build_restic_settings(
+            Repository(address="s3:host/bucket", password="p", **KEYS | {missing: value})
+        )
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,7 @@ def test_s3_needs_both_keys(missing: str, value: str) -> None:
     ],
 )
 def test_sftp_addresses_mean_what_they_mean_to_restic(address: str, server: str, path: str) -> None:
-    access = restic_access(Repository(address=address, password="p", **SSH))
+    access = build_restic_settings(Repository(address=address, password="p", **SSH))
     assert access.files["ssh_config"].startswith(server)
     assert access.options[:2] == ("--repo", f"sftp:server:{path}")
 

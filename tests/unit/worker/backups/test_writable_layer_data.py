@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from worker.backups.data_coverage import describe_missing_layer_data
-from worker.backups.writable_layer_data import find_data
+from worker.backups.missing_data_check import describe_missing_layer_data
+from worker.backups.writable_layer_data import find_data_paths
 from worker.engine.model.container import MountPoint
 
 
@@ -24,8 +24,8 @@ def test_databases_and_uploads_count_but_no_scratch_files_or_links(tmp_path):
     os.mkfifo(layer / "app/data/pipe")
     (layer / "app/data/link").symlink_to(tmp_path / "host/db")
     (layer / "media").symlink_to(tmp_path / "host")
-    assert find_data(layer) == {"/app/db": True, "/srv/uploads": False}
-    assert find_data(tmp_path / "removed") == {}
+    assert find_data_paths(layer) == {"/app/db": True, "/srv/uploads": False}
+    assert find_data_paths(tmp_path / "removed") == {}
 
 
 @pytest.mark.parametrize(

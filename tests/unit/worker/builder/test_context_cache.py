@@ -12,11 +12,11 @@ from types import SimpleNamespace
 import pytest
 
 from cli.commands.images.build_context import select_files
-from cli.commands.images.incremental_context import ContextScan
+from cli.commands.images.incremental_context import ContextFingerprints
 from common.errors import Conflict, Invalid
 from worker.builder.build_context import read_dockerfile
 from worker.builder.context_cache import KEPT_MAX, ContextCache
-from worker.builder.file_tree import digest_entries, open_entry, walk
+from worker.builder.file_tree import hash_entries, open_entry, walk
 from worker.engine.filesystem.tar_extractor import unpack
 
 pytestmark = pytest.mark.real_time
@@ -36,32 +36,32 @@ def node(tmp_path: Path) -> ContextCache:
     return ContextCache(tmp_path, SimpleNamespace(now=lambda: dt.datetime.now(dt.UTC)))
 
 
-def scan(project: Path, file: str = "") -> ContextScan:
-    return ContextScan(select_files(project, file, io.BytesIO()))
+def scan(project: Path, file: str = "") -> ContextFingerprints:
+    return ContextFingerprints(select_files(project, file, io.BytesIO()))
 
 
 async def stream(data: bytes):
     yield data
 
 
-def as_built(directory: Path, found: ContextScan) -> str:
+def as_built(directory: Path, found: ContextFingerprints) -> str:
     root = os.open(directory, os.O_PATH)
     try:
         read_dockerfile(root, found.files.dockerfile)
         with open_entry(root, "") as top:
-            return digest_entries(walk(top), with_owner=False)
+            return hash_entries(walk(top), with_owner=False)
     finally:
         os.close(root)
 
 
-async def send(node: ContextCache, found: ContextScan, key=KEY) -> tuple[str, int]:
+async def send(node: ContextCache, found: ContextFingerprints, key=KEY) -> tuple[str, int]:
     version, there = await node.list_fingerprints(key)
     body = b"".join(found.encode_changes(there, io.BytesIO()))
     async with node.update(key, version, stream(body)) as directory:
         return as_built(directory, found), len(body)
 
 
-def unpacked_anew(found: ContextScan, directory: Path) -> str:
+def unpacked_anew(found: ContextFingerprints, directory: Path) -> str:
     directory.mkdir()
     context = found.files.to_archive()
     unpack(os.open(directory, os.O_RDONLY), "/", io.BytesIO(b"".join(context.chunks)), False, None)

@@ -265,7 +265,7 @@ def test_only_paths_that_copy_needs_are_requested_from_the_client(
 ) -> None:
     do = parse_instruction(parse_single_line(text), "\\")
     assert isinstance(do, Copy)
-    assert context_paths.copy_source_paths(do) == paths
+    assert context_paths.paths_needed_by_copy(do) == paths
 
 
 def test_copy_chmod_does_not_change_existing_directories(world: World) -> None:

@@ -79,9 +79,9 @@ def test_an_image_that_has_only_labels_is_not_empty() -> None:
 
 def test_a_base_image_without_path_gets_the_default_path() -> None:
     """This way, `ENV PATH=/opt/bin:$PATH` extends the default."""
-    given = states.with_default_path(EMPTY)
+    given = states.with_default_path_env(EMPTY)
     assert given.settings["Env"] == [DEFAULT_PATH]
-    assert states.with_default_path(given) is given
+    assert states.with_default_path_env(given) is given
 
 
 def test_cache_from_works_with_a_base_image_without_history() -> None:

@@ -11,7 +11,7 @@ from common.model.container import HostConfig
 from worker.background_tasks import BackgroundTasks
 from worker.builder.image_state import scratch_image
 from worker.builder.run_instruction import (
-    full_command,
+    command_argv,
     heredoc_script,
     run_container,
     temporary_container,
@@ -45,7 +45,7 @@ def test_only_a_here_document_is_executed_as_a_script(
 ) -> None:
     run = parse_instruction(parse_single_line(text), "\\")
     assert isinstance(run, Run)
-    line = full_command(run, {})
+    line = command_argv(run, {})
     assert (line, heredoc_script(run, line)) == (command, script)
 
 

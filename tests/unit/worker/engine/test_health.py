@@ -5,7 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from worker.engine.health import HealthMonitors, HealthSettings, HealthTracker, load_timeout_factor
+from worker.engine.health import (
+    HealthMonitors,
+    HealthSettings,
+    HealthTracker,
+    timeout_factor_for_load,
+)
 
 RULES = HealthSettings(interval=5, timeout=3, start_period=10, start_interval=0.05, retries=3)
 
@@ -53,7 +58,7 @@ def test_a_hanging_container_is_unhealthy_as_soon_as_in_docker() -> None:
 def test_health_check_timeouts_are_longer_on_an_overloaded_machine(
     load: float, times: float
 ) -> None:
-    assert load_timeout_factor(load, processors=4) == times
+    assert timeout_factor_for_load(load, processors=4) == times
 
 
 @pytest.mark.parametrize(("state", "result"), [("paused", None), ("running", False)])

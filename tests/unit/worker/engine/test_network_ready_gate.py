@@ -44,7 +44,7 @@ async def test_a_container_is_prepared_while_its_network_is_connected() -> None:
         events.append("executed")
         return {"pid": 7}
 
-    assert await network_ready_gate.start_while_connecting(connect, begin) == {"pid": 7}
+    assert await network_ready_gate.start_during_network_setup(connect, begin) == {"pid": 7}
     assert events == ["begun in /netns/box", "connected", "executed"]
 
 
@@ -55,7 +55,7 @@ async def test_without_early_access_the_start_begins_after_the_network() -> None
     async def begin(sandbox: Sandbox, waiting: int, asked: Callable[[], None]) -> dict[str, Any]:
         return {"read": await read_gate(waiting)}
 
-    assert await network_ready_gate.start_while_connecting(connect, begin) == {"read": b"\1"}
+    assert await network_ready_gate.start_during_network_setup(connect, begin) == {"read": b"\1"}
 
 
 async def test_a_network_error_stops_the_start_and_is_reported() -> None:
@@ -71,7 +71,7 @@ async def test_a_network_error_stops_the_start_and_is_reported() -> None:
         raise Unavailable("the container's network could not be made")
 
     with pytest.raises(Conflict, match="port"):
-        await network_ready_gate.start_while_connecting(connect, begin)
+        await network_ready_gate.start_during_network_setup(connect, begin)
     assert seen == [b""]
 
 
@@ -83,7 +83,7 @@ async def test_no_process_starts_if_the_network_namespace_cannot_be_created() ->
         raise AssertionError("there is no sandbox")
 
     with pytest.raises(Conflict, match="address"):
-        await network_ready_gate.start_while_connecting(connect, begin)
+        await network_ready_gate.start_during_network_setup(connect, begin)
 
 
 async def test_a_start_error_is_reported_after_the_network_is_connected() -> None:
@@ -100,7 +100,7 @@ async def test_a_start_error_is_reported_after_the_network_is_connected() -> Non
         raise Unavailable("no such command")
 
     with pytest.raises(Unavailable, match="command"):
-        await network_ready_gate.start_while_connecting(connect, begin)
+        await network_ready_gate.start_during_network_setup(connect, begin)
     assert done == ["connected"]
 
 
@@ -117,7 +117,7 @@ async def test_a_cancelled_start_leaves_no_open_descriptors() -> None:
     before = os.listdir("/proc/self/fd")
     for turns in range(1, 6):  # turns of the event loop before the start is cancelled
         task = asyncio.get_running_loop().create_task(
-            network_ready_gate.start_while_connecting(connect, begin)
+            network_ready_gate.start_during_network_setup(connect, begin)
         )
         for _ in range(turns):
             await asyncio.sleep(0)

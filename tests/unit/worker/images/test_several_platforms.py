@@ -10,7 +10,7 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from tests.support.registry import TestImage, digest, layer
 from tests.unit.worker.images.sample_images import OTHER, OWN, imported, serve
-from worker.agent.task_images import TaskImages, registry_tag
+from worker.agent.task_images import TaskImages, tag_to_look_up
 from worker.images.image_service import ImageService
 
 pytestmark = pytest.mark.real_time
@@ -34,7 +34,7 @@ async def test_tasks_ask_no_registry_for_a_build_that_was_never_pushed(
     images: ImageService,
 ) -> None:
     await built(images)
-    assert registry_tag("team/web:1", images.get("team/web:1")) is None
+    assert tag_to_look_up("team/web:1", images.get("team/web:1")) is None
 
 
 async def test_a_build_keeps_its_platforms_when_its_shared_name_expires(

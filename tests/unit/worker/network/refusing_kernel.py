@@ -18,7 +18,7 @@ from tests.support.fakes.fake_kernel import FakeKernel
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment
 from worker.network.netlink.connection import NetlinkError
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 POOL, ADDRESS = "10.192.0.0/10", "192.0.2.1"
 PORT = PublishedPort(protocol="tcp", published=80, target=80)
@@ -98,6 +98,6 @@ def full_disk() -> Iterator[None]:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(RecordStore, "put", refuse)
-        patch.setattr(RecordStore, "remove", refuse)
+        patch.setattr(JsonFileStore, "put", refuse)
+        patch.setattr(JsonFileStore, "remove", refuse)
         yield

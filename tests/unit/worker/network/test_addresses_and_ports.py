@@ -19,7 +19,7 @@ from worker.network.model import HostPort
 from worker.network.overlay import overlay
 from worker.network.overlay.overlay import ForwardingTable, OverlayRecord
 from worker.network.sandbox.sandbox import network_sysctls, render_hosts
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 
 def test_the_index_of_a_node_gives_its_subnet_in_the_node_pool() -> None:
@@ -193,7 +193,7 @@ def test_the_ingress_mac_address_of_a_node_contains_its_index() -> None:
 
 
 def test_a_stored_record_can_be_loaded_until_it_is_removed(tmp_path: Path) -> None:
-    journal = RecordStore(tmp_path)
+    journal = JsonFileStore(tmp_path)
     record = OverlayRecord(
         network_id="a", vni=1, local="192.0.2.1", port=4789, mtu=1450, netns="/x"
     )

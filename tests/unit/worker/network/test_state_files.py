@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from common.protocol.endpoint_table import Peer
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 PEER = Peer(node_id="n", index=1, address="192.0.2.1")
 
@@ -30,8 +30,8 @@ def file_names(directory: Path) -> list[str]:
 
 
 @pytest.fixture
-def journal(tmp_path: Path) -> RecordStore:
-    journal = RecordStore(tmp_path)
+def journal(tmp_path: Path) -> JsonFileStore:
+    journal = JsonFileStore(tmp_path)
     for name in ("a", "b.c"):
         journal.put("sandboxes", name, PEER)
     return journal
@@ -40,7 +40,7 @@ def journal(tmp_path: Path) -> RecordStore:
 @pytest.mark.parametrize("kind", range(4))
 @pytest.mark.parametrize("end", [".json", ".json.copy"])
 def test_a_record_with_one_damaged_file_is_read_from_the_other(
-    journal: RecordStore, tmp_path: Path, kind: int, end: str
+    journal: JsonFileStore, tmp_path: Path, kind: int, end: str
 ) -> None:
     path = tmp_path / "sandboxes" / f"a{end}"
     put(path, damages(path.read_bytes())[kind])
@@ -51,7 +51,7 @@ def test_a_record_with_one_damaged_file_is_read_from_the_other(
 
 @pytest.mark.parametrize("kind", range(3))
 def test_a_record_with_two_damaged_files_is_moved_aside_and_reported(
-    journal: RecordStore, tmp_path: Path, kind: int, caplog: pytest.LogCaptureFixture
+    journal: JsonFileStore, tmp_path: Path, kind: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     directory = tmp_path / "sandboxes"
     damaged = damages((directory / "a.json").read_bytes())[kind]
@@ -70,7 +70,7 @@ def test_a_record_with_two_damaged_files_is_moved_aside_and_reported(
 
 
 def test_a_record_without_a_checksum_is_read_and_copied(
-    journal: RecordStore, tmp_path: Path
+    journal: JsonFileStore, tmp_path: Path
 ) -> None:
     directory = tmp_path / "sandboxes"
     (directory / "c.json").write_bytes(msgspec.json.encode(PEER))
@@ -79,7 +79,7 @@ def test_a_record_without_a_checksum_is_read_and_copied(
 
 
 def test_damaged_files_do_not_replace_earlier_damaged_files(
-    journal: RecordStore, tmp_path: Path
+    journal: JsonFileStore, tmp_path: Path
 ) -> None:
     for number in range(2):
         for end in (".json", ".json.copy"):
@@ -96,7 +96,7 @@ def test_damaged_files_do_not_replace_earlier_damaged_files(
 
 @pytest.mark.parametrize("ends", [(".json",), (".json", ".copy")])
 def test_records_that_cannot_be_read_do_not_count_as_damaged(
-    journal: RecordStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends: tuple[str, ...]
+    journal: JsonFileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends: tuple[str, ...]
 ) -> None:
     right, before = Path.read_bytes, file_names(tmp_path / "sandboxes")
 
@@ -118,7 +118,7 @@ def test_records_that_cannot_be_read_do_not_count_as_damaged(
     assert journal.load_all("sandboxes", Peer) == {"a": PEER, "b.c": PEER}
 
 
-def test_a_removed_record_does_not_come_back(journal: RecordStore, tmp_path: Path) -> None:
+def test_a_removed_record_does_not_come_back(journal: JsonFileStore, tmp_path: Path) -> None:
     journal.put("sandboxes", "c", PEER, copy_later=True)
     for name in ("a", "b.c", "c"):
         journal.remove("sandboxes", name)
@@ -127,7 +127,7 @@ def test_a_removed_record_does_not_come_back(journal: RecordStore, tmp_path: Pat
     assert file_names(tmp_path / "sandboxes") == []
 
 
-def test_the_copy_of_a_record_can_be_written_later(journal: RecordStore, tmp_path: Path) -> None:
+def test_the_copy_of_a_record_can_be_written_later(journal: JsonFileStore, tmp_path: Path) -> None:
     copy = tmp_path / "sandboxes" / "c.json.copy"
     journal.put("sandboxes", "c", PEER, copy_later=True)
     assert not copy.exists()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from common.probes import http_probe
 from common.probes.http_probe import ProbeResponse
 from common.protocol.route_table import RouteEntry
-from worker.proxy.http_status_check import find_regression
+from worker.proxy.http_status_check import find_status_regression
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ async def test_only_a_worse_task_is_held_back(new, old, check, has_failed, is_he
     servers = ("10.0.0.1:80",) if old else ()
     route = RouteEntry(host="a.test", path="", service="web", servers=servers, check=check)
     labels = {"shoal.route": "a.test:81"}
-    found = await find_regression([route], "10.0.0.2", labels, ask, has_failed=has_failed)
+    found = await find_status_regression([route], "10.0.0.2", labels, ask, has_failed=has_failed)
     assert bool(found) == is_held
 
 
@@ -69,7 +69,7 @@ def moved(location: str) -> str:
     ],
 )
 async def test_a_probe_stays_within_its_route(monkeypatch, check, responses, paths, status) -> None:
-    monkeypatch.setattr(http_probe, "transports", wire := Mock())
+    monkeypatch.setattr(http_probe, "transport_compat", wire := Mock())
     got = await http_probe.get(answering(responses), "http://a.test", "/api", check, strips=True)
     sent = [call.args[1].split()[1].decode() for call in wire.write.call_args_list]
     assert (sent, got.status, wire.abort.call_count) == (paths, status, len(paths))
@@ -87,7 +87,7 @@ async def test_a_probe_stays_within_its_route(monkeypatch, check, responses, pat
     ],
 )
 async def test_a_redirect_loop_fails(monkeypatch, responses, is_good) -> None:
-    monkeypatch.setattr(http_probe, "transports", Mock())
+    monkeypatch.setattr(http_probe, "transport_compat", Mock())
     got = await http_probe.get(answering(responses), "http://a.test", "", "")
     assert got.is_healthy == is_good
 

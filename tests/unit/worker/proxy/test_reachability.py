@@ -71,7 +71,7 @@ def test_a_route_has_a_server_after_each_command() -> None:
         )
         assert new is not None
         new = haproxy_state.exclude_unreachable(new, silent)
-        for command in haproxy_state.update_commands(state, new, wanted, ()):
+        for command in haproxy_state.commands_for_update(state, new, wanted, ()):
             verb, _, server, *_ = command.text.split()
             if verb != "add":
                 (enabled.add if verb == "enable" else enabled.remove)(

@@ -251,7 +251,7 @@ async def test_a_lost_mount_is_restored_for_the_next_task(
     """
     table = {os.fsencode(node.directory / "v1" / "published"): "ext4"}
     async with node.running() as volumes:
-        monkeypatch.setattr(mount, "mount_types", lambda: table)
+        monkeypatch.setattr(mount, "fs_types_by_mount_point", lambda: table)
         volumes.apply_assignments(NodeVolumes(mounted=(volume(),)))
         await volumes.wait_until_mounted(task("v1"))
         await volumes.wait_until_mounted(task("v1"))

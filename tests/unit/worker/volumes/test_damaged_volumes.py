@@ -13,7 +13,7 @@ import pytest
 from common.clock import SystemClock
 from common.errors import Conflict
 from common.ids import IdGenerator
-from worker.volumes.corrupt_metadata import LostMetadata, VolumeRemnants, assess_damage
+from worker.volumes.corrupt_metadata import MetadataLossKind, VolumeRemnants, assess_damage
 from worker.volumes.plugin_driver import read_mount_id
 from worker.volumes.volume_service import VolumeService
 
@@ -260,4 +260,4 @@ def test_only_a_volume_without_any_trace_may_be_deleted():
 
 def test_the_warning_about_an_unreadable_disk_is_not_stored():
     """`assess_damage` returns the warning to store. This one must end when the disk works again."""
-    assert LostMetadata.UNREAD not in {assess_damage(traces) for traces in all_traces()}
+    assert MetadataLossKind.UNREAD not in {assess_damage(traces) for traces in all_traces()}

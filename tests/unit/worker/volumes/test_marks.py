@@ -14,10 +14,10 @@ from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
 from common.clock import SystemClock
-from common.disk import files
+from common.disk import atomic_files
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
-from common.protocol import validate_reports
+from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import Hello
 from common.protocol.local_volumes import (
     FETCH,
@@ -38,10 +38,10 @@ from tests.unit.worker.volumes.volume_node import Node
 from worker.agent import session
 from worker.engine.events import EventBus
 from worker.prune_protection import ResourcesUsedByTasks
-from worker.volumes import change_reports, leader_requests
+from worker.volumes import change_reports, request_handler
 from worker.volumes.change_reports import REPORT_MAX, VolumeReportFeed
-from worker.volumes.copy_metadata_file import KEPT, UNREADABLE
 from worker.volumes.directories import VolumeDirectories
+from worker.volumes.per_copy_metadata_file import KEPT, UNREADABLE
 
 pytestmark = pytest.mark.real_time
 
@@ -51,7 +51,7 @@ NEWER = replace(OLDER, is_kept=True, generation=3)
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(leader_requests, "REPORT_PAUSE_S", 0)
+    monkeypatch.setattr(request_handler, "REPORT_PAUSE_S", 0)
     made = await Node(tmp_path / "old", {}).start()
     await made.volumes.create("data")
     return made
@@ -157,7 +157,7 @@ async def test_a_full_disk_neither_stops_a_task_nor_exposes_its_volume(node: Nod
         await node.volumes.create(name)
     await node.ask(MARK, marks={"data": OLDER, "done": KEPT})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(files, "replace", refuse)
+        patch.setattr(atomic_files, "replace", refuse)
         await node.volumes.protect_from_prune("new")
         reply = await node.ask(MARK, marks={"data": NEWER, "done": VolumeCopyMetadata()})
     assert "volume data: " in reply.error
@@ -284,7 +284,7 @@ def test_a_hello_has_room_for_all_volumes_or_the_node_says_why_not() -> None:
         return Hello(description=NodeDescription(), address="192.0.2.1", volume_report=report)
 
     session._check_size(hello(50_000))
-    validate_reports.check_hello(hello(50_000))
+    validate_agent_reports.check_hello(hello(50_000))
     with pytest.raises(ShoalError, match="200000 named volumes are too many"):
         session._check_size(hello(200_000))
 

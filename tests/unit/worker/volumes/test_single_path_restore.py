@@ -42,7 +42,7 @@ def test_no_file_is_lost(tmp_path, monkeypatch, case, at, fault):
     (path, before, restored, after, kept), live, other = case, tmp_path / "live", tmp_path / "other"
     write(live, before)
     write(other / "_data", restored)
-    single_path_restore.prepare(other, path)
+    single_path_restore.prepare_swap(other, path)
     calls, rename = itertools.count(), Path.rename
 
     def fail(source, target):
@@ -52,10 +52,10 @@ def test_no_file_is_lost(tmp_path, monkeypatch, case, at, fault):
 
     monkeypatch.setattr(Path, "rename", fail)
     try:
-        single_path_restore.replace(live, other, path)
+        single_path_restore.swap_in_restored(live, other, path)
     except fault:
         assert fault is Crash or read(live) == before
-    single_path_restore.replace(live, other, path)
+    single_path_restore.swap_in_restored(live, other, path)
     assert (read(live), read(other / "_data")) == (after, kept)
 
 
@@ -64,7 +64,7 @@ def test_a_link_does_not_lead_out_of_the_volume(tmp_path):
     write(tmp_path / "live", {})
     write(tmp_path / "other/_data", {"a/f": "1"})
     (tmp_path / "live/a").symlink_to(tmp_path / "host")
-    single_path_restore.prepare(tmp_path / "other", "a/f")
+    single_path_restore.prepare_swap(tmp_path / "other", "a/f")
     with pytest.raises(Conflict, match="a is no directory"):
-        single_path_restore.replace(tmp_path / "live", tmp_path / "other", "a/f")
+        single_path_restore.swap_in_restored(tmp_path / "live", tmp_path / "other", "a/f")
     assert read(tmp_path / "host") == {"f": "host"}

@@ -18,9 +18,9 @@ from tests.support.fakes.fake_plugin import FakePlugin, running
 from tests.support.inline import run_inline
 from worker.background_tasks import BackgroundTasks
 from worker.volumes import (
-    copy_metadata,
     driver_registry,
     mount_refcounts,
+    per_copy_metadata,
     plugin_driver,
     volume_mounts,
     volume_service,
@@ -260,7 +260,7 @@ class DaemonKiller:
         self.left, self.dead, self._late = 1 << 30, False, late
         modules = (
             driver_registry,
-            copy_metadata,
+            per_copy_metadata,
             mount_refcounts,
             plugin_driver,
             volume_mounts,

@@ -10,8 +10,8 @@ from typing import Any
 from common.clock import SystemClock
 from common.ids import IdGenerator
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
-from worker.volumes.leader_requests import VolumeRequestHandler
 from worker.volumes.move_sender import VolumeMoveSender
+from worker.volumes.request_handler import VolumeRequestHandler
 from worker.volumes.volume_service import VolumeService
 
 

@@ -9,7 +9,7 @@ import pytest
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.commands.containers import container_run, container_stats
-from cli.flags import cluster_volume, container_create, network, resource_limits, types
+from cli.flags import cluster_volume, container_create, flag_types, network, resource_limits
 from cli.output.command_helpers import explicit_flags as given
 from tests.unit.cli.fake_daemon import invoke
 
@@ -26,7 +26,7 @@ def test_limit_options_set_the_fields_of_the_api() -> None:
 @pytest.mark.parametrize("text", ["sometimes", "always:3", "on-failure:x", "on-failure:"])
 def test_an_invalid_restart_policy_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="write no, always"):
-        types.parse_restart_policy(text)
+        flag_types.parse_restart_policy(text)
 
 
 def test_run_options_set_the_fields_of_the_api() -> None:

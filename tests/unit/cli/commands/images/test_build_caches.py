@@ -8,18 +8,18 @@ from click.testing import CliRunner
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.commands.images.build_caches import CacheLocation, import_caches, parse_locations
+from cli.commands.images.build_caches import CacheLocation, import_caches, parse_cache_locations
 from cli.main import shoal
 
 
 def test_caches_are_images_or_directories() -> None:
-    assert parse_locations(["a/b:1", "type=registry,ref=a/b:1"], "--cache-from") == 2 * [
+    assert parse_cache_locations(["a/b:1", "type=registry,ref=a/b:1"], "--cache-from") == 2 * [
         CacheLocation("a/b:1")
     ]
-    assert parse_locations(["type=local,src=x"], "--cache-from") == [
+    assert parse_cache_locations(["type=local,src=x"], "--cache-from") == [
         CacheLocation(directory=Path("x"))
     ]
-    assert parse_locations(["type=inline", "type=local,dest=x,mode=max"], "--cache-to") == [
+    assert parse_cache_locations(["type=inline", "type=local,dest=x,mode=max"], "--cache-to") == [
         CacheLocation(), CacheLocation(directory=Path("x"), every_stage=True),
     ]  # fmt: skip
 
@@ -31,7 +31,7 @@ def test_caches_are_images_or_directories() -> None:
 )  # fmt: skip
 def test_invalid_build_caches_are_refused(text: str) -> None:
     with pytest.raises(CliError, match=f"--cache-to {text}"):
-        parse_locations([text], "--cache-to")
+        parse_cache_locations([text], "--cache-to")
 
 
 def test_an_unreadable_cache_is_an_error_but_a_missing_cache_is_not(tmp_path: Path) -> None:

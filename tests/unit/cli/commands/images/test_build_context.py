@@ -66,7 +66,7 @@ def directory(tmp_path: Path) -> Path:
 
 def test_ignored_files_are_not_sent_but_the_dockerfile_is(directory: Path) -> None:
     (directory / ".dockerignore").write_text("out\n!out/back\nDockerfile\n.dockerignore")
-    found = build_context.from_directory(directory, "", io.BytesIO())
+    found = build_context.archive_directory(directory, "", io.BytesIO())
     assert found.dockerfile == "Dockerfile"
     assert sorted(sent(found)) == [
         ".dockerignore", "Dockerfile", "keep", "keep/a", "link", "out", "out/back",
@@ -76,7 +76,7 @@ def test_ignored_files_are_not_sent_but_the_dockerfile_is(directory: Path) -> No
 def test_a_dockerfile_can_have_its_own_dockerignore_file(directory: Path) -> None:
     (directory / ".dockerignore").write_text("keep")
     (directory / "Dockerfile.dockerignore").write_text("out")
-    found = sent(build_context.from_directory(directory, "", io.BytesIO()))
+    found = sent(build_context.archive_directory(directory, "", io.BytesIO()))
     assert "keep/a" in found
     assert "out" not in found
 
@@ -90,7 +90,7 @@ def test_a_dockerfile_outside_the_context_is_sent_with_the_context(
     Path(f"{other}.dockerignore").write_text("out")
     (directory / ".dockerignore").write_text("keep")
     for given, ignored in ((str(other), "out"), ("-", "keep")):
-        found = build_context.from_directory(directory, given, io.BytesIO(b"FROM x"))
+        found = build_context.archive_directory(directory, given, io.BytesIO(b"FROM x"))
         files, name = sent(found), found.dockerfile
         assert files[name] == b"FROM x"
         assert ignored not in files
@@ -100,21 +100,23 @@ def test_a_dockerfile_outside_the_context_is_sent_with_the_context(
 
 
 def test_standard_input_is_a_tar_or_a_dockerfile() -> None:
-    assert sent(build_context.from_stream(io.BytesIO(b"FROM x"), "")) == {"Dockerfile": b"FROM x"}
+    assert sent(build_context.archive_from_stream(io.BytesIO(b"FROM x"), "")) == {
+        "Dockerfile": b"FROM x"
+    }
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("D"))
-    found = build_context.from_stream(io.BytesIO(out.getvalue()), "D")
+    found = build_context.archive_from_stream(io.BytesIO(out.getvalue()), "D")
     assert (found.dockerfile, sent(found)) == ("D", {"D": b""})
 
 
 def test_build_without_dockerfile_directory_or_input_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CliError, match=r"there is no .*Dockerfile"):
-        build_context.from_directory(tmp_path, "", io.BytesIO())
+        build_context.archive_directory(tmp_path, "", io.BytesIO())
     with pytest.raises(CliError, match="is not a directory"):
-        build_context.from_directory(tmp_path / "no", "", io.BytesIO())
+        build_context.archive_directory(tmp_path / "no", "", io.BytesIO())
     with pytest.raises(CliError, match="is empty"):
-        build_context.from_stream(io.BytesIO(), "")
+        build_context.archive_from_stream(io.BytesIO(), "")
 
 
 def test_build_output_shows_numbered_steps_and_the_error(
@@ -139,7 +141,7 @@ def test_error_names_a_file_that_disappears_during_a_build(
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     walk = build_context._walk
     monkeypatch.setattr(build_context, "_walk", lambda *given: [*walk(*given), "gone"])
-    chunks = build_context.from_directory(tmp_path, "", io.BytesIO()).chunks
+    chunks = build_context.archive_directory(tmp_path, "", io.BytesIO()).chunks
     with pytest.raises(CliError, match=f"cannot read {tmp_path}/gone: No such file"):
         list(chunks)
 
@@ -158,17 +160,17 @@ def test_an_ignored_directory_need_not_be_readable(
 
     monkeypatch.setattr(os, "scandir", refuse)
     (directory / ".dockerignore").write_text(f"out\n{exception}")
-    assert "keep/a" in sent(build_context.from_directory(directory, "", io.BytesIO()))
+    assert "keep/a" in sent(build_context.archive_directory(directory, "", io.BytesIO()))
     assert bool(tried) == is_tried
     (directory / ".dockerignore").write_text(exception)
     with pytest.raises(CliError, match="Permission denied"):
-        sent(build_context.from_directory(directory, "", io.BytesIO()))
+        sent(build_context.archive_directory(directory, "", io.BytesIO()))
 
 
 @pytest.mark.parametrize("exception", ["out/b", "o*/b", "ou?/b", "[o]ut/b", "**/b", "\\out/b"])
 def test_exceptions_reach_into_an_ignored_directory(directory: Path, exception: str) -> None:
     (directory / ".dockerignore").write_text(f"out\n!{exception}")
-    assert "out/b" in sent(build_context.from_directory(directory, "", io.BytesIO()))
+    assert "out/b" in sent(build_context.archive_directory(directory, "", io.BytesIO()))
 
 
 @pytest.mark.parametrize("linked", ["Dockerfile", ".dockerignore"])
@@ -179,7 +181,7 @@ def test_the_files_that_describe_a_build_can_be_links(tmp_path: Path, linked: st
         (web / name).write_text(text)
     (web / linked).rename(tmp_path / linked)
     (web / linked).symlink_to(f"../{linked}")
-    found = build_context.from_directory(web, "", io.BytesIO())
+    found = build_context.archive_directory(web, "", io.BytesIO())
     received.mkdir(parents=True)
     for name, data in sent(found).items():
         if name == linked:
@@ -197,5 +199,5 @@ def test_the_files_that_describe_a_build_can_be_links(tmp_path: Path, linked: st
 def test_the_ignore_file_beside_a_linked_dockerfile_counts(directory: Path) -> None:
     (directory / "web").symlink_to("Dockerfile")
     (directory / "web.dockerignore").write_text("out")
-    found = build_context.from_directory(directory, str(directory / "web"), io.BytesIO())
+    found = build_context.archive_directory(directory, str(directory / "web"), io.BytesIO())
     assert "out/b" not in sent(found)

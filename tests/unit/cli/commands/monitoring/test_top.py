@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.client.errors import HttpError
+from cli.client.errors import MalformedResponse
 from cli.commands.monitoring import top
 from cli.output.full_screen import alternate_screen
 
@@ -98,7 +98,9 @@ def test_top_restores_the_terminal_after_an_error(monkeypatch: pytest.MonkeyPatc
 
 def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A daemon that restarts can end in the middle of an answer."""
-    states = iter([top.ClusterState(NODES, SERVICES, [], {}), HttpError("connection closed")])
+    states = iter(
+        [top.ClusterState(NODES, SERVICES, [], {}), MalformedResponse("connection closed")]
+    )
     footers: list[str] = []
 
     def read(_: object) -> top.ClusterState:

@@ -46,7 +46,8 @@ def leader(tmp_path, monkeypatch):
     monkeypatch.setattr("cli.client.registry_auth.registry_auth_header", lambda _: {})
     monkeypatch.setattr("cli.commands.stacks.stack.follow_deployment", lambda *_: None)
     monkeypatch.setattr(
-        "cli.commands.stacks.stack_builds.build_all", lambda *_, **__: made.steps.append("build")
+        "cli.commands.stacks.stack_builds.build_stack_images",
+        lambda *_, **__: made.steps.append("build"),
     )
     return made
 

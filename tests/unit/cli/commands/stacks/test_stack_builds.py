@@ -59,12 +59,12 @@ class Daemon:
         found = project.load_project(
             project.LoadOptions(directory=self.directory), {}, Path.read_bytes
         )
-        return self, *stack_spec.convert_with_builds(found, "s")
+        return self, *stack_spec.convert_stack_and_builds(found, "s")
 
     def deploy(self, **options: bool) -> list[int]:
         """Return for each service the number of the build that it runs."""
         client, spec, builds = self.read()
-        stack_builds.build_all(
+        stack_builds.build_stack_images(
             client, spec, builds, self.deployed(), **{"again": False, "quiet": False} | options
         )
         self.specs = spec["Services"]

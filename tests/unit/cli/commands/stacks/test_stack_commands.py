@@ -12,7 +12,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.main import shoal
 from cli.waiting.stack_progress import DeployTimeout, wait_deployed
-from common.model.access import ImageAccessUnverified
+from common.model.access_control import ImageAccessUnverified
 
 PARTS = [
     {"Kind": "service", "Action": "update", "Name": "s_web", "ID": "w", "Changed": ["Image"]},

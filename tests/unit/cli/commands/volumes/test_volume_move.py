@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from cli import main as entry
 from cli.client.client import Client
-from cli.client.errors import CliError, HttpError
+from cli.client.errors import CliError, MalformedResponse
 
 STEPS: list[Any] = [
     {"ID": "c1", "Step": "stopping service db"},
@@ -97,7 +97,7 @@ def test_a_failure_that_the_user_has_seen_is_acknowledged(daemon: Daemon) -> Non
     assert "the disk is full" in f"{result.output}{result.exception}"
 
 
-@pytest.mark.parametrize("end", [(), (HttpError("connection closed"),)])
+@pytest.mark.parametrize("end", [(), (MalformedResponse("connection closed"),)])
 def test_a_lost_connection_cancels_nothing(daemon: Daemon, monkeypatch, end) -> None:
     monkeypatch.setattr("cli.waiting.manager_retry.SILENCE_S", 0)
     result = daemon.answer(MOVE, *STEPS, *end)

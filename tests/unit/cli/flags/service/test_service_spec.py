@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from cli.client.client import Client
 from cli.commands.services.service_create_update import create, update
+from cli.flags.flag_types import parse_gpus
 from cli.flags.service.options import GROUPS
 from cli.flags.service.spec import apply_update_flags, spec_from_flags
-from cli.flags.types import parse_gpus
 from cli.output import command_helpers
 
 

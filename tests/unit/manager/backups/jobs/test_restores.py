@@ -21,7 +21,7 @@ from common.protocol.dispatcher import LogLine
 from common.protocol.local_volumes import SWAP
 from manager.backups.jobs.pre_backup_hooks import PreBackupHooks
 from manager.backups.restore.coordinator import RestoreCoordinator
-from manager.backups.restore.empty_volume_guard import VolumeSizes, rejected_volumes
+from manager.backups.restore.empty_volume_guard import VolumeSizes, unexpected_empty_volumes
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -204,7 +204,10 @@ async def test_a_restore_that_leaves_a_volume_empty_replaces_nothing(cluster: Re
 )
 def test_a_volume_is_rightly_empty_only_if_it_was_before(found, expected) -> None:
     sizes = [VolumeSizes(*one) for one in found]
-    assert (rejected_volumes(sizes, ()), rejected_volumes(sizes, expected)) == (expected, [])
+    assert (unexpected_empty_volumes(sizes, ()), unexpected_empty_volumes(sizes, expected)) == (
+        expected,
+        [],
+    )
 
 
 async def test_a_restore_goes_on_without_its_client(cluster: Restoring) -> None:

@@ -31,7 +31,7 @@ from common.protocol.endpoint_table import (
     OverlayNetwork,
     Peer,
     ServiceEntry,
-    SetDigest,
+    UnorderedDigest,
     entry_key,
     table_digest,
 )
@@ -70,7 +70,7 @@ class Mirror:
         for task in assign.tasks:
             self.tasks[task.id] = task
         assert table_digest(self.items.values()) == assign.digest
-        marks = SetDigest()
+        marks = UnorderedDigest()
         for task in self.tasks.values():
             marks.add(task_fingerprint(task))
         assert marks.hex == assign.tasks_digest
@@ -251,7 +251,7 @@ def of_release(number: int, release: str) -> Node:
 def updated(web: Service, version: int, image: str, target: int) -> Service:
     ports = (build.port(target, 30000),)
     new = build.service(image=image, ports=ports, spec_version=version)
-    web = revisions.with_revision(web, new.spec, "update", web.created_at)
+    web = revisions.with_new_revision(web, new.spec, "update", web.created_at)
     return replace(web, spec_version=new.spec_version, endpoint=Endpoint(ports=ports))
 
 

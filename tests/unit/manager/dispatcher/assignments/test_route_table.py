@@ -124,7 +124,7 @@ def test_a_task_has_the_last_port_that_was_set_for_its_program(updates, port, le
     for version, (routed, template) in enumerate(updates, 2):
         labels = {"shoal.route": f"a.test:{routed}"}
         new = build.service(networks=(NETWORK_ID,), labels=labels, spec_version=version, **template)
-        web = revisions.with_revision(web, new.spec, "update", web.created_at)
+        web = revisions.with_new_revision(web, new.spec, "update", web.created_at)
         web = replace(web, spec_version=new.spec_version)
     leader = route_table.RouteTable(lambda _: [old])
     leader.observe(web, removed=False)

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import EngineDescription, Node, NodeCheckResults
-from common.protocol.data_path_checks import SAMPLES, PathCheck, PathReport
+from common.protocol.overlay_probes import SAMPLES, PathCheck, PathReport
 from manager.dispatcher.requests import connectivity_checks
 from manager.dispatcher.requests.connectivity_checks import ConnectivityChecks, clock_offset
 from tests.support import build

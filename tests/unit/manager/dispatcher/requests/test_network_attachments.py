@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from common.clock import SystemClock
 from common.errors import Conflict
 from common.ids import IdGenerator
-from common.model.attachment import ContainerAttachment
 from common.model.network import Network
+from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.protocol.network_attachments import Attach, AttachFailed, Detach
 from common.wire.message_stream import StreamClosed

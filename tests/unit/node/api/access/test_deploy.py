@@ -134,7 +134,7 @@ async def test_no_accepted_spec_gives_a_container_anything_of_the_host_or_of_oth
             accepted += 1
             spec = spec_of(api, chosen["name"])
             task = replace(build.task(Service(id="s", spec=spec)), service_annotations=spec)
-            host = container_config.container_plan(task, NODE).body.host_config
+            host = container_config.container_create_args(task, NODE).body.host_config
             assert not any((host.privileged, host.devices, host.binds)), chosen
             granted = capabilities.container_capabilities(host.cap_add or (), host.cap_drop or ())
             assert set(granted) <= set(capabilities.DEFAULT), chosen

@@ -2,7 +2,7 @@
 
 import datetime as dt
 
-from common.model.access import Access, AccessRole
+from common.model.access_control import Access, AccessRole
 from manager.alerts.notifications import ErrorTracker
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot

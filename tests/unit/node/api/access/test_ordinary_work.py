@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from cli.waiting import routes
+from cli.waiting import route_status
 from common.model.node import EngineDescription, Node
 from common.model.service import Service
 from node.metrics import collector
@@ -57,5 +57,5 @@ async def test_the_command_checks_the_routes_of_a_stack_without_seeing_the_proxy
         assert status == 200, text
         return json.loads(text)
 
-    found = routes.fetch_route_statuses(SimpleNamespace(get=get), "shop")
+    found = route_status.fetch_route_statuses(SimpleNamespace(get=get), "shop")
     assert [one["Name"] for one in found] == ["shop.test"]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from common.compose import project, stack_spec
-from common.model.host_paths import NodePaths
+from common.model.host_paths import PathsFoundOnNode
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 
 PATH = "/shoal/stacks/app/deployments"
@@ -50,7 +50,9 @@ async def check(api, *services):
 @pytest.fixture(autouse=True)
 def paths_of_nodes(monkeypatch):
     async def ask(_, nodes, paths):
-        return [NodePaths(node_id=one.id, hostname="", found={"/srv/a": "file"}) for one in nodes]
+        return [
+            PathsFoundOnNode(node_id=one.id, hostname="", found={"/srv/a": "file"}) for one in nodes
+        ]
 
     monkeypatch.setattr("node.api.cluster.stack_preflight.query_host_paths", ask)
 
@@ -126,7 +128,7 @@ async def test_a_service_that_is_stuck_without_the_socket_is_told_the_flag(api):
 
 async def test_a_node_of_an_older_release_may_have_the_socket(api, monkeypatch):
     async def ask(_, nodes, paths):
-        return [NodePaths(node_id=one.id, hostname="", unknown="old") for one in nodes]
+        return [PathsFoundOnNode(node_id=one.id, hostname="", unknown="old") for one in nodes]
 
     monkeypatch.setattr("node.api.cluster.stack_preflight.query_host_paths", ask)
     assert not (await check(api, SOCKET))["Problems"]

@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.cluster import Cluster
 from common.model.service import Service
-from manager.queries.stacks import live_objects
-from node.api.server.caller_permissions import needs_registry_check
+from manager.queries.stacks import undeleted_objects
+from node.api.server.caller_permissions import needs_pull_authorization
 from tests.support import build
 from tests.unit.node.api.access.backup_job import back_up_by
 from tests.unit.node.api.access.conftest import service, stack
@@ -17,7 +17,7 @@ from worker.images.store.index import ImageRecord
 
 
 def is_marked(api, name="shop_web"):
-    [found] = [one for one in live_objects(api.store.view(), Service) if one.spec.name == name]
+    [found] = [one for one in undeleted_objects(api.store.view(), Service) if one.spec.name == name]
     return found.spec.task_template.container_spec.restricted_image
 
 
@@ -81,7 +81,7 @@ async def test_a_build_asks_the_registry_for_a_private_base(api, monkeypatch, us
     record = ImageRecord(id="sha256:1", layers=(), users=users)
     monkeypatch.setattr(api.daemon.images, "get_record", lambda _: record)
     caller = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
-    assert needs_registry_check(api.daemon, caller, "base:1") == expected
+    assert needs_pull_authorization(api.daemon, caller, "base:1") == expected
 
 
 async def test_a_backup_job_proves_its_right_as_the_stack_of_its_template(api):

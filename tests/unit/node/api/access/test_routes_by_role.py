@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.config import DaemonConfig
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
 from common.model.task import LogDriver

@@ -51,7 +51,7 @@ def test_a_node_stops_heavy_templates_with_little_memory(case):
     tracemalloc.start()
     try:
         with pytest.raises(Invalid, match="more than"):
-            container_config.container_plan(task, NodeDescription())
+            container_config.container_create_args(task, NodeDescription())
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()
@@ -91,7 +91,7 @@ def test_a_source_that_is_heavy_only_on_a_node_stops_nothing_else():
     heavy = task_with(mounts=(Mount(type="volume", source=source, target="/v"),))
     other = task_with(mounts=(Mount(type="volume", source="data", target="/v"),))
     with pytest.raises(Invalid, match="for the source of a mount"):
-        container_config.container_plan(heavy, NodeDescription())
+        container_config.container_create_args(heavy, NodeDescription())
     assert resources_used_by_tasks([heavy, other], NodeDescription()).volumes == {"data"}
 
 

@@ -16,7 +16,7 @@ from tests.support import build, seeds
 from tests.support.finders import odd_values
 from tests.unit.node.api.access.conftest import api as api
 from tests.unit.node.api.access.conftest import service
-from worker.agent.container_config import container_plan
+from worker.agent.container_config import container_create_args
 from worker.engine.lifecycle import _sandbox_spec
 from worker.network.controller import endpoint_planner
 
@@ -164,7 +164,7 @@ async def test_what_the_manager_accepts_the_engine_accepts(api):
             accepted += 1
             stored = api.daemon.manager.api.services.get(spec["Name"])
             task = build.task(stored, node="n1", spec=stored.spec.task_template)
-            body = container_plan(task, NodeDescription()).body
+            body = container_create_args(task, NodeDescription()).body
             id = await api.daemon.engine.create(body, spec["Name"], owner=task.id)
             endpoint_planner.check_sandbox_spec(
                 _sandbox_spec(api.daemon.engine._containers.find(id))

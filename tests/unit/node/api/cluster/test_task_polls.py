@@ -9,7 +9,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
-from common.model.access import AccessRole, Caller
+from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from node.api.cluster.tasks import TaskRoutes
 from tests.support import build

@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from common.config import DaemonConfig
-from node.api.images.registries import RegistryRoutes, registry_config
+from node.api.images.registries import RegistryRoutes, registry_config_json
 from worker.images.registry.digest_resolver import ResolvedImage
 
 
@@ -30,4 +30,4 @@ async def test_the_descriptor_of_an_image_has_field_names_in_oci_spelling() -> N
 
 def test_info_hides_the_login_of_a_mirror() -> None:
     config = DaemonConfig(registry_mirrors={"docker.io": ("https://user:secret@mirror.test",)})
-    assert registry_config(config)["Mirrors"] == ["https://xxxxx@mirror.test/"]
+    assert registry_config_json(config)["Mirrors"] == ["https://xxxxx@mirror.test/"]

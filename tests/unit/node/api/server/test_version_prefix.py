@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from node.api.server.version_prefix import VersionedPaths
+from node.api.server.version_prefix import VersionPrefixResource
 
 
 async def handler(request: web.Request) -> web.Response:
@@ -23,7 +23,7 @@ def app(prefix: str) -> web.Application:
     app = web.Application()
     app.router.add_get("/info", handler)
     app.router.add_get("/images/{name:.+}/json", handler)
-    app.router.register_resource(VersionedPaths(app.router))
+    app.router.register_resource(VersionPrefixResource(app.router))
     if not prefix:
         return app
     outer = web.Application()

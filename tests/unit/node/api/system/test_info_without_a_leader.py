@@ -7,7 +7,7 @@ from typing import Any, cast
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from node.api.server.route import CLIENT_API_VERSION
 from node.api.system.system import SystemRoutes
 from tests.support.fakes.memory_proposer import LoopClock
@@ -44,7 +44,7 @@ async def test_info_is_marked_as_stale_if_there_is_no_leader(
             runtimes=SimpleNamespace(paths={}, default="shoal"),
             volumes=SimpleNamespace(drivers=drivers),
         ),
-        images=SimpleNamespace(list=list, http_proxies=ProxyConfig()),
+        images=SimpleNamespace(list=list, http_proxies=HttpProxyConfig()),
         manager=manager,
         networks=SimpleNamespace(uses_ebpf_balancer=False, counts=SimpleNamespace(differences={})),
         swarm=SimpleNamespace(

@@ -6,7 +6,7 @@ from common import generic_resources
 from common.config import GenericResourceConfig
 from common.errors import Invalid, NotSupported
 from common.model.container import ContainerCreate, DeviceMapping, DeviceRequest, HostConfig
-from worker.engine.config.device_requests import add_assigned_resources, apply_device_requests
+from worker.engine.config.device_requests import add_generic_resources, apply_device_requests
 
 NODE_RESOURCES = generic_resources.parse(["gpu=A", "gpu=B", "ssd=2"])
 ACCESS = {
@@ -88,11 +88,11 @@ def test_a_task_gets_the_devices_of_its_generic_resources() -> None:
         generic_resources.named_resource("gpu", "B"),
         generic_resources.discrete_resource("ssd", 2),
     )
-    body = add_assigned_resources(request, resources, ACCESS)
+    body = add_generic_resources(request, resources, ACCESS)
     assert body.env == ("DOCKER_RESOURCE_GPU=B", "DOCKER_RESOURCE_SSD=2", "GPU=B")
     assert device_paths(body) == ["/dev/ctl", "/dev/b"]
-    assert device_paths(add_assigned_resources(request, resources, {})) == []
-    assert add_assigned_resources(request, (), ACCESS) == request
+    assert device_paths(add_generic_resources(request, resources, {})) == []
+    assert add_generic_resources(request, (), ACCESS) == request
 
 
 def test_a_copy_of_a_container_gets_no_mount_or_device_twice() -> None:

@@ -85,7 +85,7 @@ def test_image_settings_are_the_defaults_of_a_container() -> None:
 def test_a_variable_without_a_value_is_removed_from_the_environment() -> None:
     config, _ = merged(env=("A",))
     assert config.env == ("A", "PATH=/x")
-    assert container_settings.process_environment(config.env, "box", tty=False) == [
+    assert container_settings.build_process_env(config.env, "box", tty=False) == [
         "HOSTNAME=box",
         "PATH=/x",
     ]
@@ -105,7 +105,7 @@ def test_hostname_and_term_are_set_but_not_stored_in_the_config(
 ) -> None:
     """Otherwise, images that are made from the container would have these variables, too."""
     assert merged(tty=True)[0].env == ("PATH=/x", "A=1")
-    assert container_settings.process_environment(env, "box", tty=True) == expected
+    assert container_settings.build_process_env(env, "box", tty=True) == expected
 
 
 def test_health_check_settings_are_merged_field_by_field() -> None:
@@ -393,7 +393,7 @@ def configuration(host: HostConfig, *mounts: MountPoint) -> dict[str, Any]:
         args=(),
         mounts=mounts,
     )
-    around = oci_spec.NodeSpecInputs(
+    around = oci_spec.OciSpecInputs(
         directory=Path("/c"), lower=(), images={}, netns="", cgroup="shoal/c1", seccomp="",
         device_filter=True, files=Path("/c"), memory=Path("/m"),
         devices=devices.ResolvedDevices((), {}), userns="", donors={},

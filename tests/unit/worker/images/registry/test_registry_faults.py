@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from common.docker.image_reference import parse
 from tests.support.registry import TestImage, digest, index
 from worker.images.registry import blob_upload, registry_client
@@ -31,7 +31,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextlib.asynccontextmanager
 async def connected(answer, mirror: bool = False) -> AsyncIterator[RegistryConnection]:
     async with RawTestServer(answer) as server:
-        name, sessions = f"127.0.0.1:{server.port}", HttpSessions(ProxyConfig())
+        name, sessions = f"127.0.0.1:{server.port}", HttpSessions(HttpProxyConfig())
         host = RegistryHost(
             name=name, bases=(f"http://{name}",), insecure=True, local=True, mirror=mirror
         )

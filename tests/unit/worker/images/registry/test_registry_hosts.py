@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from common.config import DaemonConfig, ProxyConfig
+from common.config import DaemonConfig, HttpProxyConfig
 from common.wire.http_proxies import effective_proxies, proxy_environment, proxy_for
 from tests.support.certificates import Authority
 from worker.images.registry.registry_hosts import RegistryHosts, is_restricted_address
@@ -40,7 +40,7 @@ def test_registries_in_the_no_proxy_list_are_reached_directly(url: str, direct: 
 
     A network may be written with any address in it.
     """
-    proxies = ProxyConfig(
+    proxies = HttpProxyConfig(
         https="http://proxy:3128",
         none_for=("*.Lan", "10.1.2.3/8", "other", "dev:5000", "192.0.2.1:5000", "2001:db8::1"),
     )
@@ -48,7 +48,7 @@ def test_registries_in_the_no_proxy_list_are_reached_directly(url: str, direct: 
 
 
 def test_an_asterisk_disables_the_proxy_for_all_registries() -> None:
-    proxies = ProxyConfig(https="http://proxy:3128", none_for=("*",))
+    proxies = HttpProxyConfig(https="http://proxy:3128", none_for=("*",))
     assert proxy_for(urlsplit("https://registry.example.com/"), proxies) is None
 
 
@@ -58,12 +58,14 @@ def test_proxy_settings_override_environment_variables() -> None:
         "http_proxy": "http://localhost:8080",
         "NO_PROXY": ".lan, 10.0.0.0/8,",
     }
-    found = effective_proxies(ProxyConfig(), environment)
-    assert found == ProxyConfig(
+    found = effective_proxies(HttpProxyConfig(), environment)
+    assert found == HttpProxyConfig(
         http="http://localhost:8080", https="http://proxy:3128", none_for=(".lan", "10.0.0.0/8")
     )
     assert effective_proxies(found, {"HTTPS_PROXY": "http://other:1", "NO_PROXY": "x"}) == found
-    assert effective_proxies(ProxyConfig(), {"HTTPS_PROXY": "socks5://a:1"}) == ProxyConfig()
+    assert (
+        effective_proxies(HttpProxyConfig(), {"HTTPS_PROXY": "socks5://a:1"}) == HttpProxyConfig()
+    )
     assert proxy_environment(found) == {
         "http_proxy": "http://localhost:8080",
         "https_proxy": "http://proxy:3128",

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from common.config import ProxyConfig
+from common.config import HttpProxyConfig
 from common.errors import Unavailable
 from worker.images.registry.registry_client import HttpSessions, RegistryConnection
 from worker.images.registry.registry_hosts import RegistryHost
@@ -17,7 +17,7 @@ async def test_the_error_about_missing_tls_names_the_setting_to_allow_it() -> No
         writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
         writer.close()
 
-    web = HttpSessions(ProxyConfig())
+    web = HttpSessions(HttpProxyConfig())
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         name = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         registry = RegistryConnection(
@@ -38,7 +38,7 @@ async def test_an_insecure_registry_fails_with_its_http_error(
         writer.close()
 
     monkeypatch.setattr("worker.images.registry.registry_client._FIRST_PAUSE_S", 0)
-    web = HttpSessions(ProxyConfig())
+    web = HttpSessions(HttpProxyConfig())
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         name = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         host = RegistryHost(name=name, bases=(f"https://{name}", f"http://{name}"), insecure=True)

@@ -2,7 +2,7 @@
 
 import json
 
-from worker.images.change_instructions import apply
+from worker.images.commit_change_flag import apply
 from worker.images.store.history import CommitInfo, append_layer, parse_history
 
 BASE = {

@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from common.docker.image_reference import (
     Reference,
+    from_repo_and_tag,
     has_tag_or_digest,
     matching_auth_keys,
     parse,
     replace_tag,
-    with_tag,
 )
 from common.errors import Conflict, Invalid, NotFound
 from worker.images.store import tags as names
@@ -74,11 +74,11 @@ def test_any_text_is_a_valid_image_name_or_refused(text: str) -> None:
 
 def test_an_image_cannot_be_tagged_with_a_digest_or_an_id() -> None:
     with pytest.raises(Invalid):
-        with_tag(f"web@{D}")
+        from_repo_and_tag(f"web@{D}")
     with pytest.raises(Invalid):
-        with_tag("a" * 64)
+        from_repo_and_tag("a" * 64)
     with pytest.raises(Invalid, match="image sha256:abc: that may be an id, too"):
-        with_tag("sha256", "abc")
+        from_repo_and_tag("sha256", "abc")
 
 
 def record(image: str) -> ImageRecord:
@@ -207,7 +207,7 @@ def test_a_separate_tag_parameter_replaces_the_tag_in_the_name(
 
 
 def test_tag_and_push_accept_a_separate_tag_parameter() -> None:
-    assert with_tag("localhost:5000/web:1", "2").familiar_name == "localhost:5000/web:2"
+    assert from_repo_and_tag("localhost:5000/web:1", "2").familiar_name == "localhost:5000/web:2"
     one = ImageRecord(id=A, layers=())
     index = names.add_image(StoreIndex(), one, [parse("web:1"), parse("web:2")])
     assert [found.familiar_name for found in names.tags_to_push(index, "web:1", "2")] == ["web:2"]

@@ -19,13 +19,13 @@ def layer(tmp_path):
 
 @pytest.mark.parametrize("size", [0, 7, 61, 4096, 123_456_789_012])
 def test_a_damaged_size_file_is_never_read_as_another_size(size):
-    data = layer_size.encode(size).encode()
+    data = layer_size.encode_size_file(size).encode()
     damaged = [data[:end] for end in range(len(data))]
     for place in range(len(data)):
         damaged += [data[:place] + bytes([new]) + data[place + 1 :] for new in range(256)]
     for text in damaged:
         try:
-            found = layer_size.decode(text.decode("latin-1"))
+            found = layer_size.decode_size_file(text.decode("latin-1"))
         except ValueError:
             continue
         assert found == size, text
@@ -33,12 +33,12 @@ def test_a_damaged_size_file_is_never_read_as_another_size(size):
 
 @pytest.mark.parametrize("size", [0, 60, 1234])
 def test_size_files_are_compatible_with_other_releases(size):
-    assert int(layer_size.encode(size)) == size
-    assert layer_size.decode(str(size)) == size
+    assert int(layer_size.encode_size_file(size)) == size
+    assert layer_size.decode_size_file(str(size)) == size
 
 
 @pytest.mark.parametrize(
-    "content", [None, b"", b"12", b"\xff\0", layer_size.encode(1234).encode()[:-1]]
+    "content", [None, b"", b"12", b"\xff\0", layer_size.encode_size_file(1234).encode()[:-1]]
 )
 def test_a_layer_with_a_damaged_size_file_is_measured_again(layer, content, caplog):
     path = layer / "size"
@@ -49,14 +49,14 @@ def test_a_layer_with_a_damaged_size_file_is_measured_again(layer, content, capl
         return
     assert layer_size.read_layer_size(str(layer)) == 1234
     assert str(path) in caplog.text
-    assert path.read_text() == layer_size.encode(1234)
+    assert path.read_text() == layer_size.encode_size_file(1234)
 
 
 def test_a_layer_can_be_measured_even_if_the_disk_is_full(layer, monkeypatch):
     def fail(*_args, **_named):
         raise OSError(errno.ENOSPC, "no space left")
 
-    monkeypatch.setattr(layer_size.files, "replace", fail)
+    monkeypatch.setattr(layer_size.atomic_files, "replace", fail)
     assert layer_size.read_layer_size(str(layer)) == 1234
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import Forbidden, Invalid, NotFound
 from common.model.image import RegistryAuth
-from worker.images import change_instructions
+from worker.images import commit_change_flag
 from worker.images.registry import auth
 from worker.images.registry.registry_hosts import is_loopback
 from worker.images.store import manifest as manifests
@@ -210,7 +210,7 @@ def test_registries_on_loopback_addresses_are_recognized() -> None:
 
 
 def test_commit_changes_set_fields_of_the_image_config() -> None:
-    config = change_instructions.apply(
+    config = commit_change_flag.apply(
         ['CMD ["a", "b"]', "ENTRYPOINT run me", "ENV A=1 B='x y'", "ENV C d e", "EXPOSE 80 53/udp",
          "USER nobody", "VOLUME /data", "WORKDIR /w", "LABEL k=v", "stopsignal SIGINT"]
     )  # fmt: skip
@@ -230,8 +230,8 @@ def test_commit_changes_set_fields_of_the_image_config() -> None:
 @pytest.mark.parametrize("change", ["RUN ls", "", "CMD [1]", "EXPOSE x", "ENV A=1 B", "ENV 'a"])
 def test_invalid_commit_changes_are_refused(change: str) -> None:
     with pytest.raises(Invalid, match="change"):
-        change_instructions.apply([change])
+        commit_change_flag.apply([change])
 
 
 def test_one_commit_change_may_have_several_lines() -> None:
-    assert change_instructions.apply(["ENV A=me\nUSER $A"]) == {"Env": ["A=me"], "User": "me"}
+    assert commit_change_flag.apply(["ENV A=me\nUSER $A"]) == {"Env": ["A=me"], "User": "me"}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from common.config import DaemonConfig
-from common.disk import files
+from common.disk import atomic_files
 from common.docker.image_reference import parse
 from worker.images.image_service import ImageService
 from worker.images.store import content_store as stores
@@ -31,7 +31,7 @@ def test_new_blobs_are_synced_once_before_the_index_is_saved(
     before = store.directory / "index.json"
     before.unlink()
     monkeypatch.setattr(
-        stores.files, "sync_file_system", lambda directory: seen.append(before.exists())
+        stores.atomic_files, "sync_file_system", lambda directory: seen.append(before.exists())
     )
     store.put_blob(b"one")
     store.put_blob(b"two")
@@ -52,7 +52,7 @@ def test_a_sync_that_failed_is_tried_again(
 
     store.put_blob(b"one")
     with monkeypatch.context() as patch:
-        patch.setattr(stores.files, "sync_file_system", fail)
+        patch.setattr(stores.atomic_files, "sync_file_system", fail)
         for _ in range(2):
             with pytest.raises(OSError, match="broken"):
                 store.save_index(StoreIndex())
@@ -146,14 +146,14 @@ async def test_a_lost_configuration_is_replaced_from_the_build_cache_on_a_read_o
 def test_the_image_index_is_saved_even_without_space_for_its_copy(
     store: ContentStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    replace = files.replace
+    replace = atomic_files.replace
 
     def without_copy(path: Path, data: bytes, *, sync: bool = True, mode: int = 0o644) -> None:
         if path.name.endswith(".copy"):
             raise OSError(errno.ENOSPC, "no space left")
         replace(path, data, sync=sync, mode=mode)
 
-    monkeypatch.setattr(files, "replace", without_copy)
+    monkeypatch.setattr(atomic_files, "replace", without_copy)
     index = StoreIndex(tags={"docker.io/library/a:1": f"sha256:{'a' * 64}"})
     store.save_index(index)
     assert store.index == index

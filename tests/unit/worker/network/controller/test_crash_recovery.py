@@ -30,7 +30,7 @@ from worker.network import netns
 from worker.network.controller.conntrack_sweeper import ConntrackSweeper
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, SandboxSpec
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 Scenario = Callable[[NetworkController], Awaitable[None]]
 
@@ -45,8 +45,8 @@ class Killer:
     def __init__(self, kernel: FakeKernel, patch: pytest.MonkeyPatch, number: int) -> None:
         self.left = number
         patch.setattr(kernel, "may_refuse", self.step)
-        for place, name in ((netns, "persist"), (netns, "unmount"), (RecordStore, "put"),
-                            (RecordStore, "remove")):  # fmt: skip
+        for place, name in ((netns, "persist"), (netns, "unmount"), (JsonFileStore, "put"),
+                            (JsonFileStore, "remove")):  # fmt: skip
             patch.setattr(place, name, self._stepping(getattr(place, name)))
 
     def step(self) -> None:

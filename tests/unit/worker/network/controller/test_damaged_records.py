@@ -14,7 +14,7 @@ from worker.network import netns
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.sandbox.sandbox_manager import SandboxManager
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 OVERLAY = OVERLAYS[0]
 ON_BRIDGE = Attachment(network_id=NETWORK, network_name="one")
@@ -152,7 +152,7 @@ async def test_a_node_starts_with_a_read_only_disk(
     kernel.power_off(node.directory / "run")
     refused = Mock(side_effect=OSError(errno.EROFS, "Read-only file system"))
     for name in ("put", "remove"):
-        monkeypatch.setattr(RecordStore, name, refused)
+        monkeypatch.setattr(JsonFileStore, name, refused)
     again = await node.restart()
     assert again.sandboxes() == {}
     await again.close()

@@ -19,7 +19,7 @@ from worker.network.endpoint_table import EndpointTable
 from worker.network.model import Attachment, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.routing_mesh import RoutingMesh
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 
 def refuse(*args: object) -> None:
@@ -140,7 +140,7 @@ async def test_a_node_with_a_full_disk_still_follows_the_endpoint_table(
         )
         item = replace(app, subnets=subnets) if news == "subnet" else backend
         with monkeypatch.context() as patch:
-            patch.setattr(RecordStore, "put", full)
+            patch.setattr(JsonFileStore, "put", full)
             await node.apply(NetworkChange(puts=(item,)))
             assert await node.repair_drift() == []
         await node.close()

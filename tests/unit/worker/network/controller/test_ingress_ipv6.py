@@ -11,7 +11,7 @@ from worker.network import ipv6_forwarding
 from worker.network.controller.ingress_ipv6 import IngressIPv6
 from worker.network.endpoint_table import EndpointTable
 from worker.network.host_sysctls import HostSysctls
-from worker.network.ingress.nat_table import RulesetNames
+from worker.network.ingress.nat_table import TableAndLinkNames
 from worker.network.netlink.connection import NetlinkError
 
 POOL = "10.192.0.0/10"
@@ -36,7 +36,7 @@ class RefusingKernel:
 
 
 def make_ingress(kernel: RefusingKernel) -> IngressIPv6:
-    names = RulesetNames("shoal0", "shoal0", "shoal0-ing")
+    names = TableAndLinkNames("shoal0", "shoal0", "shoal0-ing")
     boxes = SimpleNamespace(records={})
     return IngressIPv6(
         home=cast(Any, kernel),

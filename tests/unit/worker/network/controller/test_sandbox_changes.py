@@ -32,7 +32,7 @@ from worker.network.ipv6_forwarding import enable_ipv6
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.netlink.connection import NetlinkError
 from worker.network.overlay.routing_mesh import RoutingMesh
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 
 async def test_a_container_keeps_its_network_if_the_new_one_cannot_be_saved(
@@ -42,7 +42,7 @@ async def test_a_container_keeps_its_network_if_the_new_one_cannot_be_saved(
         for item in (ONE, TWO):
             await node.create(NetworkSpec(name=item.network_name), item.network_id)
         before = await node.open_sandbox(SandboxSpec(id="c", attachments=(ONE,)))
-        put, calls = RecordStore.put, 0
+        put, calls = JsonFileStore.put, 0
 
         def put_once(*args: Any, **kwargs: Any) -> None:
             nonlocal calls
@@ -52,7 +52,7 @@ async def test_a_container_keeps_its_network_if_the_new_one_cannot_be_saved(
             put(*args, **kwargs)
 
         with monkeypatch.context() as patch:
-            patch.setattr(RecordStore, "put", put_once)
+            patch.setattr(JsonFileStore, "put", put_once)
             with pytest.raises(Unavailable, match="No space left on device"):
                 await node.set_attachments("c", (TWO,))
         assert node.sandboxes()["c"] == before

@@ -25,13 +25,13 @@ from worker.network.local.network_store import (
     LocalNetworkStore,
     SandboxNameTable,
     check_requested_address,
+    container_link_aliases,
     dns_scopes,
-    link_aliases,
 )
 from worker.network.local.spec import LocalNetwork
 from worker.network.model import Attachment, HostPort, SandboxSpec
 from worker.network.sandbox.sandbox import SandboxRecord
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 OVERLAY = OverlayNetwork(
@@ -134,7 +134,7 @@ def test_addresses_come_from_the_ip_range_unless_one_is_requested() -> None:
 
 
 def test_networks_are_stored_and_conflicting_new_networks_refused(tmp_path: Path) -> None:
-    here = LocalNetworkStore(RecordStore(tmp_path))
+    here = LocalNetworkStore(JsonFileStore(tmp_path))
     first = plan_network("one", labels={"a": "b"}, config={"subnet": "10.9.0.0/24"})
     here.add(first)
     twin = plan_network("six", options={local_spec.LINK_NAME: first.link})
@@ -147,10 +147,10 @@ def test_networks_are_stored_and_conflicting_new_networks_refused(tmp_path: Path
     for other, error, words in refused:
         with pytest.raises(error, match=words):
             here.check_no_conflict(other)
-    again = LocalNetworkStore(RecordStore(tmp_path))
+    again = LocalNetworkStore(JsonFileStore(tmp_path))
     assert again.load([]) == [first]
     again.remove(first.id)
-    assert LocalNetworkStore(RecordStore(tmp_path)).load([]) == []
+    assert LocalNetworkStore(JsonFileStore(tmp_path)).load([]) == []
 
 
 @dataclass
@@ -182,7 +182,7 @@ class World:
 
 @pytest.fixture
 def world(tmp_path: Path) -> World:
-    here, table = LocalNetworkStore(RecordStore(tmp_path)), EndpointTable()
+    here, table = LocalNetworkStore(JsonFileStore(tmp_path)), EndpointTable()
     table.apply(NetworkChange(puts=(OVERLAY,)))
     numbers = iter(range(1000))
     planner = EndpointPlanner(
@@ -305,7 +305,9 @@ def test_changing_networks_keeps_the_endpoints_on_unchanged_networks(world: Worl
 
 def answer(world: World, of: SandboxRecord, name: str, kind: int = message.A) -> list[str] | None:
     bridge = api_json.predefined_network_id("me", "bridge")
-    directory = SandboxNameTable(world.table, world.here, link_aliases(of), lambda _: None)
+    directory = SandboxNameTable(
+        world.table, world.here, container_link_aliases(of), lambda _: None
+    )
     found = name_resolution.resolve(directory, dns_scopes(of, bridge), name, kind, random.Random(1))
     if found is None:
         return None

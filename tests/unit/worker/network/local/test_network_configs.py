@@ -17,7 +17,7 @@ from worker.network.local.config_only import ConfigOnlyNetworks
 from worker.network.local.network_planner import LocalNetworkPlanner
 from worker.network.local.network_store import LocalNetworkStore
 from worker.network.node_address_pool import NodeAddressPool
-from worker.network.state_files import RecordStore
+from worker.network.state_files import JsonFileStore
 
 RANGE = IPv4Network("10.192.4.0/22")
 NODES = NodeAddressPool((RANGE,), "10.192.0.0/16")
@@ -34,7 +34,7 @@ WANTED = NetworkSpec(name="lan", driver="macvlan", config_from={"Network": "rang
 
 class Node:
     def __init__(self, directory: Path) -> None:
-        journal = RecordStore(directory)
+        journal = JsonFileStore(directory)
         self.here, self.configs, self.table = (
             LocalNetworkStore(journal),
             ConfigOnlyNetworks(journal),

@@ -1,0 +1,218 @@
+"""Gives services the meaning that Compose has for keys which Swarm ignores. Does no I/O.
+
+Releases before 0.5.0 read these keys as Swarm does. A service that they have deployed keeps that
+reading until the key is edited: an unchanged file must not replace tasks, or lose their files.
+"""
+
+import copy
+import posixpath
+import re
+from collections.abc import Callable, Collection, Mapping
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from common.compose.container_spec import Spec
+from common.compose.error_collector import ComposeProblems
+from common.compose.merging import Tree
+from common.compose.project import Project
+from common.compose.section_reader import Section
+from common.compose.service_names import hostname_and_link_aliases
+from common.compose.stack_labels import UNTRANSLATED
+from common.errors import Invalid
+from common.model import extension_labels
+from common.model.stack_inputs import StackInputs
+
+_SHM = "/dev/shm"
+
+
+class DeployedStack(NamedTuple):
+    """A deployed stack: the specs of its services by name, its labels, and its compose file."""
+
+    services: Mapping[str, Spec] = {}
+    labels: Mapping[str, str] = {}
+    read_tree: Callable[[], Tree] = dict
+    source: str = ""
+    inputs: StackInputs | None = None
+    pending: Mapping[str, Spec] = {}  # the specs of the last deployment, unless it has succeeded
+
+
+class _Service(NamedTuple):
+    section: Section
+    stack: str
+    is_awaited: bool  # another service waits for its completion
+    aliases: list[str]
+    networks: Collection[str]  # those of the stack; on others, an alias could be taken
+    deployed: Spec
+
+
+def apply_compose_semantics(stack: Spec, project: Project, deployed: DeployedStack) -> None:
+    """Complete the services of `stack`, which is made from `project`, for a deployment."""
+    listed, kept = deployed.labels.get(UNTRANSLATED), []
+    candidates = set((listed or "").split(","))
+    for spec, service in _services(stack, project, deployed):
+        name = str(service.section.keys[-1])
+        for key, rule in _RULES.items():
+            # A server stays one, also when its published ports are removed.
+            is_candidate = listed is None or key == "restart" or f"{name}.{key}" in candidates
+            if is_candidate and _runs_without(key, service, deployed):
+                kept.append(f"{name}.{key}")
+                why = "keeps the meaning that it was deployed with, until you edit it"
+                project.problems.add_verbose_note((*service.section.keys, key), why)
+            else:
+                rule(spec, service)
+    stack["Labels"] = stack.get("Labels", {}) | {UNTRANSLATED: ",".join(kept)}
+
+
+def translate_keys(stack: Spec, project: Project, keys: Collection[str]) -> None:
+    """Like `apply_compose_semantics`, but only for these keys of a stack that is not deployed."""
+    for spec, service in _services(stack, project, DeployedStack()):
+        for key in keys:
+            _RULES[key](spec, service)
+
+
+def container_spec(spec: Spec) -> Spec:
+    found: Spec = spec.get("TaskTemplate", {}).get("ContainerSpec", {})
+    return found
+
+
+def _services(
+    stack: Spec, project: Project, deployed: DeployedStack
+) -> list[tuple[Spec, _Service]]:
+    sections = Section(project.tree, (), ComposeProblems()).sections("services")
+    dependencies = {
+        dependency.strip().removeprefix(f"{stack['Name']}_")
+        for spec in stack["Services"]
+        for dependency in spec.get("Labels", {}).get(extension_labels.DEPENDS_ON, "").split(",")
+    }
+    aliases, found = hostname_and_link_aliases(sections), []
+    own = {network["Name"] for network in stack["Networks"]}
+    for spec in stack["Services"]:
+        name = spec["Name"].removeprefix(f"{stack['Name']}_")
+        service = _Service(
+            section=sections[name],
+            stack=stack["Name"],
+            is_awaited=f"{name}:completed" in dependencies,
+            aliases=aliases.get(name, []),
+            networks=own,
+            deployed=deployed.services.get(spec["Name"], {}),
+        )
+        found.append((spec, service))
+    return found
+
+
+def _runs_without(key: str, service: _Service, deployed: DeployedStack) -> bool:
+    """Whether the service is deployed with the same value of `key`, but without its translation."""
+    if not container_spec(service.deployed) or not _lacks(key, service):
+        return False
+    services = Section(deployed.read_tree(), (), ComposeProblems()).section("services")
+    name = str(service.section.keys[-1])
+    # Other clients store no file. Mounts are compared in the specs, as paths differ by checkout.
+    if name not in services or key == "volumes":
+        return True
+    return bool(services.section(name).get_raw(key) == service.section.get_raw(key))
+
+
+def _lacks(key: str, service: _Service) -> bool:
+    if key == "hostname":  # a deployed spec names its networks by id
+        networks = service.deployed["TaskTemplate"].get("Networks") or ()
+        return bool({*service.aliases} - {a for one in networks for a in one.get("Aliases") or ()})
+    _RULES[key](translated := copy.deepcopy(service.deployed), service)
+    return translated != service.deployed
+
+
+def _mount_shared_memory(spec: Spec, service: _Service) -> None:
+    size, container = service.section.get_size("shm_size"), container_spec(spec)
+    mounts = container.get("Mounts") or []
+    if size and all(posixpath.normpath(mount["Target"]) != _SHM for mount in mounts):
+        options = {"SizeBytes": size, "Mode": 0o1777}
+        container["Mounts"] = [*mounts, {"Type": "tmpfs", "Target": _SHM, "TmpfsOptions": options}]
+
+
+def _clear_entrypoint(spec: Spec, service: _Service) -> None:
+    # Without a command, nothing would be left to run.
+    if service.section.get_raw("entrypoint") in ("", []) and service.section.get_command("command"):
+        container_spec(spec)["Command"] = [""]
+
+
+def _allow_completion(spec: Spec, service: _Service) -> None:
+    """Let exit code 0 end a service that may be a setup step. Crashes still restart it."""
+    # The leader makes a job of an awaited service, which is not restarted at all.
+    is_decided = service.is_awaited or any(
+        map(service.section.has_value, ("restart", "deploy", "ports", "expose"))
+    )
+    if not is_decided and not spec["TaskTemplate"].get("RestartPolicy") and not _is_database(spec):
+        spec["TaskTemplate"]["RestartPolicy"] = {"Condition": "on-failure"}
+
+
+def _is_database(spec: Spec) -> bool:
+    from common.model.task import ContainerSpec  # imported here, as it takes long
+    from common.volumes.db_detection import detect_database
+
+    given = container_spec(spec)
+    command, args = (tuple(given.get(key) or ()) for key in ("Command", "Args"))
+    return bool(
+        detect_database(ContainerSpec(image=given.get("Image", ""), command=command, args=args))
+    )
+
+
+def _name_anonymous_volumes(spec: Spec, service: _Service) -> None:
+    """Keep the anonymous volumes of a single replica, as Compose does for the next container."""
+    replicated, labels = spec.get("Mode", {}).get("Replicated"), spec.get("Labels") or {}
+    is_single = (
+        replicated is not None
+        and replicated.get("Replicas", 1) <= 1
+        and not service.is_awaited
+        and not labels.keys() & {extension_labels.VOLUMES, extension_labels.AUTOSCALE}
+    )
+    mounts = container_spec(spec).get("Mounts") or []
+    in_use = {mount.get("Source") for mount in container_spec(service.deployed).get("Mounts") or ()}
+    for mount in mounts:
+        if _may_hold_data(mount, mounts):
+            name = "-".join([spec["Name"], *re.findall(r"[A-Za-z0-9_.]+", mount["Target"])])
+            if (is_single or name in in_use) and all(one.get("Source") != name for one in mounts):
+                options = mount.get("VolumeOptions") or {}
+                own = options.get("Labels", {}) | {extension_labels.STACK: service.stack}
+                mount.update(Source=name, VolumeOptions=options | {"Labels": own})
+
+
+def _may_hold_data(mount: Spec, mounts: list[Spec]) -> bool:
+    """Whether `mount` is an anonymous volume, and not one that only uncovers the image's files."""
+    path = PurePosixPath(mount["Target"])
+    return (
+        mount.get("Type") == "volume"
+        and not (mount.get("Source") or mount.get("ReadOnly"))
+        and not (mount.get("VolumeOptions") or {}).get("DriverConfig")
+        and path.name != "node_modules"
+        and not any(PurePosixPath(other["Target"]) in path.parents for other in mounts)
+    )
+
+
+def _add_aliases(spec: Spec, service: _Service) -> None:
+    for network in spec["TaskTemplate"].get("Networks") or ():
+        if network["Target"] in service.networks and network.get("Aliases"):
+            network["Aliases"] = list(dict.fromkeys([*network["Aliases"], *service.aliases]))
+
+
+def _escape_foreign_templates(spec: Spec, _: _Service) -> None:
+    """Pass on the application's own templates in variables, such as FORMAT={{ title }}."""
+    lines = container_spec(spec).get("Env") or []
+    for index, line in enumerate(lines):
+        name, _sign, value = line.partition("=")
+        if "{{" in value and not re.search(r"\.(Service|Task|Node)\b", value):
+            from common.model import task_template  # imported here, as it takes long
+
+            try:
+                with task_template.shared_render_budget(task_template.SERVICE):
+                    task_template.check(value)
+            except Invalid:
+                lines[index] = f"{name}=" + value.replace("{{", '{{"{{"}}')
+
+
+_RULES: dict[str, Callable[[Spec, _Service], None]] = {
+    "shm_size": _mount_shared_memory,
+    "entrypoint": _clear_entrypoint,
+    "restart": _allow_completion,
+    "volumes": _name_anonymous_volumes,
+    "hostname": _add_aliases,
+    "environment": _escape_foreign_templates,
+}

@@ -1,0 +1,127 @@
+"""Who may use the HTTP API, with which role and for which stacks."""
+
+import datetime as dt
+import enum
+import hashlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from common.errors import Forbidden
+from common.model.base import Model, Object
+from common.model.image import RegistryAuth
+from common.reason_codes import Reason
+
+ROOT_ID = "root"  # of the only `AccessRoot`
+ROOT_NAME = "Shoal access"  # common name of its certificate
+ALL_STACKS = "*"  # in a list of stacks: every stack, and the objects that belong to none
+
+
+class AccessRole(enum.Enum):
+    """What a client may do. Each role includes the ones before it."""
+
+    DISCOVER = "discover"  # read names, labels, addresses and states
+    VIEW = "view"  # also environments, configs and logs
+    DEPLOY = "deploy"  # also change, remove and exec, but reach neither a host nor another stack
+    ADMIN = "admin"
+
+    def includes(self, other: "AccessRole") -> bool:
+        return _RANKS[self] >= _RANKS[other]
+
+
+_RANKS = {role: rank for rank, role in enumerate(AccessRole)}
+
+
+class Caller(Model, frozen=True, kw_only=True):
+    """The sender of a request.
+
+    `via` says what `name` is: "access" for a certificate of `shoal access`, "certificate" for one
+    of the setting tlscacert, "user" for a Unix user, "service" for a service with the label
+    shoal.api, and "address" for a client of a loopback port without TLS.
+    """
+
+    name: str
+    via: str
+    role: AccessRole
+    stacks: tuple[str, ...]
+    proven_images: tuple[str, ...] = ()  # see `ImageAccessUnverified`
+    task: str = ""  # for a service: the id of the task that sends
+
+    @property
+    def is_admin(self) -> bool:
+        return self.role is AccessRole.ADMIN
+
+    def can_access_stack(self, stack: str) -> bool:
+        """Whether the role holds for `stack`. "" stands for objects outside of stacks."""
+        return ALL_STACKS in self.stacks or (stack != "" and stack in self.stacks)
+
+    @property
+    def audit_name(self) -> str:
+        """Return the name for records. Whoever may deploy could call a service "root"."""
+        return f"service:{self.name}" if self.via == "service" else self.name
+
+    @property
+    def tenant_key(self) -> str:
+        """Return a name that is equal for all callers with the same stacks."""
+        return hashlib.sha256(",".join(sorted(self.stacks)).encode()).hexdigest()[:16]
+
+    @property
+    def permission_summary(self) -> str:
+        """Say what this caller may do, such as "ci may only view stack shop"."""
+        which = f"stack{'s' if len(self.stacks) > 1 else ''} {', '.join(self.stacks)}"
+        which = "all stacks" if ALL_STACKS in self.stacks else which
+        return f"{self.name} may only {self.role.value} {which}"
+
+    def missing_role_error(self, role: AccessRole) -> Forbidden:
+        return Forbidden(f"{self.permission_summary}; this needs the role {role.value}")
+
+
+class ImageWithAuth(NamedTuple):
+    image: str
+    auth: RegistryAuth | None
+
+
+class ImageAccessUnverified(Forbidden):
+    """Nodes may have these images from another stack's credentials.
+
+    The change is possible once their registries have accepted the caller's own credentials.
+    """
+
+    def __init__(self, caller: Caller, claims: Sequence[ImageWithAuth]) -> None:
+        super().__init__(
+            f"{caller.name} may use image {claims[0].image} only if its registry allows that; log "
+            "in, and add --with-registry-auth",
+            reason=Reason.LOGIN_REQUIRED,
+        )
+        self.caller = caller
+        self.claims = claims
+
+
+class AccessCreate(Model, frozen=True, kw_only=True):
+    """The body of `POST /shoal/access`. Without stacks, discover and view hold for all."""
+
+    name: str
+    role: AccessRole
+    stacks: tuple[str, ...] = ()
+    days: float = 365
+    hosts: tuple[str, ...] = ()
+
+
+class Access(Object, frozen=True, kw_only=True):
+    """The privileges of one client certificate. The cluster does not keep the certificate's key."""
+
+    name: str
+    role: AccessRole
+    stacks: tuple[str, ...]
+    fingerprint: str  # SHA-256 of the certificate, in hex
+    expires_at: dt.datetime
+    hosts: tuple[str, ...] = ()  # further names by which this client reaches the managers
+
+
+class AccessRoot(Object, frozen=True, kw_only=True):
+    """The CA of client certificates, as PEM. Nodes do not trust it, so no user passes for one."""
+
+    certificate: bytes
+    key: bytes
+
+    def __repr__(self) -> str:
+        return f"AccessRoot(id={self.id!r})"

@@ -1,0 +1,41 @@
+"""Compares releases of Shoal, and converts them to versions for Docker's clients."""
+
+import functools
+import re
+
+FIRST = "0.1.0"
+
+# The release of Docker that is most similar to Shoal. Clients derive Shoal's features from it.
+_DOCKER = "28.5.0"
+_MARK = "+shoal."
+
+
+@functools.lru_cache(maxsize=100)
+def parse_release(release: str) -> tuple[int, int, int]:
+    """Return the three numbers of `release`. Missing numbers are 0."""
+    found = [int(number) for number in re.findall(r"\d{1,9}", release)[:3]]
+    major, minor, patch = found + [0] * (3 - len(found))
+    return major, minor, patch
+
+
+def is_older(release: str, than: str) -> bool:
+    """Whether `release` is older than `than`. For example, 0.9.1 is older than 0.10.0."""
+    return parse_release(release) < parse_release(than)
+
+
+def engine_version(release: str) -> str:
+    """Return the engine version for Docker's clients, such as 28.5.0+shoal.0-2-0.
+
+    Shoal's release is written with hyphens, because cAdvisor refuses a text with two version
+    numbers such as 28.5.0 and 0.2.0.
+    """
+    return f"{_DOCKER}{_MARK}{release.replace('.', '-')}"
+
+
+def release_in_engine_version(engine: str) -> str:
+    """Return the release of Shoal in a daemon's engine version.
+
+    Daemons of release 0.1.0 report only the release, without a version of Docker.
+    """
+    _, mark, release = engine.partition(_MARK)
+    return release.replace("-", ".") if mark else engine

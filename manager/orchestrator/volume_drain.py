@@ -1,0 +1,63 @@
+"""Stops the tasks that use a drained cluster volume.
+
+The orchestrator replaces these tasks. The new tasks wait until this volume or another suitable one
+is available.
+"""
+
+import datetime as dt
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from common.model.node import Availability
+from common.model.task import TaskState
+from common.model.volume import ClusterVolume
+from common.reason_codes import Cause, Reason
+from manager.orchestrator.reconcile_state import should_run
+from manager.queries.cluster_volumes import tasks_using
+from manager.store.store import Event, Tx, View
+from manager.store.watch import Kinds
+
+
+class VolumeEnforcer:
+    """Loop of the leader that stops the tasks of drained volumes."""
+
+    kinds: Kinds = frozenset({ClusterVolume})
+
+    def __init__(self) -> None:
+        self._drained: dict[str, None] = {}  # ids of drained volumes whose tasks have to be checked
+
+    def load_state(self, view: View) -> Iterable[None]:
+        self._drained = {}
+        for volume in view.find(ClusterVolume):
+            self._note(volume)
+        return ()
+
+    def on_event(self, event: Event) -> None:
+        if isinstance(event.object, ClusterVolume) and event.action != "remove":
+            self._note(event.object)
+
+    def _note(self, volume: ClusterVolume) -> None:
+        if volume.spec.availability is Availability.DRAIN and volume.publish_status:
+            self._drained[volume.id] = None
+
+    @property
+    def is_dirty(self) -> bool:
+        return bool(self._drained)
+
+    @property
+    def wake_at(self) -> dt.datetime | None:
+        return None
+
+    def reconcile(self, tx: Tx, now: dt.datetime) -> None:
+        for id in list(self._drained):
+            volume = tx.get(ClusterVolume, id)
+            if volume is not None and volume.spec.availability is Availability.DRAIN:
+                for task in tasks_using(tx, volume):
+                    if tx.is_full:
+                        return
+                    if should_run(task):
+                        text = f"volume {volume.name} is drained"
+                        status = task.status.with_cause(Cause(Reason.OTHER, text))
+                        tx.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status))
+            del self._drained[id]

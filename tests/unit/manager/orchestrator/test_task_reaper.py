@@ -1,0 +1,65 @@
+"""Checks that old tasks are removed in small steps, so that other work does not have to wait."""
+
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster, OrchestrationConfig
+from common.model.service import UpdateStatus
+from common.model.task import NetworkAttachment, Task, TaskState
+from manager.orchestrator.task_reaper import DELETIONS_PER_PASS, Reaper, is_network_in_use
+from manager.store.store import Tx
+from tests.support import build
+from tests.support.fakes.memory_proposer import memory_store
+from tests.support.simulation.loops import Loops
+
+
+async def test_old_tasks_are_removed_in_groups_of_a_limited_size() -> None:
+    store, pieces = memory_store(), list[int]()
+
+    class Counting(Reaper):
+        def reconcile(self, tx: Tx, now: object) -> None:
+            super().reconcile(tx, now)  # type: ignore[arg-type]
+            pieces.append(sum(event.action == "remove" for event in tx.events))
+
+    gone = build.service("gone")
+    count = 2 * DELETIONS_PER_PASS + 1
+    for first in range(0, count, 400):
+        tasks = [
+            build.task(gone, id=f"t{n}", slot=n, node="n1", state=TaskState.FAILED)
+            for n in range(first, min(first + 400, count))
+        ]
+        await store.update(lambda tx, tasks=tasks: [tx.put(task) for task in tasks])
+    await Loops(store, Counting()).settle()
+    assert not store.view().find(Task)
+    assert max(pieces) <= DELETIONS_PER_PASS
+
+
+async def test_a_network_stays_while_a_rollback_may_need_the_network() -> None:
+    """A new version of a stack may lack a network that is needed again if its update fails."""
+    store = memory_store()
+    before = build.service(networks=("net",))
+    left = NetworkAttachment(network_id="net", addresses=("10.0.0.2/24",))
+    old = build.task(before, state=TaskState.SHUTDOWN, networks_attachments=(left,))
+    status = UpdateStatus(state="updating")
+    service = replace(build.service(), previous_spec=before.spec, update_status=status)
+    await store.update(lambda tx: [tx.put(each) for each in (service, old)])
+    assert is_network_in_use(store.view(), "net")
+    done = replace(service, update_status=UpdateStatus(state="completed"))
+    await store.update(lambda tx: tx.put(done))
+    assert not is_network_in_use(store.view(), "net")
+
+
+async def test_a_lower_limit_of_ended_tasks_also_removes_existing_tasks() -> None:
+    store, web, ended = memory_store(), build.service("web"), TaskState.SHUTDOWN
+    tasks = [build.task(web, id=f"t{n}", state=ended, desired=ended) for n in range(8)]
+    tasks.append(build.task(web, id="runs", node="n1", state=TaskState.RUNNING))
+    for each in (build.cluster(), web, *tasks):
+        await store.update(lambda tx, each=each: tx.put(each))
+    loops, left = Loops(store, Reaper()), []
+    for limit in (5, 2, 0):
+        rules = OrchestrationConfig(task_history_retention_limit=limit)
+        (cluster,) = store.view().find(Cluster)
+        changed = replace(cluster, spec=replace(cluster.spec, orchestration=rules))
+        await store.update(lambda tx, changed=changed: tx.put(changed))
+        await loops.settle()
+        left.append(sorted(task.id for task in store.view().find(Task)))
+    assert left == [["runs", "t4", "t5", "t6", "t7"], ["runs", "t7"], ["runs"]]

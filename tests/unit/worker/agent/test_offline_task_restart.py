@@ -1,0 +1,103 @@
+"""Tests which tasks a node restarts without a leader, and what it tells the next one."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.base import Version
+from common.model.task import SECOND, RestartPolicy, TaskState, TaskStatus, VolumeAttachment
+from common.protocol.dispatcher import Assign
+from tests.support import build
+from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.memory_proposer import LoopClock
+from worker.agent.node_tasks import NodeTasks
+from worker.agent.offline_task_restart import restart_delay_s
+
+
+def task_with(**policy):
+    spec = build.task_spec(restart=RestartPolicy(**policy))
+    return build.task(node="a", state=TaskState.ASSIGNED, spec=spec)
+
+
+@contextlib.asynccontextmanager
+async def node(directory, task, has_leader=lambda: False):
+    engine = FakeEngine(random.Random(1))
+    tasks = NodeTasks(engine, directory / "db", LoopClock(), "boot", 4, has_leader=has_leader)
+    async with asyncio.TaskGroup() as group:
+        await tasks.resume_stored_tasks(group)
+        tasks.apply_assignment(Assign(sequence=1, tasks=(task,)))
+        await asyncio.sleep(1)
+        yield engine, tasks
+        await tasks.remove_all()
+    await tasks.close()
+
+
+@pytest.mark.parametrize(
+    ("task", "code", "restarts"),
+    [
+        (task_with(), 0, 4),
+        (task_with(condition="none"), 1, 0),
+        (task_with(condition="on-failure"), 0, 0),
+        (task_with(condition="on-failure"), 1, 4),
+        (task_with(delay=15 * SECOND), 1, 2),
+        (task_with(max_attempts=2), 1, 2),
+        (task_with(max_attempts=2, window=10 * SECOND), 1, 4),
+        (
+            replace(task_with(), desired_state=TaskState.COMPLETE, job_iteration=Version(index=1)),
+            1,
+            0,
+        ),
+    ],
+)
+async def test_the_restart_policy_applies_without_a_leader(tmp_path, task, code, restarts):
+    async with node(tmp_path, task) as (engine, _):
+        for _ in range(4):
+            if engine.container_state(task.id).is_live:
+                engine.exit(task.id, code)
+            await asyncio.sleep(10)
+        assert len(engine.started) == 1 + restarts
+
+
+def test_a_task_with_a_cluster_volume_waits_for_the_leader():
+    task = replace(task_with(), volumes=(VolumeAttachment(id="v", source="v", target="/v"),))
+    assert restart_delay_s(task, TaskState.FAILED, ()) is None
+
+
+@pytest.mark.parametrize(("volume", "starts"), [("plain", 2), ("nfs", 1)])
+async def test_a_task_on_a_file_server_waits_for_the_leader(tmp_path, volume, starts):
+    task = task_with()
+    async with node(tmp_path, task) as (engine, _):
+        engine.mounted[task.id], engine.remote_volumes = {volume}, {"nfs"}
+        engine.exit(task.id, 1)
+        await asyncio.sleep(60)
+        assert len(engine.started) == starts
+
+
+async def test_an_end_that_no_leader_has_stored_is_taken_back(tmp_path):
+    task, leaders = task_with(), ["m1"]
+    async with node(tmp_path, task, lambda: bool(leaders)) as (engine, tasks):
+        engine.change(task.id, health="unhealthy")
+        await asyncio.sleep(60)
+        assert tasks.reporter.next_report().updates[0].status.state is TaskState.FAILED
+        leaders.clear()
+        await asyncio.sleep(6)
+        tasks.reporter.begin_session()
+        status = tasks.reporter.next_report().updates[0].status
+        assert (status.state, status.err) == (TaskState.RUNNING, "")
+        assert status.container_status.pid == engine.container_state(task.id).pid
+
+
+async def test_a_restarted_task_stops_if_the_leader_had_stored_its_end(tmp_path):
+    task = task_with()
+    async with node(tmp_path, task) as (engine, tasks):
+        engine.exit(task.id, 1)
+        await asyncio.sleep(6)
+        assert engine.container_state(task.id).is_live
+        failed = TaskStatus(state=TaskState.FAILED)
+        ended = replace(task, status=failed, desired_state=TaskState.SHUTDOWN)
+        tasks.apply_assignment(Assign(sequence=2, tasks=(ended,)))
+        await asyncio.sleep(60)
+        assert not engine.container_state(task.id).is_live
