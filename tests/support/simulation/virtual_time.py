@@ -3,19 +3,23 @@
 When every task waits, the clock jumps to the next timer. Code under test needs no clock parameter
 for timeouts: the loop is the clock (`asyncio.get_running_loop().time()`).
 
-It is for tests in memory. A test that waits for a socket, a process or a real thread needs the
+It is for tests in memory. A test that waits for a socket, a process or a thread pool needs the
 daemon's event loop: mark it with `@pytest.mark.real_time`. Functions given to `asyncio.to_thread`
 are run at once and inline, so code that calls a short blocking function works here as well, and in
-a fixed order.
+a fixed order. The clock stands still while a thread of `run_in_own_thread` works.
 """
 
 import asyncio
 import selectors
+import threading
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
 import uvloop
+
+HUNG_THREAD_S = 5.0  # of real time; then the clock runs again, so that timeouts end the wait
 
 
 class Deadlock(RuntimeError):
@@ -48,16 +52,28 @@ class _NeverWaits(selectors.DefaultSelector):
     def __init__(self, loop: VirtualTimeLoop) -> None:
         super().__init__()
         self._loop = loop
+        self._hung_at = dict.fromkeys(threading.enumerate(), 0.0)  # those of earlier tests
+
+    def _has_working_thread(self) -> bool:
+        now = time.monotonic()
+        return any(
+            now < self._hung_at.setdefault(thread, now + HUNG_THREAD_S)
+            for thread in threading.enumerate()
+            if thread.name == "alone"
+        )
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         # Besides the event loop's own pipe, only real descriptors need a system call.
         ready = super().select(0) if len(self.get_map()) > 1 else []
-        if ready:
+        if ready or timeout == 0:
+            return ready
+        if self._has_working_thread():
+            return super().select(0.001)
+        if self._loop._ready:  # a thread has ended since `timeout` was calculated
             return ready
         if timeout is None:
             raise Deadlock("deadlock: every task waits and no timer is set")
-        if timeout > 0:
-            self._loop.now += timeout
+        self._loop.now += timeout
         return ready
 
 

@@ -1,7 +1,10 @@
 import asyncio
+import threading
 
 import pytest
 
+from common.asyncio_tasks import run_in_own_thread
+from tests.support.simulation import virtual_time
 from tests.support.simulation.virtual_time import Deadlock, VirtualTimeLoop
 
 
@@ -41,3 +44,17 @@ def test_waiting_forever_is_reported_as_a_deadlock() -> None:
 @pytest.mark.real_time
 async def test_tests_marked_real_time_have_the_ordinary_loop() -> None:
     assert not isinstance(asyncio.get_running_loop(), VirtualTimeLoop)
+
+
+async def test_no_timeout_expires_while_a_thread_works():
+    async with asyncio.timeout(60):
+        await run_in_own_thread(lambda: threading.Event().wait(0.05))
+    assert asyncio.get_running_loop().time() == 0
+
+
+async def test_a_thread_that_hangs_meets_its_timeout(monkeypatch):
+    monkeypatch.setattr(virtual_time, "HUNG_THREAD_S", 0.01)
+    released = threading.Event()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(run_in_own_thread(released.wait), 60)
+    released.set()
