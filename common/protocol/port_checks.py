@@ -1,4 +1,4 @@
-"""Messages with which the leader learns whether tasks accept connections at published ports."""
+"""Requests and results of TCP checks on the published ports of tasks."""
 
 from typing import Annotated
 

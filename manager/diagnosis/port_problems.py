@@ -60,11 +60,11 @@ def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
 
 def _is_left_to_routes(fault: PortFault, service: Service, task: Task) -> bool:
     """Whether the probes of routes find this fault, or visitors use a route instead of the port."""
-    if fault.kind == UNREACHABLE:  # proxies reach tasks over another link
+    if fault.kind == UNREACHABLE:  # route probes use the overlay network, and would miss this
         return False
     routed = route_label.target_ports(service.spec.labels)
     if routed and fault.kind == CLOSED and not fault.was_open:
-        return not _is_bound(fault)  # proxies reach addresses that published ports do not
+        return not _is_bound(fault)  # bound to the overlay address, only the route works
     return routes.is_proxy_task(task) or fault.port in routed
 
 

@@ -42,7 +42,7 @@ class ShownReasons:
 
 
 def _endings(text: str) -> list[str]:
-    """Return `text` and what follows each of its colons, without a count, the longest first."""
+    """Return `text` and each suffix after a colon, longest first, without a final "(2 tasks)"."""
     parts = _COUNT.sub("", text).split(": ")
     endings = (": ".join(parts[start:]) for start in range(len(parts)))
     return [ending for ending in endings if len(ending.split()) >= _WORDS_MIN]

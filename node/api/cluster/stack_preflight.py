@@ -30,7 +30,7 @@ async def check_node_requirements(daemon: Backend, stack: StackSpec) -> prefligh
     with contextlib.suppress(Invalid):  # invalid specs are refused with better messages
         paths = {path for spec in stack.services for path in preflight.required_host_paths(spec)}
         paths.update(*(preflight.bind_volume_paths(spec).values() for spec in stack.services))
-        if paths and non_admin_caller() is None:  # others may not look at a node's files
+        if paths and non_admin_caller() is None:  # only admins may query host paths
             with contextlib.suppress(Invalid):  # too many to ask for
                 rows = await query_host_paths(manager.dispatcher.local_volumes, nodes, tuple(paths))
         steps = (len(stack.services) + 1) * (len(nodes) + 20)
