@@ -165,6 +165,11 @@ upgrade-test: packages setup ## upgrade clusters of the released version in ever
 migrate-test: packages setup ## move examples/shop from the dockerd on PATH to Shoal and back, also with a kill after each step (root)
 	$(BIN)/pytest -q -s -rs tests/integration/stacks/test_migrate.py tests/migrate
 
+.PHONY: database-test
+database-test: setup ## take real PostgreSQL, MariaDB, Redis and RabbitMQ through crashes, changes, a move and a restore (root)
+	@./tests/support/install/packages.sh databases
+	$(BIN)/pytest -v -x -rs --durations=15 tests/databases
+
 # Docker's routing mesh forwards only if its namespaces inherit ip_forward, which they do from the first one.
 .PHONY: migrate-vm
 migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in a virtual machine; counts lost requests (root)
