@@ -162,6 +162,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     registry_certs: Path = Path("/etc/docker/certs.d")
     proxies: HttpProxyConfig = HttpProxyConfig()  # proxies for servers outside the cluster
     image_cleanup: ImageCleanupConfig = ImageCleanupConfig()
+    # Protect stateful services and the daemon when memory or disk space runs out
+    resource_guards: bool = True
     # Directories with files that describe plugins (NAME.sock, NAME.spec, NAME.json), as in Docker
     plugin_dirs: tuple[Path, ...] = (
         Path("/run/docker/plugins"),
