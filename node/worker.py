@@ -11,6 +11,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
+from common.ids import IdGenerator
 from node.host.disk_space_monitor import DiskSpaceMonitor
 from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
 from node.host.node_description import boot_id
@@ -23,6 +24,7 @@ from worker.engine.model.container import Container
 from worker.images.image_gc import ImageCleaner
 from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
+from worker.pressure.shortage_log import ShortageLog
 from worker.prune_protection import ResourcesUsedByTasks
 from worker.volumes import cluster_mount_dir
 from worker.volumes.move_sender import VolumeMoveSender
@@ -49,6 +51,7 @@ class Worker:
         self._config = config
         self._rng = rng
         self.machine = HostChangeWatcher()
+        self.shortages = ShortageLog(IdGenerator(rng))
         self.networks = NetworkController(
             config,
             clock,

@@ -51,3 +51,12 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True):
     grower: Consumer | None = None  # what had grown most
     inodes: bool = False  # the disk lacked inodes, not bytes
     detail: str = ""  # what was deleted, or where the container was writing
+
+
+class CountedShortage(msgspec.Struct, frozen=True, kw_only=True):
+    """A shortage that has struck the same victim `count` times in a row."""
+
+    id: str  # that of its incident, so that a repeated report changes nothing
+    first_at: dt.datetime
+    count: int
+    latest: Shortage
