@@ -1,7 +1,8 @@
 """Gives generated cases to Docker Engine and to Shoal, and prints the differences: `make compare`.
 
 A kind of cases has the functions `generate`, `observe`, `compare`, `smaller` and `text`. Shoal gets
-as many machines as its `MACHINES` says, and Docker one.
+as many machines as its `MACHINES` says, and Docker one. Life cycles reboot their machines, so they
+run in batches on their own labs, and are not shrunk.
 """
 
 import argparse
@@ -19,12 +20,17 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from bench.docker_swarm import DockerCluster
 from lab import images
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.compare import KINDS, RECORDED
+from tests.support.finders.compare.life_cycles import batches, cases
 from tests.support.lab.hidden_files import hide_from_machines
+
+_LIFE_CYCLES = "life-cycles"
 
 
 class Pair:
@@ -89,15 +95,45 @@ def _is_same(pair: Pair, name: str, seed: int, *, shrink: bool) -> bool:
     return False
 
 
-def main() -> int:
+def _life_cycles_agree(seeds: range, machines: int) -> bool:
+    """Try the life cycles of `seeds`, and print the results."""
+    agree = True
+    for seed, verdict in batches.verdicts(seeds, machines):
+        if verdict.faults:
+            agree = False
+            again = f"make compare SEED={seed} ARGS='--kind {_LIFE_CYCLES} --machines {machines}'"
+            case = cases.text(cases.generate(seed))
+            _say(f"{_LIFE_CYCLES} {seed} differs. Repeat it: {again}", case, *verdict.faults, "")
+        else:
+            _say(", but Shoal ".join([f"{_LIFE_CYCLES} {seed}: the same", *verdict.deliberate]))
+    return agree
+
+
+def _record_life_cycles(file: Path) -> None:
+    entries = [json.loads(line) for line in file.read_text().splitlines()]
+    batch = [msgspec.convert(entry["case"], cases.Case) for entry in entries]
+    for entry, answer in zip(entries, batches.observe(batch, is_oracle=True), strict=True):
+        entry["docker"] = msgspec.to_builtins(answer)
+    file.write_text("".join(f"{json.dumps(entry)}\n" for entry in entries))
+
+
+def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kind", choices=KINDS, action="append", help="default: all, in turn")
+    kinds = [*KINDS, _LIFE_CYCLES]
+    parser.add_argument("--kind", choices=kinds, action="append", help="default: all, in turn")
     parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
     parser.add_argument("--count", type=int, help="default: 1 with --seed, or else without end")
     parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
+    parser.add_argument("--machines", type=int, default=1, help="Shoal's, for life cycles")
     parser.add_argument("--shrink", action="store_true", help="make cases that differ smaller")
     parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
     given = parser.parse_args()
+    given.kind = given.kind or kinds
+    return given
+
+
+def main() -> int:
+    given = _arguments()
     failed = False
     os.environ["DOCKER_SERVICE_PREFER_OFFLINE_IMAGE"] = "1"  # or dockerd asks a registry for tasks
     first = random.randrange(10**9) if given.seed is None else given.seed
@@ -107,7 +143,7 @@ def main() -> int:
         version = docker.machines[0].api.get("/version")["Version"]
         if int(version.partition(".")[0]) < 28:
             sys.exit(f"dockerd is {version}: put one of release 28 or newer first on the PATH")
-        kinds = {name: KINDS[name] for name in given.kind or KINDS}
+        kinds = {name: KINDS[name] for name in given.kind if name in KINDS}
         shoal = {
             size: _start(stack, hide_from_machines(Cluster(f"compare{os.getpid()}-s{size}")), size)
             for size in {kind.MACHINES for kind in kinds.values()}
@@ -116,12 +152,20 @@ def main() -> int:
         if given.record:
             for name, pair in pairs.items():
                 _record(pair, RECORDED / f"{name}.jsonl")
+            if _LIFE_CYCLES in given.kind:
+                _record_life_cycles(RECORDED / f"{_LIFE_CYCLES}.jsonl")
             return 0
         end = time.monotonic() + given.minutes * 60
+        untried = first  # life cycles run when there are enough seeds for full batches
         for seed in range(first, first + count):
             for name, pair in pairs.items():
                 failed |= not _is_same(pair, name, seed, shrink=given.shrink)
-            if time.monotonic() > end:
+            is_last = seed == first + count - 1 or time.monotonic() > end
+            seeds = range(untried, seed + 1)
+            if _LIFE_CYCLES in given.kind and (is_last or batches.is_full(seeds)):
+                failed |= not _life_cycles_agree(seeds, given.machines)
+                untried = seeds.stop
+            if is_last:
                 break
     return int(failed)
 

@@ -39,14 +39,16 @@ class Witness(contextlib.AbstractContextManager["Witness"]):
     of all lab machines into one order.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, program: str = _PROGRAM) -> None:
         self.directory = directory
+        self._program = program
         self._events: list[Event] = []
 
     def __enter__(self) -> Self:
         self.directory.mkdir()
-        (self.directory / "program").write_text(_PROGRAM)
+        (self.directory / "program").write_text(self._program)
         os.mkfifo(self.directory / "journal")
+        (self.directory / "journal").chmod(0o666)  # for programs that drop root
         self._pipe = os.open(self.directory / "journal", os.O_RDWR | os.O_NONBLOCK)
         return self
 

@@ -1,0 +1,1 @@
+"""Puts the same project through restarts, crashes and changes on Compose and on Shoal."""
