@@ -33,7 +33,8 @@ class DockerMachine(Machine):
             "env", "DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1",  # or each task would ask a registry
             "dockerd", "--host", self.host, "--config-file", str(settings), "--log-level", "warn",
             "--data-root", str(self.state_dir), "--exec-root", str(run / "exec"),
-            "--pidfile", str(run / "dockerd.pid"), "--cgroup-parent", f"/{self.cgroup_parent}",
+            "--pidfile", str(run / "dockerd.pid"),
+            "--cgroup-parent", f"/{self.containers_cgroup}",
             "--exec-opt", "native.cgroupdriver=cgroupfs", "--storage-driver", "overlay2",
             "--userland-proxy=false",
         ]  # fmt: skip

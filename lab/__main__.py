@@ -7,11 +7,12 @@ from pathlib import Path
 import click
 
 from lab import demo as story
-from lab import stand_ins
-from lab.cluster import Cluster
+from lab import greedy, stand_ins
+from lab.cluster import EVERY_MACHINE, Cluster
 from lab.images import demo
 from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
+from lab.size import Size, parse_bytes
 
 
 @click.group()
@@ -30,9 +31,31 @@ def lab(context: click.Context, prefix: str) -> None:
 @lab.command()
 @click.option("--machines", default=3, show_default=True, help="Number of machines to start.")
 @click.option("--managers", type=int, help="Number of machines that are managers (default: all).")
+@click.option(
+    "--memory",
+    multiple=True,
+    metavar="[MACHINE=]SIZE",
+    help="Memory of each machine, such as 1G, or of one, such as m2=512M.",
+)
+@click.option(
+    "--disk",
+    multiple=True,
+    metavar="[MACHINE=]SIZE",
+    help="Size of the disk of each machine, such as 4G, or of one.",
+)
+@click.option(
+    "--inodes",
+    multiple=True,
+    metavar="[MACHINE=]NUMBER",
+    help="Number of files that such a disk can have (default: one for each 16 KB).",
+)
 @click.pass_obj
-def up(cluster: Cluster, machines: int, managers: int | None) -> None:
+def up(
+    cluster: Cluster, machines: int, managers: int | None, **size_options: tuple[str, ...]
+) -> None:
     """Start the machines and join them to one cluster."""
+    if any(size_options.values()):
+        cluster.sizes = _sizes(size_options, machines)
     cluster.up(machines, managers)
     _show(cluster)
     click.echo("\nUse it with `shoal` or `docker`:")
@@ -166,9 +189,13 @@ def start(cluster: Cluster, machine: str) -> None:
 def images(cluster: Cluster, directory: Path | None, load: bool) -> None:
     """Save the images of the demo as archives.
 
-    They are written to DIRECTORY (default: `images` in the directory of the lab).
+    They are written to DIRECTORY (default: `images` in the directory of the lab). A lab with
+    --memory or --disk also gets greedy:1, whose programs use them up.
     """
-    made = demo(directory or cluster.directory / "images")
+    directory = directory or cluster.directory / "images"
+    made = demo(directory)
+    if cluster.sizes:
+        made.append(greedy.archive(directory))
     if load:
         cluster.load(*made)
     for path in made:
@@ -194,6 +221,22 @@ def command(module: str) -> str:
     """Return the command that runs `module` with the Python of this process."""
     near = os.path.relpath(sys.executable)
     return f"{sys.executable if near.startswith('..') else near} -m {module}"
+
+
+def _sizes(options: dict[str, tuple[str, ...]], machines: int) -> dict[str, Size]:
+    """Return the sizes that the options --memory, --disk and --inodes give, by machine."""
+    names = [f"m{number}" for number in range(1, machines + 1)]
+    fields: dict[str, dict[str, int]] = {EVERY_MACHINE: {}}
+    for option, values in options.items():
+        for value in values:
+            name, _, amount = value.rpartition("=")
+            if name and name not in names:
+                raise LabError(f"--{option} {value}: the machines are {', '.join(names)}")
+            if option == "inodes" and not amount.isdecimal():
+                raise LabError(f"--inodes {value}: give a number, such as 20000")
+            number = int(amount) if option == "inodes" else parse_bytes(amount)
+            fields.setdefault(name or EVERY_MACHINE, {})[option] = number
+    return {name: Size(**fields[EVERY_MACHINE] | given) for name, given in fields.items()}
 
 
 def _program() -> str:

@@ -1,4 +1,4 @@
-"""Finds and removes cgroups. It supports versions 1 and 2 of cgroups."""
+"""Creates, finds and removes cgroups. It supports versions 1 and 2 of cgroups."""
 
 import contextlib
 import os
@@ -13,6 +13,28 @@ from lab import process
 def hierarchies() -> list[Path]:
     """Return the mount points of this computer's cgroup hierarchies."""
     return [Path(mount.point) for mount in read_mounts() if mount.kind in ("cgroup", "cgroup2")]
+
+
+def create(hierarchy: Path, name: str) -> None:
+    """Create the cgroup `name` with all controllers of `hierarchy`. Safe to repeat."""
+    parent = hierarchy
+    for part in Path(name).parts:
+        cgroup = parent / part
+        cgroup.mkdir(exist_ok=True)
+        if (parent / "cgroup.controllers").exists():
+            for controller in (parent / "cgroup.controllers").read_text().split():
+                (parent / "cgroup.subtree_control").write_text(f"+{controller}")
+        elif (parent / "cpuset.cpus").exists():  # in version 1, a new cpuset is empty
+            for file in ("cpuset.cpus", "cpuset.mems"):
+                (cgroup / file).write_text((parent / file).read_text())
+            (cgroup / "cgroup.clone_children").write_text("1")
+        parent = cgroup
+
+
+def join(name: str, pid: int) -> None:
+    """Move a process into the cgroup `name` of every hierarchy."""
+    for hierarchy in hierarchies():
+        (hierarchy / name / "cgroup.procs").write_text(str(pid))
 
 
 def present(name: str) -> list[Path]:

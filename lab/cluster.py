@@ -16,26 +16,29 @@ from lab import cgroups
 from lab.api import wait_until
 from lab.machine import Machine
 from lab.namespaces import LabError, check_tools
+from lab.size import Size, unmount_disk
 from lab.switch import Switch
 
 ROOT = Path("/var/lib/shoal-lab")
 SUBNET = IPv4Network("192.168.231.0/24")
+EVERY_MACHINE = "*"
 _PREFIX_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 
-class Description(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Description(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The data of a lab on disk, so that the next command finds the machines again."""
 
     machines: int
     managers: int
     settings: dict[str, Any]
+    sizes: dict[str, Size] = {}
 
 
 class Cluster:
     """The machines m1, m2 and so on. Clusters with different prefixes can run at the same time.
 
-    `settings` go into each daemon's configuration file. Methods block, so coroutines call them in a
-    thread.
+    `settings` go into each daemon's configuration file. `size` is that of each machine, except
+    those that `sizes` has by name. Methods block, so coroutines call them in a thread.
     """
 
     machine_type = Machine
@@ -46,6 +49,8 @@ class Cluster:
         *,
         root: Path = ROOT,
         settings: dict[str, Any] | None = None,
+        size: Size | None = None,
+        sizes: dict[str, Size] | None = None,
     ) -> None:
         if not prefix or len(prefix) > 24 or not _PREFIX_CHARACTERS.issuperset(prefix):
             raise LabError(f"prefix {prefix!r}: use 1 to 24 of a-z, 0-9 and -")
@@ -55,6 +60,9 @@ class Cluster:
         self._file = self.directory / "lab.json"
         self._found = self._read()
         self.settings = (self._found.settings if self._found else {}) | (settings or {})
+        self.sizes = (self._found.sizes if self._found else {}) | (sizes or {})
+        if size is not None:
+            self.sizes[EVERY_MACHINE] = size
         count = self._found.machines if self._found else 0
         self.machines = [self._machine(number) for number in range(1, count + 1)]
 
@@ -182,6 +190,8 @@ class Cluster:
         left = cgroups.remove(self.prefix)
         if left:
             raise LabError(f"cgroup {left[0]} cannot be removed")
+        for state_dir in self.directory.glob("m*/state"):
+            unmount_disk(state_dir)
         shutil.rmtree(self.directory, ignore_errors=True)
         if self.directory.exists():
             raise LabError(f"{self.directory} cannot be removed; is something mounted in it?")
@@ -205,7 +215,9 @@ class Cluster:
         name = f"m{number}"
         parent = f"{self.prefix}/{name}"
         directory = self.directory / name
-        return self.machine_type(name, directory, self.switch, address, parent, self.settings)
+        machine = self.machine_type(name, directory, self.switch, address, parent, self.settings)
+        machine.size = _size_of(name, self.sizes)
+        return machine
 
     def _describe(self, machines: int, managers: int) -> None:
         if not 1 <= managers <= machines <= 200:
@@ -214,7 +226,11 @@ class Cluster:
             raise LabError(
                 f"lab {self.prefix} has {self._found.machines} machines; run `down` first"
             )
-        self._found = Description(machines, managers, self.settings)
+        stored = self._found.sizes if self._found else {}
+        for machine in self.machines:
+            if _size_of(machine.name, stored) != _size_of(machine.name, self.sizes):
+                raise LabError(f"{machine.name} exists with another size; run `down` first")
+        self._found = Description(machines, managers, self.settings, self.sizes)
         self.directory.mkdir(parents=True, exist_ok=True)
         atomic_files.replace(self._file, msgspec.json.encode(self._found))
         new = range(len(self.machines) + 1, machines + 1)
@@ -234,6 +250,10 @@ class Cluster:
         """Return the machines that may still run, if the file that lists all machines is lost."""
         names = [path.parent.name for path in self.directory.glob("m*/init.json")]
         return [self._machine(int(name[1:])) for name in names if name[1:].isdecimal()]
+
+
+def _size_of(name: str, sizes: dict[str, Size]) -> Size:
+    return sizes.get(name, sizes.get(EVERY_MACHINE, Size()))
 
 
 def _state(machine: Machine) -> str:

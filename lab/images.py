@@ -72,16 +72,20 @@ def web_name(version: int) -> str:
     return f"web:{version}"
 
 
-def web_archive(directory: Path, version: int, *, healthcheck: bool = True) -> Path:
-    """Write an archive with a version of `web` to `directory`. Return it. Raises LabError."""
-    scripts = {
+def web_programs(version: int) -> dict[str, File]:
+    """Return the server and the health check of a version of `web`."""
+    return {
         "bin/entry": File(_ENTRY.replace("@VERSION@", str(version)).encode(), 0o755),
         "bin/healthy": File(_HEALTHY.encode(), 0o755),
     }
+
+
+def web_archive(directory: Path, version: int, *, healthcheck: bool = True) -> Path:
+    """Write an archive with a version of `web` to `directory`. Return it. Raises LabError."""
     config: dict[str, Any] = {"Cmd": ["/bin/entry"], "ExposedPorts": {"80/tcp": {}}}
     if healthcheck:
         config["Healthcheck"] = _HEALTHCHECK
-    layers = [base_layer(), layer(scripts)]
+    layers = [base_layer(), layer(web_programs(version))]
     return archive(directory / f"web-{version}.tar", web_name(version), layers, config)
 
 

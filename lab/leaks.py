@@ -23,6 +23,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     links: frozenset[str]
     cgroups: frozenset[str]
     tables: frozenset[str]
+    loop_devices: frozenset[str]
 
 
 def snapshot(prefix: str = "") -> Snapshot:
@@ -40,6 +41,7 @@ def snapshot(prefix: str = "") -> Snapshot:
         links=frozenset(_names(Path("/sys/class/net"))),
         cgroups=frozenset(_cgroups(prefix)),
         tables=frozenset(_tables()),
+        loop_devices=frozenset(_loop_devices(prefix)),
     )
 
 
@@ -107,6 +109,14 @@ def _cgroups(prefix: str) -> list[str]:
         for directory, _, _ in os.walk(hierarchy)
         if directory != str(hierarchy)
     ]
+
+
+def _loop_devices(prefix: str) -> list[str]:
+    files = []
+    for path in Path("/sys/block").glob("loop*/loop/backing_file"):
+        with contextlib.suppress(OSError):
+            files.append(path.read_text().strip())
+    return [file for file in files if not prefix or f"/{prefix}/" in file]
 
 
 def _tables() -> list[str]:

@@ -15,17 +15,22 @@ from lab import cgroups, process
 from lab.api import Api, Unreachable, wait_until
 from lab.namespaces import LabError, Namespaces
 from lab.process import Process
+from lab.size import SYSTEM, Size, in_cgroup, limit_memory, mount_disk
 from lab.switch import Direction, Switch
 from lab.toml_text import toml
 
 _PROJECT = Path(__file__).resolve().parents[1]
 _START = 'echo $$ > "$1.new" && mv "$1.new" "$1" && shift && exec "$@"'
+# The units of shoald and dockerd have this score. Without CAP_SYS_RESOURCE, it remains 0.
+_AS_SERVICE = '{ echo -500 >/proc/self/oom_score_adj; } 2>/dev/null; exec "$@"'
+_SHOW_ONLY = 'top=$1; shift; for hierarchy; do mount -n --bind "$hierarchy/$top" "$hierarchy"; done'
 
 
 class Machine(Namespaces):
     """A simulated machine. Its state directory survives `kill`, like a disk.
 
-    `name` is its host name, and also the name of its port at the switch.
+    `name` is its host name, and also the name of its port at the switch. With a `size`, the
+    daemon and all that it starts share that much memory; commands of `exec` do not count.
     """
 
     def __init__(
@@ -49,6 +54,12 @@ class Machine(Namespaces):
         self._frozen: set[Process] = set()
         # The daemon's settings, which it reads at its next start.
         self.settings = dict(settings or {})
+        self.size = Size()
+
+    @property
+    def containers_cgroup(self) -> str:
+        """The parent of the containers' cgroups, as the machine itself sees it."""
+        return "shoal" if self.size.memory else self.cgroup_parent
 
     @property
     def ip(self) -> str:
@@ -80,6 +91,10 @@ class Machine(Namespaces):
         """Create the machine's namespaces and cable, without a daemon. Safe to repeat."""
         for directory in (self.state_dir, self.run_dir):
             directory.mkdir(parents=True, exist_ok=True)
+        if self.size.disk:
+            mount_disk(self.directory / "disk.img", self.state_dir, self.size)
+        if self.size.memory and self.init is None:
+            self._up_with_memory_limit()
         super().up()
         if not self._is_plugged():
             self._switch.plug(self, self.address)
@@ -206,6 +221,23 @@ class Machine(Namespaces):
         path = f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"
         return {**os.environ, "DOCKER_HOST": self.host, "SHOAL_HOST": self.host, "PATH": path}
 
+    def _up_with_memory_limit(self) -> None:
+        cgroups.remove(self.cgroup_parent)  # in version 2, a used cgroup takes no new process
+        limit_memory(self.cgroup_parent, self.size.memory)
+        super().up()
+        cgroups.join(f"{self.cgroup_parent}/{SYSTEM}", self._require_init().pid)
+        hierarchies = map(str, cgroups.hierarchies())
+        self.exec("sh", "-ec", _SHOW_ONLY, "sh", self.cgroup_parent, *hierarchies)
+
+    def _init_command(self) -> list[str]:
+        command = super()._init_command()
+        if self.size.memory:
+            return in_cgroup(self.cgroup_parent, ["unshare", "--cgroup", *command])
+        return command
+
+    def _kinds(self) -> list[str]:
+        return [*super()._kinds(), "--cgroup"] if self.size.memory else super()._kinds()
+
     def _require_init(self) -> Process:
         init = self.init
         if init is None:
@@ -218,7 +250,7 @@ class Machine(Namespaces):
     def daemon_command(self) -> list[str]:
         """Write the daemon's configuration, and return the command that starts the daemon."""
         config = self.directory / "shoald.toml"
-        settings = {"hostname": self.name, "cgroup_parent": self.cgroup_parent} | self.settings
+        settings = {"hostname": self.name, "cgroup_parent": self.containers_cgroup} | self.settings
         settings["hosts"] = [self.host, *cast(list[str], settings.get("hosts", []))]
         atomic_files.replace(config, toml(settings).encode())
         daemon = [sys.executable, "-m", "node.main", "--config", str(config)]
@@ -231,6 +263,9 @@ class Machine(Namespaces):
         self.run_dir.mkdir(parents=True, exist_ok=True)
         with self.log.open("ab") as log:
             command = self.enter(argv, directory=code)
+            if self.size.memory:
+                service = ["sh", "-c", _AS_SERVICE, "sh", *command]
+                command = in_cgroup(f"{self.cgroup_parent}/{SYSTEM}", service)
             subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
         wait_until(Path(pid_file).exists, f"{self.name}: the daemon starts", 10, 0.005)
 

@@ -47,11 +47,10 @@ class Namespaces:
         if self.init is not None:
             return
         self._directory.mkdir(parents=True, exist_ok=True)
-        argv = [sys.executable, "-I", "-S", str(_INIT), self.name, str(self._directory)]
         with (
             (self._directory / "init.log").open("wb") as log,
             subprocess.Popen(
-                argv,
+                self._init_command(),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -80,7 +79,7 @@ class Namespaces:
         init = self.init
         if init is None:
             raise LabError(f"{self.name} is not up; start it first")
-        command = ["nsenter", f"--target={init.pid}", "--mount", "--uts", "--net", "--pid", "--"]
+        command = ["nsenter", f"--target={init.pid}", *self._kinds(), "--"]
         return [*command, "env", f"--chdir={directory or '/'}", *argv]
 
     def run(
@@ -110,6 +109,13 @@ class Namespaces:
     def popen(self, argv: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
         """Start `argv` in the namespaces. `options` are those of subprocess.Popen."""
         return subprocess.Popen(self.enter(argv), **options)
+
+    def _init_command(self) -> list[str]:
+        return [sys.executable, "-I", "-S", str(_INIT), self.name, str(self._directory)]
+
+    def _kinds(self) -> list[str]:
+        """Return nsenter's options for the namespaces."""
+        return ["--mount", "--uts", "--net", "--pid"]
 
     def _begin(self, starter: subprocess.Popen[bytes]) -> None:
         assert starter.stdin is not None

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from lab.cluster import ROOT, Cluster
+from lab.namespaces import LabError
 from lab.vm import vm_qemu
 from lab.vm.vm_installed import copy, installed, rented
 from lab.vm.vm_machine import VirtualMachine
@@ -26,6 +27,8 @@ class VirtualCluster(Cluster):
         self._debian = debian
 
     def prepare(self, machines: int = 3, managers: int | None = None) -> None:
+        if self.sizes:
+            raise LabError("--memory, --disk and --inodes are only for `python -m lab up`")
         image = self.directory / "image"
         # Use a copy, because the cached image may be replaced while the machines run.
         if not image.exists():

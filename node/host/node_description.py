@@ -16,6 +16,7 @@ from common.errors import Unavailable
 from common.model.container import LOG_DRIVERS
 from common.model.node import EngineDescription, EnginePlugin, NodeDescription, TLSInfo
 from common.model.task import SECOND, Platform, Resources
+from worker.runtime.cgroups.machine_memory import machine_memory
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _UNKNOWN = "unknown"  # used if the kernel's boot id cannot be read
@@ -42,7 +43,7 @@ def describe_node(
         platform=Platform(architecture=platform.machine(), os="linux"),
         resources=Resources(
             nano_cpus=(os.cpu_count() or 1) * SECOND,
-            memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+            memory_bytes=machine_memory(),
             generic_resources=generic_resources.parse(config.node_generic_resources),
         ),
         engine=EngineDescription(

@@ -14,8 +14,9 @@ from common.model.task import SECOND
 from node.metrics.prometheus_text import Labels, Metric, counter, gauge
 from worker.engine.container_usage import ContainerUsage
 from worker.engine.engine import Engine
-from worker.engine.stats_and_top import available_memory, machine_cpu_ns, machine_memory
+from worker.engine.stats_and_top import machine_cpu_ns
 from worker.network.controller.controller import NetworkController
+from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
 
 # Parts of the network state. They are reported from the start, so that Prometheus sees the first
 # difference as an increase.

@@ -159,10 +159,16 @@ def cluster(
     """Start three machines with daemons that are in no cluster.
 
     They see neither `tmp_path` nor examples/. After the tests, check that nothing of them remains.
+    The test's module may have `SETTINGS`, `SIZE` and `SIZES`, the arguments of `Cluster`.
     """
     prefix = f"t{os.getpid()}-{request.module.__name__.rpartition('.')[2][5:17].replace('_', '-')}"
     before = leaks.snapshot(prefix)
-    cluster = Cluster(prefix, settings=getattr(request.module, "SETTINGS", None))
+    cluster = Cluster(
+        prefix,
+        settings=getattr(request.module, "SETTINGS", None),
+        size=getattr(request.module, "SIZE", None),
+        sizes=getattr(request.module, "SIZES", None),
+    )
     cluster.down()
     if not is_listed(request.path, SHARE_TMP_PATH):
         examples = request.config.rootpath / "examples"

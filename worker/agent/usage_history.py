@@ -24,7 +24,8 @@ from common.disk.disk_space import read_disk_space
 from common.protocol.task_usage import TaskUsage
 from common.protocol.usage_history import DAY_STEP_S, LENGTH, OF_DAY, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
-from worker.engine.stats_and_top import available_memory, machine_cpu_ns, machine_memory
+from worker.engine.stats_and_top import machine_cpu_ns
+from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from common import subprocesses
 from common.errors import Invalid, NotSupported
 from worker.engine.inspect import format_time
 from worker.runtime.cgroups import CgroupUsage, Hierarchy
+from worker.runtime.cgroups.machine_memory import machine_memory
 
 _PS_S = 10.0
 _PS_PIDS = 16_000  # more do not fit into one argument
@@ -90,20 +91,6 @@ def machine_cpu_ns(*, idle: bool = True) -> int:
     if not idle:
         del fields[3:5]  # the fields for idle and iowait
     return sum(fields) * (1_000_000_000 // _TICK)
-
-
-def machine_memory() -> int:
-    """Return the bytes of memory that the machine has."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-
-
-def available_memory() -> int:
-    """Return the bytes of memory that processes can still get without swapping."""
-    with open("/proc/meminfo") as file:
-        for line in file:
-            if line.startswith("MemAvailable:"):
-                return int(line.split()[1]) * 1024
-    return 0
 
 
 def network_counters(pid: int) -> dict[str, dict[str, int]]:

@@ -27,7 +27,7 @@ from node.api.server.route import Route, json_response
 from node.api.server.streaming import start_response
 from node.listeners.http_connection import is_disconnected
 from worker.builder.build_request import HOST_NETWORK, BuildRequest, StaticAuthSession
-from worker.engine.stats_and_top import available_memory
+from worker.runtime.cgroups.machine_memory import available_memory
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
 HANG_UP_CHECK_S = 0.5  # how often to check that the client is still connected

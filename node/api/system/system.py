@@ -32,6 +32,7 @@ from node.api.server.streaming import (
 )
 from node.host import damaged_files
 from worker.engine.config import unsupported_limits
+from worker.runtime.cgroups.machine_memory import machine_memory
 
 # Docker's helper programs, which Shoal does not use but clients expect in the response.
 _OTHERS = ("ContainerdCommit", "RuncCommit", "InitCommit")
@@ -271,6 +272,6 @@ def _machine() -> dict[str, Any]:
         "KernelVersion": platform.uname().release,
         "Architecture": platform.machine(),
         "NCPU": os.cpu_count() or 1,
-        "MemTotal": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        "MemTotal": machine_memory(),
         "CgroupVersion": "2" if v2 else "1",
     }
