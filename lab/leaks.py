@@ -23,7 +23,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     links: frozenset[str]
     cgroups: frozenset[str]
     tables: frozenset[str]
-    loop_devices: frozenset[str]
+    loop_devices: frozenset[str] = frozenset()
 
 
 def snapshot(prefix: str = "") -> Snapshot:
