@@ -5,13 +5,19 @@ import enum
 
 import msgspec
 
+REPORTED_TASKS_MAX = 1000
 
-class ServiceMemory(msgspec.Struct, frozen=True, kw_only=True):
-    """The memory of a service's tasks on one node, without caches that the kernel can drop."""
 
+class TaskMemory(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The memory of one running task in bytes, without caches that the kernel can drop."""
+
+    task_id: str
     service_id: str
-    used: int  # bytes that its tasks use now, together
-    task_peak: int  # the most bytes that one of its tasks has used recently
+    used: int
+    peak: int = 0  # the most that it has held for some seconds, in the last minutes
+    start_peak: int = 0  # the same for the first minutes of its life; 0: not known
+    is_warming_up: bool = False  # these first minutes have not passed yet
+    image_size: int = 0  # on the disk
 
 
 class ResourceReport(msgspec.Struct, frozen=True, kw_only=True, tag="resources"):
@@ -19,9 +25,10 @@ class ResourceReport(msgspec.Struct, frozen=True, kw_only=True, tag="resources")
 
     memory_total: int
     memory_available: int  # what tasks can still get before the kernel kills one of them
-    disk_total: int
+    disk_total: int  # 0: not known
     disk_available: int  # what is free above the reserve, or can be freed without a loss
-    services: tuple[ServiceMemory, ...] = ()
+    tasks: tuple[TaskMemory, ...] = ()  # at most REPORTED_TASKS_MAX, the largest ones
+    is_guarded: bool = True  # False: `resource_guards` is off, so the scheduler ignores the report
 
 
 class ShortageKind(enum.Enum):

@@ -20,6 +20,7 @@ from manager.api.stacks import Stacks
 from manager.api.tasks import Tasks
 from manager.api.volume_homes import VolumeHomes
 from manager.dry_run.planner import Planner
+from manager.scheduler.resource_reports import ResourceReports
 from manager.store.store import Store
 
 
@@ -54,6 +55,7 @@ class Api:
         self.deployments = Deployments(store=store, ids=ids, clock=clock, stacks=self.stacks)
         self.volumes = ClusterVolumes(store, ids)
         self.homes = VolumeHomes(store)
+        self.resource_reports = ResourceReports()  # filled while this manager leads
         self.rebalancing = RebalanceApi(store)
         self.planner = Planner(store, clock, service_warnings.collect_warnings)
         self.cluster = ClusterApi(
