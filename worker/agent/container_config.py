@@ -34,9 +34,11 @@ from common.model.task_template import (
     shared_render_budget,
 )
 from common.probes import health_rules
+from common.volumes.stateful import is_stateful
 from common.whole_numbers import is_whole_number
 from worker.agent.task_secrets import secret_and_config_files
 from worker.engine.config.device_requests import parse_device_mapping
+from worker.engine.memory_fence import TASK_SCORE
 from worker.engine.model.container import TmpfsFile
 from worker.network.local.api_json import BRIDGE
 from worker.network.model import ISOLATED, Attachment, HostPort
@@ -176,7 +178,7 @@ def _host(
         init=spec.init,
         sysctls=spec.sysctls or None,
         ulimits=spec.ulimits or None,
-        oom_score_adj=spec.oom_score_adj or _default_oom_score(task, spec, limits, reserved),
+        oom_score_adj=spec.oom_score_adj or default_oom_score(task),
         log_config=_log_config(task),
         memory=limits.memory_bytes,
         memory_swap=_memory_and_swap(resources),
@@ -188,15 +190,10 @@ def _host(
     )
 
 
-def _default_oom_score(task: Task, spec: ContainerSpec, *resources: Resources) -> int:
-    """Return the adjustment with which a leaking task is killed before a larger database.
-
-    300 counts like 30 % of the node's memory. With much more, a leak in a task with a volume would
-    get all small tasks killed first.
-    """
-    has_data = any(mount.type != "tmpfs" and not mount.read_only for mount in spec.mounts)
-    is_sized = any(one.memory_bytes for one in resources)
-    return 0 if has_data or is_sized or routes.is_proxy_task(task) else 300
+def default_oom_score(task: Task) -> int:
+    """Return the task's `oom_score_adj`. With 0, it stays outside the memory fence."""
+    has_state = is_stateful(task.service_annotations.labels, task.spec.container_spec)
+    return 0 if has_state or routes.is_proxy_task(task) else TASK_SCORE
 
 
 def _memory_and_swap(resources: ResourceRequirements) -> int:

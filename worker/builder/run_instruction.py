@@ -16,6 +16,7 @@ from worker.builder.run_secrets import RunSecrets
 from worker.dockerfile.image_config import to_exec_form
 from worker.dockerfile.instructions import Run
 from worker.engine.engine import Engine
+from worker.engine.memory_fence import FIRST_TO_DIE
 from worker.engine.model.container import BUILD
 from worker.images.image_service import ImageService
 
@@ -84,7 +85,9 @@ async def temporary_container(
         env=("HOSTNAME", *(settings.get("Env") or ()), *(f"{k}={v}" for k, v in variables.items())),
         user=settings.get("User") or "",
         working_dir=settings.get("WorkingDir") or "",
-        host_config=msgspec.structs.replace(host, log_config=LogConfig(type="none")),
+        host_config=msgspec.structs.replace(
+            host, log_config=LogConfig(type="none"), oom_score_adj=FIRST_TO_DIE
+        ),
     )
     with images.build_cache.pin_layers(plain.as_cached_step):
         making = asyncio.get_running_loop().create_task(_make(engine, body, secrets))
@@ -145,7 +148,9 @@ async def run_container(engine: Engine, ref: str, say: Say, foreign: str = "") -
     if code:
         ended = engine.find(ref)
         line = _line(engine, ref)
-        why = f" ({ended.error})" if ended.oom_killed and ended.error else ""
+        why = ""
+        if ended.oom_killed and ended.error:
+            why = f" ({ended.error}); {await engine.fence.advice_for_build(ended)}"
         raise CommandFailed(f"The command '{line}' returned a non-zero code: {code}{why}", code)
 
 

@@ -188,6 +188,8 @@ class Lifecycle:
                 connect = partial(self._networks.open_sandbox, _sandbox_spec(container))
                 answer = await network_ready_gate.start_during_network_setup(connect, begin)
         except (ShoalError, OSError) as error:
+            cgroup = self._bundles.cgroup_path(container)
+            await run_in_thread_shielded(self._bundles.fence.discard, cgroup)
             await self._start_failed(container, error)
             raise
         self.record_start(container, answer)
@@ -296,6 +298,9 @@ class Lifecycle:
         current.oom_killed = bool(event.get("oom"))
         if current.oom_killed and current.exit_code and not current.error:
             current.error = oom_messages.error_message(event)
+            if container.task_id:
+                limit = container.host_config.memory
+                current.error += oom_messages.cause(limit, container.killed_at_own_limit)
         current.finished_at = datetime_from_ns(event.get("finished_ns") or 0) or self._clock.now()
         wait = self._restart_delay(container)
         if wait is not None:

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from common.byte_sizes import format_bytes
+
 OUT_OF_MEMORY = "out of memory"
 
 
@@ -23,3 +25,25 @@ def error_message(end: dict[str, Any]) -> str:
     name, pid = end.get("oom_process"), end.get("oom_pid")
     who = f"process {name} (pid {pid})" if name and pid else "one of its processes"
     return f"{OUT_OF_MEMORY}: {who} was killed"
+
+
+def cause(limit: int, at_own_limit: bool | None) -> str:
+    """Return the words after `error_message` that say whose memory ran out, if it is known."""
+    if at_own_limit:
+        return f" at the task's limit of {format_bytes(limit)}"
+    if limit and at_own_limit is None:
+        return ""
+    return " because the node had no more"
+
+
+def build_advice(*, own_limit: int, node_limit: int) -> str:
+    """Return which limit a killed build has reached, and the ways out. 0: not this limit."""
+    if own_limit:
+        return f"the build's option --memory limits it to {format_bytes(own_limit)}: raise that"
+    reached = "the node had no more memory"
+    if node_limit:
+        reached = (
+            f"Shoal limits all builds on this node to the {format_bytes(node_limit)} "
+            "that its services leave free"
+        )
+    return f"{reached}: add swap, build elsewhere and push the image, or use a larger machine"

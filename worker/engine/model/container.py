@@ -140,6 +140,8 @@ class Container:
         self.current = state
         self.sandbox: Sandbox | None = None
         self.adopted_cgroup = ""  # the cgroup in which an earlier daemon has started it
+        # Whether its own memory limit caused the last kill, and not the node; None: unknown.
+        self.killed_at_own_limit: bool | None = None
         self.health = ""  # "" (no health checks), starting, healthy or unhealthy
         self.failing_streak = 0
         self.probes: list[HealthCheckResult] = []

@@ -85,6 +85,10 @@ class Hierarchy(Protocol):
     version: int
 
     @property
+    def root(self) -> str:
+        """The mount point."""
+
+    @property
     def can_filter_devices(self) -> bool:
         """Whether the hierarchy can restrict the devices that a container opens."""
 
@@ -96,6 +100,9 @@ class Hierarchy(Protocol):
 
     def create(self, path: str, resources: dict[str, Any]) -> None:
         """Create the cgroup and set its limits. Raises OSError."""
+
+    def make_parent(self, parent: str) -> None:
+        """Create a cgroup for other cgroups, and those above it, if missing. Raises OSError."""
 
     def update(self, path: str, resources: dict[str, Any]) -> None:
         """Set the limits in `resources` (OCI format) for the cgroup at `path`.

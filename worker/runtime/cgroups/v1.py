@@ -179,6 +179,10 @@ class CgroupV1:
         self._supported: SupportedLimits | None = None
 
     @property
+    def root(self) -> str:
+        return self._root
+
+    @property
     def can_filter_devices(self) -> bool:
         return "devices" in self.controllers
 
@@ -197,12 +201,13 @@ class CgroupV1:
     def create(self, path: str, resources: dict[str, Any]) -> None:
         parent = os.path.dirname(path)
         if parent and parent not in self._parents:
-            self._make_parent(parent)
+            self.make_parent(parent)
+            self._parents.add(parent)
         for controller in self.controllers:
             try:
                 mkdir(self._dir(controller, path))
             except FileNotFoundError:  # another program has removed the parent cgroup
-                self._make_parent(parent)
+                self.make_parent(parent)
                 mkdir(self._dir(controller, path))
         if not parent and "cpuset" in self.controllers:  # the top cgroup passes on no CPUs
             self._inherit_cpuset(path)
@@ -235,7 +240,7 @@ class CgroupV1:
         for file, entries in itertools.groupby(device_rule_writes(rules), lambda entry: entry.file):
             write_all(f"{self._dir('devices', path)}/{file}", list(entries))
 
-    def _make_parent(self, parent: str) -> None:
+    def make_parent(self, parent: str) -> None:
         """Create the parent cgroups.
 
         A new cpuset has no CPUs and no memory nodes, unless its parent has the setting
@@ -249,7 +254,6 @@ class CgroupV1:
                 mkdir(self._dir(controller, done))
             if "cpuset" in self.controllers:
                 self._inherit_cpuset(done)
-        self._parents.add(parent)
 
     def _inherit_cpuset(self, path: str) -> None:
         directory = self._dir("cpuset", path)
@@ -384,6 +388,7 @@ class CgroupV1:
                     os.rmdir(self._dir(name, path))
 
     def remove(self, path: str) -> bool:
+        self._parents.discard(path)
         # First remove the cgroup from which `pids` reads the processes. Another process may be
         # freezing the container at this moment. It then sees that the container has ended, and
         # removes the cgroup that it has created for this.

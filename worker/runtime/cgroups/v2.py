@@ -224,6 +224,10 @@ class CgroupV2:
         self._supported: SupportedLimits | None = None
 
     @property
+    def root(self) -> str:
+        return self._root
+
+    @property
     def can_filter_devices(self) -> bool:
         return self._programs.is_available
 
@@ -234,7 +238,7 @@ class CgroupV2:
         is removed again, unless it is in use or has limits.
         """
         if self._supported is None:
-            self._make_parent(parent)
+            self.make_parent(parent)
             self._supported = detect_supported_limits(set(os.listdir(f"{self._root}/{parent}")))
             self.remove_unused_parent(parent)
         return self._supported
@@ -242,12 +246,13 @@ class CgroupV2:
     def create(self, path: str, resources: dict[str, Any]) -> None:
         parent = os.path.dirname(path)
         if parent not in self._parents:
-            self._make_parent(parent)
+            self.make_parent(parent)
+            self._parents.add(parent)
         directory = f"{self._root}/{path}"
         try:
             os.mkdir(directory, 0o755)
         except FileNotFoundError:
-            self._make_parent(parent)
+            self.make_parent(parent)
             mkdir(directory)
         except FileExistsError:
             _take_back(directory)
@@ -266,7 +271,7 @@ class CgroupV2:
         for entry in resource_writes(resources):
             write(f"{self._root}/{path}/{entry.file}", entry)
 
-    def _make_parent(self, parent: str) -> None:
+    def make_parent(self, parent: str) -> None:
         """Create the parent cgroups. Each of them must pass its controllers on to the next."""
         directory = self._root
         for part in ("", *parent.split("/")):
@@ -277,7 +282,6 @@ class CgroupV2:
             text = " ".join(f"+{name}" for name in wanted)
             if text:
                 self._hand_down(directory, text)
-        self._parents.add(parent)
 
     def _hand_down(self, directory: str, controllers: str) -> None:
         """Pass the controllers of a cgroup on to the cgroups below it.
@@ -374,6 +378,7 @@ class CgroupV2:
                 os.rmdir(f"{self._root}/{path}")
 
     def remove(self, path: str) -> bool:
+        self._parents.discard(path)
         return rmdir(f"{self._root}/{path}")
 
 

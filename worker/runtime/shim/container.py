@@ -9,7 +9,9 @@ from collections.abc import Callable
 from worker.runtime import state_file
 from worker.runtime.init import exec
 from worker.runtime.plan import LogSettings
+from worker.runtime.cgroups.fence import OomState
 from worker.runtime.shim import oom_events
+from worker.runtime.cgroups.fence import OomState
 from worker.runtime.shim import stdio as relay
 from worker.runtime.shim.handover import ContainerState, ProcessState
 
@@ -66,12 +68,13 @@ class Container:
         # How the container's output is stored; None: not at all.
         self.log: LogSettings | None = None
         self.oom: tuple[int, ...] = ()
-        # Number of processes killed for lack of memory, as last read (cgroup version 2).
+        # Number of processes killed for lack of memory, as last read.
         self.oom_count = 0
         # How often the shim process will still search the kernel's log for the killed process.
         self.oom_looks = 0
         # Whether the kernel's log named the process that was last killed for lack of memory.
         self.oom_named = False
+        self.oom_state = OomState(at_own_limit=False, waiting=False)  # as last read
         self.oom_told = False  # whether the lack of memory was reported to the daemon
         # The process that was last killed for lack of memory.
         self.victim: oom_events.OomVictim | None = None

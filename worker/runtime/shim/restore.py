@@ -105,7 +105,7 @@ def _adopt(
     if unsure and not supervisor.pids(container):
         container.cgroup = supervisor.find_cgroup(container) or container.cgroup
     if container.cgroup:
-        supervisor.parents.add(os.path.dirname(container.cgroup))
+        supervisor.note_cgroup(container.cgroup)
     if steps is not None and steps.runtime and (kept is None or not kept.finished_ns):
         kept = _adopt_foreign(supervisor, container, kept, steps, others())
     process = first_process.find_first_process(

@@ -123,6 +123,7 @@ class Shim:
         return action(request, fds)
 
     def _on_daemon_gone(self) -> None:
+        self._supervisor.lift_fences()
         for container in self._containers.values():
             container.followed = False
         self._reactor.call_later(_LONELY_S, self._check_lonely)
@@ -242,7 +243,7 @@ class Shim:
     def _start(
         self, container: Container, steps: ContainerPlan, number: int, connected: int
     ) -> None:
-        self._supervisor.parents.add(os.path.dirname(steps.cgroup))
+        self._supervisor.note_cgroup(steps.cgroup)
         restore.open_log(container, steps.log, self._packer)
         ends = ChildPipes()
         try:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from worker.runtime import cgroups, state_file
+from worker.runtime.cgroups.fence import MemoryController, OomState, fence_of, own_slot
 from worker.runtime.init import exec
 from worker.runtime.plan import ContainerPlan
 from worker.runtime.reactor import READ, URGENT, Reactor
@@ -44,7 +45,9 @@ class Supervisor:
         self._hierarchy = hierarchy
         self._link = link
         self.containers: dict[str, Container] = {}
-        self.parents: set[str] = set()  # parents of the containers' cgroups
+        self._memory = MemoryController(hierarchy)
+        self._parents: set[str] = set()  # of the containers' cgroups, or of their fences
+        self._fences: set[str] = set()
         self._boot_id = state_file.boot_id()
         self._ends = 0  # number of processes that have ended
         self._oom_log = OomLog()
@@ -120,7 +123,7 @@ class Supervisor:
         """Follow a container again, after the shim process has renewed its code."""
         self.containers[container.id] = container
         if container.cgroup:
-            self.parents.add(os.path.dirname(container.cgroup))
+            self.note_cgroup(container.cgroup)
         if container.oom:
             self._follow_oom(container)
         for name in container.execs:
@@ -131,12 +134,11 @@ class Supervisor:
     def watch_oom(self, container: Container, steps: ContainerPlan) -> None:
         if (steps.resources.get("memory") or {}).get("limit"):
             container.oom = self._hierarchy.watch_oom(steps.cgroup)
-        elif self._hierarchy.version == 2:  # it also reports kills when the machine has no memory
+        else:  # it also reports kills at the limit of the fence
             with contextlib.suppress(OSError):  # the memory controller may be off
                 container.oom = self._hierarchy.watch_oom(steps.cgroup)
         if container.oom:
-            if self._hierarchy.version == 2:
-                container.oom_count = self.oom_kills(container)
+            container.oom_count = self.oom_kills(container)
             self._follow_oom(container)
 
     def _follow_oom(self, container: Container) -> None:
@@ -183,6 +185,8 @@ class Supervisor:
         oom = self.oom_kills(container) > 0  # before `on_end`, where a runtime removes the cgroup
         if code == _KILLED and name and oom:
             container.victim = OomVictim(name, process.pid)
+        if oom:
+            self._oom_state(container)
         if container.on_end is not None:
             container.on_end(lambda: self._finish(container, process, code, oom))
         else:
@@ -346,8 +350,25 @@ class Supervisor:
         container.oom_looks -= 1
         if container.oom_looks:
             self._reactor.call_later(_OOM_LOOK_S, lambda: self._look_for_kills(container))
-        elif not container.oom_named:
+        elif self._was_hit(container) and not container.oom_named:
             self._tell_oom(container, None)
+
+    def _was_hit(self, container: Container) -> bool:
+        """Whether the lack of memory that the kernel has reported has hit this container.
+
+        Version 1 reports it to every cgroup below the one that is full.
+        """
+        if self._hierarchy.version == 2:
+            return True
+        known = container.oom_count
+        container.oom_count = self.oom_kills(container)
+        return container.oom_count > known or self._oom_state(container).waiting
+
+    def _oom_state(self, container: Container) -> OomState:
+        """Return the cgroup's state, or the last one if a runtime has removed the cgroup."""
+        with contextlib.suppress(OSError):
+            container.oom_state = self._memory.oom_state(container.cgroup)
+        return container.oom_state
 
     def _tell_kills(self, container: Container) -> None:
         for killed in self._oom_log.take_victims(container.cgroup):
@@ -361,7 +382,7 @@ class Supervisor:
         first process if it was killed, or else only that memory ran out.
         """
         self._tell_kills(container)
-        waiting = container.oom_looks > 0 and not container.oom_named
+        waiting = container.oom_looks > 0 and not container.oom_named and self._was_hit(container)
         if waiting or (oom and not container.oom_told):
             self._tell_oom(container, container.victim)
         container.oom_looks = 0
@@ -369,7 +390,8 @@ class Supervisor:
     def _tell_oom(self, container: Container, killed: OomVictim | None) -> None:
         container.oom_told = True
         who = {"process": killed.name, "pid": killed.pid} if killed is not None else {}
-        self._link.send({"event": "oom", "container": container.id, **who})
+        cause = {"own_limit": self._oom_state(container).at_own_limit}
+        self._link.send({"event": "oom", "container": container.id, **who, **cause})
 
     def _name(self, container: Container, process: Process) -> str:
         """Return the name of a process that has ended; "" if it is unknown.
@@ -429,7 +451,7 @@ class Supervisor:
         if again is not None and again.process is not None:
             return  # the container was started again, in the same cgroup
         try:
-            gone = self._hierarchy.remove(path)
+            gone = self._hierarchy.remove(own_slot(path) or path)
         except OSError:  # descriptors may be free again in a moment
             gone = False
         if not gone and attempts:
@@ -439,6 +461,21 @@ class Supervisor:
                 _REMOVE_RETRY_S, lambda: self._remove_cgroup(path, identity, left)
             )
 
+    def note_cgroup(self, path: str) -> None:
+        """Remember the cgroups above a container's, to clean them up later."""
+        if fence := fence_of(path):
+            self._fences.add(fence)
+        self._parents.add(os.path.dirname(fence or path))
+
+    def lift_fences(self) -> None:
+        """Remove the limits that the daemon has set, because nobody keeps them up to date now."""
+        for fence in self._fences:
+            with contextlib.suppress(OSError):
+                self._memory.lift(fence)
+
     def remove_parent_cgroups(self) -> None:
-        for parent in self.parents:
+        for fence in self._fences:
+            with contextlib.suppress(OSError):
+                self._hierarchy.remove(fence)
+        for parent in self._parents:
             self._hierarchy.remove_unused_parent(parent)
