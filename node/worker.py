@@ -24,8 +24,10 @@ from worker.engine.model.container import Container
 from worker.images.image_gc import ImageCleaner
 from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
+from worker.pressure.memory_guard import MemoryGuard
 from worker.pressure.shortage_log import ShortageLog
 from worker.prune_protection import ResourcesUsedByTasks
+from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
 from worker.volumes import cluster_mount_dir
 from worker.volumes.move_sender import VolumeMoveSender
 
@@ -63,6 +65,9 @@ class Worker:
         self.engine = Engine(
             config=config, images=self.images, networks=self.networks, clock=clock, rng=rng
         )
+        self.memory = MemoryGuard(
+            self.engine, self.shortages, clock, total=machine_memory, available=available_memory
+        )
         self.volume_offers = VolumeMoveSender(
             self.engine.volumes, self.engine.references.running_with_volume
         )
@@ -99,6 +104,7 @@ class Worker:
             stack.push_async_callback(self.networks.close)
             await self.engine.open()
             stack.push_async_callback(self.engine.close)
+            await self.memory.open()
             state = self._config.state_dir
             in_cluster = await read_in_thread((state / SWARM_DIRECTORY).exists)
             await self.engine.volumes.protect_legacy_volumes(state / "volumes-marked", in_cluster)
@@ -109,6 +115,7 @@ class Worker:
             background.start(self.cleaner.run(), "removing old images")
             background.start(self.log_archive.run_cleanup(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
+            background.start(self.memory.run(), "watching the memory")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
             yield

@@ -14,7 +14,14 @@ from common.config import DaemonConfig
 from worker.engine.config import oom_messages
 from worker.engine.model.container import BUILD, Container
 from worker.runtime.cgroups import Hierarchy
-from worker.runtime.cgroups.fence import BUILDS, FENCE, MemoryController, fence_of, own_slot, task_slot
+from worker.runtime.cgroups.fence import (
+    BUILDS,
+    FENCE,
+    MemoryController,
+    fence_of,
+    own_slot,
+    task_slot,
+)
 
 # Values of `oom_score_adj`. 300 counts like 30 % of the memory that has run out.
 TASK_SCORE = 300

@@ -218,8 +218,9 @@ class MemoryGuard:
         fence = self._totals.limit
         is_tight = fence - self._totals.held < 2 * self._step
         grower = self._inside.grower
+        has_builds = builds.held >= memory_limits.margin(fence)
         raised = ""
-        if self._fence.enabled and grower and is_tight and builds.held < memory_limits.margin(fence):
+        if self._fence.enabled and grower and is_tight and not has_builds:
             raised = grower.id
         for container, cgroup in tasks:
             if container.host_config.oom_score_adj != TASK_SCORE:
@@ -275,7 +276,9 @@ class MemoryGuard:
         fence = min(earlier.fence_limit, self._totals.limit)
         return max(measured, fence - memory_limits.margin(fence) - (self._totals.held - left))
 
-    def _grower(self, victim: Consumer, killed: Container, earlier: _Measurement) -> Consumer | None:
+    def _grower(
+        self, victim: Consumer, killed: Container, earlier: _Measurement
+    ) -> Consumer | None:
         """Return what has grown last: the victim, or another container."""
         grower = self._anywhere.grower
         is_another = grower is not None and grower.id != killed.id

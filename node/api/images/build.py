@@ -27,7 +27,6 @@ from node.api.server.route import Route, json_response
 from node.api.server.streaming import start_response
 from node.listeners.http_connection import is_disconnected
 from worker.builder.build_request import HOST_NETWORK, BuildRequest, StaticAuthSession
-from worker.runtime.cgroups.machine_memory import available_memory
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
 HANG_UP_CHECK_S = 0.5  # how often to check that the client is still connected
@@ -132,15 +131,9 @@ def _host(request: web.Request) -> HostConfig:
         ulimits=tuple(params.json_param(request, "ulimits", list[Ulimit]) or ()) or None,
         security_opt=tuple(_options(query.getall("securityopt", []))) or None,
     )
-    return _in_background(host) if params.flag(request, "background") else host
-
-
-def _in_background(host: HostConfig) -> HostConfig:
-    """Return `host` with limits under which a build leaves the daemon and the tasks running."""
-    memory = available_memory() * 3 // 4
-    return replace(
-        host, cpu_shares=BACKGROUND_SHARES, memory=memory, memory_swap=memory, oom_score_adj=1000
-    )
+    if params.flag(request, "background"):
+        return replace(host, cpu_shares=BACKGROUND_SHARES)
+    return host
 
 
 def _allowed(given: list[str]) -> frozenset[str]:

@@ -89,14 +89,15 @@ def test_devices_and_privileged_mode_need_service_rights_on_the_node() -> None:
     ]
 
 
-def test_tasks_without_data_or_a_memory_size_are_killed_first() -> None:
+def test_only_stateful_tasks_are_killed_last() -> None:
     def score(**fields) -> int:
         return plan_container(**fields).body.host_config.oom_score_adj
 
-    assert score() == score(mounts=(replace(mount("data"), read_only=True),)) > 0
-    assert (score(mounts=(mount("data"),)), score(oom_score_adj=-5)) == (0, -5)
+    assert score() == score(mounts=(mount("uploads"),)) == 300
+    assert score(image="postgres:15") == 0
+    assert score(oom_score_adj=-5) == -5
     reserved = build.task(spec=build.task_spec(memory=1 << 30))
-    assert container_create_args(reserved, NODE).body.host_config.oom_score_adj == 0
+    assert container_create_args(reserved, NODE).body.host_config.oom_score_adj == 300
 
 
 def test_the_error_names_an_unknown_placeholder() -> None:
