@@ -94,7 +94,8 @@ def test_only_stateful_tasks_are_killed_last() -> None:
         return plan_container(**fields).body.host_config.oom_score_adj
 
     assert score() == score(mounts=(mount("uploads"),)) == 300
-    assert score(image="postgres:15") == 0
+    database = task(ContainerSpec(image="postgres:15"))
+    assert container_create_args(database, NODE).body.host_config.oom_score_adj == 0
     assert score(oom_score_adj=-5) == -5
     reserved = build.task(spec=build.task_spec(memory=1 << 30))
     assert container_create_args(reserved, NODE).body.host_config.oom_score_adj == 300
