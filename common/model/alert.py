@@ -32,6 +32,40 @@ class AlertCreate(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
     is_heartbeat: bool = False
 
 
+class ShortageKind(enum.Enum):
+    TASK_MEMORY = "task-memory"  # the kernel killed a process at its container's own limit
+    NODE_MEMORY = "node-memory"  # the kernel killed a process because the node had no more
+    DISK_RECLAIMED = "disk-reclaimed"  # the node deleted what it can make again
+    DISK_EVICTION = "disk-eviction"  # the node stopped the container that was filling its disk
+
+    @property
+    def is_of_memory(self) -> bool:
+        return self in (ShortageKind.TASK_MEMORY, ShortageKind.NODE_MEMORY)
+
+
+class Consumer(Model, frozen=True, kw_only=True):
+    """A task, a standalone container, a build or a backup that takes memory or disk space."""
+
+    name: str  # that of the service or container, or "a build", "a backup"
+    service_id: str = ""
+    task_id: str = ""  # "" for a service: the figures are sums over its tasks on the node
+    stack: str = ""  # the leader sets it
+    before: int = 0  # bytes, or inodes, some minutes earlier
+    now: int = 0
+
+
+class Shortage(Model, frozen=True, kw_only=True):
+    """One thing that a lack of memory or disk space has caused on a node."""
+
+    kind: ShortageKind
+    at: dt.datetime
+    victim: Consumer | None = None
+    process: str = ""  # the name of the killed process, if it is known
+    grower: Consumer | None = None  # what had grown most
+    inodes: bool = False  # the disk lacked inodes, not bytes
+    detail: str = ""  # what was deleted, or where the container was writing
+
+
 class IncidentKind(enum.Enum):
     SILENT = "silent"
     SHUT_DOWN = "shut-down"
@@ -42,6 +76,7 @@ class IncidentKind(enum.Enum):
     SERVER_ERRORS = "server-errors"
     TASK_FAILED = "task-failed"
     OUT_OF_MEMORY = "out-of-memory"
+    SHORTAGE = "shortage"  # a node has reported it
 
 
 class Incident(Object, frozen=True, kw_only=True):
@@ -56,3 +91,7 @@ class Incident(Object, frozen=True, kw_only=True):
     count: int = 1
     pause_s: float = 0.0  # the time between its repeats
     detail: str = ""
+    # Only for SHORTAGE, whose subject is the victim's service, or else the node.
+    shortage: Shortage | None = None  # the latest of its repeats
+    node_id: str = ""
+    node_name: str = ""

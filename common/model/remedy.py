@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NoReturn, TypeAlias
 
+from msgspec.structs import replace
+
 from common.model.base import Model
 
 
@@ -20,6 +22,7 @@ class RemedyPart(Model, frozen=True):
     text: str
     command: tuple[str, ...] = ()
     separates: bool = False  # whether it stands between two alternatives
+    is_guess: bool = False  # see `guess`
 
 
 class Remedy(Model, frozen=True):
@@ -53,6 +56,11 @@ def shell_command(*words: object) -> Remedy:
 def command(*words: object) -> Remedy:
     """Return a `shoal` command."""
     return shell_command("shoal", *words)
+
+
+def guess(words: Words) -> Remedy:
+    """Mark a way out that misleads if the node lacks memory or disk space. It is then dropped."""
+    return Remedy(tuple(replace(part, is_guess=True) for part in to_remedy_parts(words)))
 
 
 def to_remedy_parts(words: Words) -> tuple[RemedyPart, ...]:

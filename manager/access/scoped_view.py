@@ -4,12 +4,12 @@ Handlers read through this view, so they cannot reveal what it leaves out.
 """
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
 from common.model.access_control import AccessRole, Caller
-from common.model.alert import Incident
+from common.model.alert import Consumer, Incident, Shortage, ShortageKind
 from common.model.backups import (
     CLUSTER,
     REPOSITORY,
@@ -41,6 +41,7 @@ _SHARED = (Node, Cluster, AcmeAccount, Certificate)
 _VOLUMES = (ClusterVolume, VolumeHome, VolumeRecord)
 _OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, *_VOLUMES)
 _USABLE = (Network, Secret, Config, ClusterVolume)
+_HIDDEN = Consumer(name="another workload")
 
 
 class ScopedView(View):
@@ -70,6 +71,8 @@ class ScopedView(View):
             is_shown = object.id in (CLUSTER, REPOSITORY) or self.get(VolumeRecord, object.id)
             own = {id: paths for id, paths in object.layer_data.items() if self.get(Service, id)}
             return replace(object, layer_data=own) if is_shown else None
+        if isinstance(object, Incident) and object.shortage is not None:
+            return cast("O | None", _redact_shortage(object, object.shortage, caller))
         if isinstance(object, Incident):
             return object if object.stack is None or caller.can_access_stack(object.stack) else None
         if not isinstance(object, _OF_STACKS):
@@ -96,3 +99,19 @@ class ScopedView(View):
 
     def _among(self, objects: Iterable[O]) -> Iterator[O]:
         return (found for found in map(self.redact, objects) if found is not None)
+
+
+def _redact_shortage(incident: Incident, shortage: Shortage, caller: Caller) -> Incident | None:
+    """Show that a node was short of something, but not which hidden workloads had a part in it."""
+
+    def is_hidden(consumer: Consumer | None) -> bool:
+        return consumer is not None and not caller.can_access_stack(consumer.stack)
+
+    if is_hidden(shortage.victim):
+        if shortage.kind is ShortageKind.TASK_MEMORY:
+            return None
+        shortage = replace(shortage, victim=_HIDDEN, process="", detail="")
+        incident = replace(incident, subject=incident.node_id, name=incident.node_name, stack=None)
+    if is_hidden(shortage.grower):
+        shortage = replace(shortage, grower=_HIDDEN)
+    return replace(incident, shortage=shortage)

@@ -2,6 +2,7 @@
 
 import datetime as dt
 from collections import defaultdict
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -9,6 +10,7 @@ from common.model.alert import Incident, IncidentKind
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.release_versions import is_older
+from manager.history import shortage_texts
 from manager.specs.revisions import current_revision
 from manager.store.store import Tx
 
@@ -67,13 +69,48 @@ def prune(tx: Tx, now: dt.datetime) -> None:
         tx.delete(Incident, max(groups.values(), key=len).pop(0).id)
 
 
+def without_duplicates(incidents: Sequence[Incident]) -> list[Incident]:
+    """Leave out the ends of tasks for lack of memory, if their nodes have reported the kills.
+
+    Both are stored: only the ends show a crash loop, and nodes before 0.6.0 report no kills.
+    """
+    kills = [kill for kill in incidents if kill.shortage and kill.shortage.kind.is_of_memory]
+
+    def is_reported(ends: Incident) -> bool:
+        reported = sum(kill.count for kill in kills if _is_at_same_time(kill, ends))
+        return ends.kind is IncidentKind.OUT_OF_MEMORY and reported >= ends.count
+
+    return [incident for incident in incidents if not is_reported(incident)]
+
+
+def _is_at_same_time(first: Incident, second: Incident) -> bool:
+    if first.subject != second.subject or first.end is None or second.end is None:
+        return False
+    return max(first.start, second.start) - min(first.end, second.end) < _REPEAT
+
+
+def public_kind(incident: Incident) -> str:
+    """Return the kind as the API shows it. All kills are `out-of-memory`, as before 0.6.0."""
+    if incident.shortage is None:
+        return incident.kind.value
+    if incident.shortage.kind.is_of_memory:
+        return IncidentKind.OUT_OF_MEMORY.value
+    return incident.shortage.kind.value
+
+
+def related_ids(incident: Incident) -> list[str]:
+    """Return the ids of the node of a shortage, and of the service that has caused it."""
+    grower = incident.shortage.grower if incident.shortage else None
+    return [id for id in (incident.node_id, grower.service_id if grower else "") if id]
+
+
 def is_recent(incident: Incident, now: dt.datetime) -> bool:
     return now - (incident.end or now) < AGE_MAX
 
 
 def duration_s(incident: Incident, now: dt.datetime) -> int:
     """Return how long `incident` has lasted, without the pauses between its repeats."""
-    if incident.kind in (*FAILURES, IncidentKind.REBOOT):
+    if incident.kind in (*FAILURES, IncidentKind.REBOOT, IncidentKind.SHORTAGE):
         return 0
     whole_s = ((incident.end or now) - incident.start).total_seconds()
     return max(round(whole_s - incident.pause_s), 1)
@@ -81,6 +118,8 @@ def duration_s(incident: Incident, now: dt.datetime) -> int:
 
 def describe(incident: Incident, now: dt.datetime) -> str:
     """Return what follows the subject's name, such as "was silent for 5 s"."""
+    if incident.shortage is not None:
+        return shortage_texts.describe(incident, incident.shortage)
     text, span = _TEXTS[incident.kind][incident.end is None], _span(duration_s(incident, now))
     if incident.count > 1:
         text += f" {incident.count} times" + (span and f", for {span} in all")

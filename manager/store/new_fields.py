@@ -52,6 +52,7 @@ class NewField(msgspec.Struct, frozen=True):
 _TMPFS = "container_spec.mounts.tmpfs_options.options"
 _API, _API_SOCKETS = "container_spec.api_socket", "sockets of the API (label shoal.api)"
 _IMAGE, _RIGHTS_TO_IMAGES = "container_spec.restricted_image", "rights to images"
+_SHORTAGES = "incidents of memory and disk space"
 _OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
@@ -68,7 +69,12 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Alert: (NewField("id", "0.4.0", "alerts"),),
-    Incident: (NewField("id", "0.5.0", "incidents"),),
+    Incident: (
+        NewField("id", "0.5.0", "incidents"),
+        NewField("shortage", "0.6.0", _SHORTAGES),
+        NewField("node_id", "0.6.0", _SHORTAGES),
+        NewField("node_name", "0.6.0", _SHORTAGES),
+    ),
     BackupPlan: (
         NewField("id", "0.4.0", "backups in a repository"),
         NewField("recovery.is_drill", "0.5.0", "drills"),

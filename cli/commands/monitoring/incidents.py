@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError
+from cli.client.errors import ApiError, CliError
 from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
@@ -39,12 +39,12 @@ def incidents(client: Client, since: str, output: str, name: str | None) -> None
     """List what went wrong in the last week.
 
     Shows silent and rebooted nodes, lost paths between nodes, a lost quorum, services without a
-    task, and tasks that failed or ran out of memory. Times are local.
+    task, failed tasks, processes that were killed for lack of memory, and what nodes did about a
+    full disk. Times are local.
     """
     found = client.get("/shoal/incidents", since=parse_timestamp(since, "--since"))
-    if name:  # a removed service or node is still found by its name
-        named = [one for one in found if name in (one["Name"], one["Stack"])]
-        found = named or _concerning(find_diagnosis_target(client, name), found)
+    if name:
+        found = _of_name(client, name, found)
     for one in found:
         if output == "table":
             click.echo(format_incident(one))
@@ -74,6 +74,18 @@ def format_incident(incident: dict[str, Any]) -> str:
     )
 
 
+def _of_name(client: Client, name: str, recorded: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    # A removed service or node is still found by its name.
+    named = [incident for incident in recorded if name in (incident["Name"], incident["Stack"])]
+    try:
+        related = _concerning(find_diagnosis_target(client, name), recorded)
+    except CliError:
+        if not named:
+            raise
+        return named
+    return [incident for incident in recorded if incident in named or incident in related]
+
+
 def _concerning(subject: DiagnosisTarget, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ids = {*subject.services, subject.node} - {""}
-    return [one for one in found if one["SubjectID"] in ids]
+    return [one for one in found if ids & {one["SubjectID"], *one.get("RelatedIDs", ())}]

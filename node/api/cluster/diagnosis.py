@@ -75,25 +75,27 @@ class DiagnosisRoutes:
     async def list_incidents(self, request: web.Request) -> web.StreamResponse:
         """List the incidents of the last week that had not ended by `since`, oldest first."""
         # Imported on first use, because only managers need it.
-        from manager.history.incidents import describe, duration_s, is_recent
+        from manager.history import incidents
 
         now, since_s = self._daemon.clock.now(), params.time_ns(request, "since") / 1e9
-        found = leading_manager(self._daemon).store.view().find(Incident)
+        view = leading_manager(self._daemon).store.view()
+        found = incidents.without_duplicates(view.find(Incident))
         return json_response(
             [
                 {
-                    "Kind": one.kind.value,
+                    "Kind": incidents.public_kind(one),
                     "SubjectID": one.subject,
+                    "RelatedIDs": incidents.related_ids(one),
                     "Name": one.name,
                     "Stack": one.stack,
                     "Start": one.start,
                     "End": one.end,
                     "Count": one.count,
-                    "Seconds": duration_s(one, now),
-                    "Text": describe(one, now),
+                    "Seconds": incidents.duration_s(one, now),
+                    "Text": incidents.describe(one, now),
                 }
                 for one in sorted(found, key=lambda one: (one.start, one.stack is not None))
-                if is_recent(one, now) and (one.end or now).timestamp() >= since_s
+                if incidents.is_recent(one, now) and (one.end or now).timestamp() >= since_s
             ]
         )
 
