@@ -3,12 +3,14 @@
 import dataclasses
 import datetime as dt
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from common.model.node import Node
 from common.model.service import Service
+from common.protocol.node_resources import ResourceReport
 from common.protocol.port_checks import PortFault
 from manager.api.manager_status import ManagerInfo
+from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
 from manager.store.view import View
 
@@ -22,6 +24,8 @@ class ClusterSnapshot:
     managers: Sequence[ManagerInfo] = ()
     history: Sequence[TimelineEntry] = ()  # of the last hour
     port_faults: Sequence[PortFault] = ()  # also of tasks that `view` hides
+    resources: Mapping[str, ResourceReport] = dataclasses.field(default_factory=dict)  # by node id
+    pressure: Mapping[str, NodePressure] = dataclasses.field(default_factory=dict)  # by node id
     focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
 
     @functools.cached_property

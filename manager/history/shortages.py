@@ -26,9 +26,8 @@ _TEXT_MAX = 200
 
 
 class NodePressure(NamedTuple):
-    """What the leader knows of a node's memory and disk. It is not stored."""
+    """The signs that a node will run out of memory. They are not stored."""
 
-    resources: ResourceReport | None = None
     low_since: dt.datetime | None = None  # since when it has hardly any memory left
     growth: tuple[Growth, ...] = ()
 
@@ -47,7 +46,7 @@ class ShortageRecorder:
         known = self.pressure.get(node_id, NodePressure())
         is_low = report.memory_available < min(_LOW_SHARE * report.memory_total, _LOW_BYTES)
         low_since = (known.low_since or self._clock.now()) if is_low else None
-        self.pressure[node_id] = known._replace(resources=report, low_since=low_since)
+        self.pressure[node_id] = known._replace(low_since=low_since)
 
     def on_report(self, node_id: str, report: ShortageReport) -> None:
         """Take a report that has passed `check_shortage_report`."""

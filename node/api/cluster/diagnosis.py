@@ -196,7 +196,12 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
 
     managers = list_managers(manager.raft.status)
     return ClusterSnapshot(
-        manager.store.view(), clock.now(), managers, _timeline(manager), manager.port_faults
+        manager.store.view(),
+        clock.now(),
+        managers,
+        _timeline(manager),
+        manager.port_faults,
+        manager.resource_reports,
     )
 
 
