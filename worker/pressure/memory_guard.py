@@ -84,6 +84,10 @@ class MemoryGuard:
         self._raised: str | None = None
         # Bytes that each running container holds, without caches, by the container's id.
         self.used: Mapping[str, int] = {}
+        # Returns the score that a task would start with, by its id; None if the task is unknown.
+        # Replaced when an agent is created.
+        self.score_of_task: Callable[[str], int | None] = lambda _: None
+        self._rescored: set[str] = set()  # ids of containers that `_rescore` has dealt with
         self._fence.first_limits = self._first_limits
         self._fence.on_kill = self._on_kill
 
@@ -138,6 +142,24 @@ class MemoryGuard:
         await run_in_thread_shielded(self._update, running)
         for kill in kills:
             self._shortages.record(self._shortage(kill, earlier))
+        if self._fence.enabled:
+            await self._rescore(running)
+
+    async def _rescore(self, running: list[_Running]) -> None:
+        """Let the apps that 0.5.0 has started with a database's score die before the database.
+
+        They cannot enter the fence, because memory stays counted where it was first used.
+        """
+        self._rescored &= self.used.keys()
+        for container, cgroup in running:
+            is_protected = container.task_id and not container.host_config.oom_score_adj
+            if not is_protected or container.id in self._rescored:
+                continue
+            score = self.score_of_task(container.task_id)
+            if score is not None:
+                self._rescored.add(container.id)
+            if score:
+                await run_in_thread_shielded(self._fence.replace_score, cgroup, 0, score)
 
     # --- in a thread
 

@@ -38,11 +38,13 @@ STREAM_NICE = 1  # marks event streams; `show sess` prints a session's priority,
 HEADERS_MAX = 1000
 # A buffer holds 64 KiB of headers, 8 more bytes for each, and the 1,024 bytes of `tune.maxrewrite`.
 BUFFER_BYTES = 74 * 1024
+_DESCRIPTORS_MAX = 131072
+# A connection takes two descriptors. If all stall with a full buffer, they take half of the memory.
+_MEMORY_PER_DESCRIPTOR = BUFFER_BYTES
 
 # The cache of patterns costs more than it saves, because all maps are trees.
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
-  fd-hard-limit 131072
   tune.bufsize {BUFFER_BYTES}
   tune.http.maxhdr {HEADERS_MAX}
   tune.pattern.cache-size 0
@@ -199,13 +201,17 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
 
 
 def render_files(
-    state: HAProxyState, wanted: DesiredRoutes, token: str, *, ipv6: bool
+    state: HAProxyState, wanted: DesiredRoutes, token: str, *, ipv6: bool, memory: int = 0
 ) -> dict[str, bytes]:
-    """Return the files by name. A process that has read them shows `token` as its description."""
+    """Return the files by name. A process that has read them shows `token` as its description.
+
+    `memory`: that of the machine in bytes, if it should limit the number of connections.
+    """
     lines = ["global", f"  description {token}"]
     for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
         lines.append(f"  setenv {name} :{port}" + f",:::{port}" * ipv6)
-    lines.append(_FIXED)
+    descriptors = min(memory // _MEMORY_PER_DESCRIPTOR or _DESCRIPTORS_MAX, _DESCRIPTORS_MAX)
+    lines += (f"  fd-hard-limit {descriptors}", _FIXED)
     for scheme in ("http", "https"):
         lines += _frontend(scheme, trusts=bool(state.maps["trusted"]))
     lines.append(_SPECIAL)

@@ -33,6 +33,7 @@ from worker.proxy.haproxy_state import DesiredRoutes, HAProxyState
 from worker.proxy.http_status_check import BadResponse, find_status_regression, probe_task
 from worker.proxy.reachability_checker import ReachabilityChecker
 from worker.proxy.route_table import RouteTable, ValidCertificateCache
+from worker.runtime.cgroups.machine_memory import machine_memory
 
 log = logging.getLogger(__name__)
 
@@ -264,7 +265,9 @@ class NodeProxy:
         await self._set_worker(None)
         installed = await read_in_thread(haproxy_container.haproxy_fingerprint)
         self._installed = ()  # earlier checks say nothing about the new worker
-        files = haproxy_config.render_files(state, wanted, token, ipv6=haproxy_container.has_ipv6())
+        files = haproxy_config.render_files(
+            state, wanted, token, ipv6=haproxy_container.has_ipv6(), memory=machine_memory()
+        )
         try:
             await run_in_thread_shielded(self.control.write_files, files)
             await begin()
