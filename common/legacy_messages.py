@@ -48,6 +48,7 @@ _TASK_ERRORS = _WAITS | {
     ".*bind source path": Reason.BIND_SOURCE_MISSING,
     ".*no node can send the shared image": Reason.SHARED_IMAGE_LOST,
     ".*cannot reach registry": Reason.REGISTRY_UNREACHABLE,
+    ".*registry .*: too many requests": Reason.REGISTRY_RATE_LIMITED,
     # These words do not count as parts of an image's name.
     r"(.* )?(unauthorized|authentication|denied):?( |$)(?<!permission denied)"
     "(?<!permission denied )": Reason.REGISTRY_DENIED,

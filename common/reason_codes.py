@@ -55,6 +55,7 @@ class Reason(enum.StrEnum):
     SHARED_IMAGE_LOST = enum.auto()
     REGISTRY_UNREACHABLE = enum.auto()
     REGISTRY_DENIED = enum.auto()
+    REGISTRY_RATE_LIMITED = enum.auto()
     IMAGE_MISSING = enum.auto()
 
     # A task has ended.

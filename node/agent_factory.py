@@ -1,7 +1,7 @@
 """Creates the agent that runs the cluster's tasks on this node."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,7 @@ from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskSecrets
 from worker.engine.ended_task_cleanup import remove_ended_tasks_on_volume
 from worker.images.registry.peer_layer_fetcher import LayerPeers
+from worker.images.spare_images import SpareImageKeeper
 from worker.proxy.node_proxy import NodeProxy
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -59,9 +60,7 @@ def make_agent(
     ask_layer = partial(layer_transfer.request_layer, membership.trust.client)
 
     async def peers(task: Task) -> LayerPeers:
-        return LayerPeers(
-            membership.state.node_id, await handlers.holders.peers_for_task(task.id), ask_layer
-        )
+        return _layer_peers(membership, await handlers.holders.peers_for_task(task.id))
 
     executor = EngineExecutor(
         worker.engine,
@@ -154,8 +153,7 @@ def _handlers(
 
     async def pull(image: ImagePull, peer: ImagePeer) -> None:
         async def peers() -> LayerPeers:
-            ask = partial(layer_transfer.request_layer, membership.trust.client)
-            return LayerPeers(membership.state.node_id, (peer,) if peer.address else (), ask)
+            return _layer_peers(membership, (peer,) if peer.address else ())
 
         await TaskImages(worker.images).ensure_pulled(image.name, image.auth, peers, image.stack)
 
@@ -177,12 +175,23 @@ def _handlers(
             pull,
         ),
         holders=ImagePeerLookup(),
+        spares=SpareImageKeeper(worker.images, partial(_layer_peers, membership)),
         proxy=NodeProxy(
             config.run_dir / "proxy", partial(worker.networks.node_id_by_address, NETWORK_ID)
         ),
         sockets=TaskApiSockets(
             config.run_dir / "api", membership.open_task_api_stream, config.api_hosts
         ),
+    )
+
+
+def _layer_peers(membership: ClusterMembership, nodes: Sequence[ImagePeer]) -> LayerPeers:
+    client = membership.trust.client
+    return LayerPeers(
+        membership.state.node_id,
+        nodes,
+        partial(layer_transfer.request_layer, client),
+        partial(layer_transfer.request_offer, client),
     )
 
 

@@ -1,10 +1,13 @@
-"""Messages with which nodes get image layers from each other.
+"""Messages with which nodes get images from each other.
 
 agent                            dispatcher
   ImagePeersRequest(task)  ───►
                         ◄──────  ImagePeers(task, nodes)
+                        ◄──────  KeepImages(images)
+  KeptImages(results)      ───►
 node                             node, by mutual TLS at its cluster listener
   GET /layers/DIGEST    ──────►  sends the layer, even while it is still receiving it
+  POST /images/offer    ──────►  ImageOffer, if it has an image under that name
 """
 
 import hashlib
@@ -12,7 +15,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-HOLDERS_MAX = 16  # maximum number of nodes in one ImagePeers message
+HOLDERS_MAX = 16  # maximum number of nodes from one service, or with one image, in a message
+OFFER_PATH = "/images/offer"
 
 
 class ImagePeersRequest(msgspec.Struct, frozen=True, kw_only=True, tag="holders"):
@@ -41,6 +45,44 @@ class ImagePeers(msgspec.Struct, frozen=True, kw_only=True, tag="holders-are"):
 
     task_id: str
     nodes: tuple[ImagePeer, ...] = ()
+
+
+class ImageOfferRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Ask a node of the same `platform` for its image `name`, which has a digest."""
+
+    name: str
+    platform: str
+
+
+class ImageOffer(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's image. Its manifests and configuration can be read like layers."""
+
+    id: str
+    size: int  # bytes on the disk, packed and unpacked
+    users: tuple[str, ...] | None  # who has proved a right to it there; None: it is open to all
+
+    def is_open_to(self, stack: str) -> bool:
+        return self.users is None or stack in self.users
+
+
+class SpareImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image that services of `stacks` need, and the `nodes` that have it."""
+
+    name: str
+    stacks: tuple[str, ...] = ()
+    nodes: tuple[ImagePeer, ...] = ()
+
+
+class KeepImages(msgspec.Struct, frozen=True, kw_only=True, tag="keep-images"):
+    """All images of which a node should keep a spare copy."""
+
+    images: tuple[SpareImage, ...] = ()
+
+
+class KeptImages(msgspec.Struct, frozen=True, kw_only=True, tag="images-kept"):
+    """Whether the node has each of these images, by name. Those that it is getting are left out."""
+
+    is_kept: dict[str, bool] = {}
 
 
 def choose_layer_source(digest: str, nodes: Sequence[ImagePeer], own_id: str) -> ImagePeer | None:

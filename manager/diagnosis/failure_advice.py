@@ -84,6 +84,12 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         )
     if reason is Reason.REGISTRY_UNREACHABLE:
         return (f"check the image's name, and whether {node} can reach its registry",)
+    if reason is Reason.REGISTRY_RATE_LIMITED:
+        login = service_update_command(service, "--with-registry-auth")
+        return (
+            f"wait: the registry limits pulls, and {node} asks it again within 10 minutes",
+            "to get a higher limit, log in to the registry, then: " + login,
+        )
     image = "correct the image's name or tag: " + service_update_command(
         service, "--image", "IMAGE"
     )

@@ -24,7 +24,7 @@ from common.protocol.dispatcher import (
     encode,
 )
 from common.protocol.exec import ToAgentExec
-from common.protocol.layer_peers import ImagePeers
+from common.protocol.layer_peers import ImagePeers, KeepImages
 from common.protocol.local_volumes import VolumeRequest
 from common.protocol.network_attachments import AttachFailed
 from common.protocol.overlay_probes import PathCheck
@@ -43,6 +43,7 @@ QueuedMessage = (
     | ToAgentExec
     | UsageRequest
     | ImagePeers
+    | KeepImages
     | AttachFailed
     | NodeVolumes
     | VolumeRequest

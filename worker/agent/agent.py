@@ -52,6 +52,7 @@ from worker.agent.polling import POLL_MAX_S
 from worker.agent.session import ManagerUnresponsive, Session, SessionEnded
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_secrets import TaskSecrets
+from worker.images.spare_images import SpareImageKeeper
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -146,6 +147,7 @@ class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
     volumes: ClusterVolumes
     local_volumes: VolumeRequestHandler
     holders: ImagePeerLookup  # finds nodes from which this one can get image layers
+    spares: SpareImageKeeper
     proxy: NodeProxy
     sockets: TaskApiSockets
 
@@ -173,6 +175,7 @@ class Agent:
         self._networks, self._paths = handlers.networks, handlers.paths
         self.volumes, self._local_volumes = handlers.volumes, handlers.local_volumes
         self._files, self.holders = handlers.files, handlers.holders
+        self.spares = handlers.spares
         self._proxy, self._sockets = handlers.proxy, handlers.sockets
         self._remotes = ManagerPicker(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
@@ -207,6 +210,7 @@ class Agent:
                 others = [
                     group.create_task(self.volumes.run(), name="cluster volumes"),
                     group.create_task(self._proxy.run(), name="proxy"),
+                    group.create_task(self.spares.run(), name="spare images"),
                     group.create_task(
                         self._sockets.run(self._executor.task_ids), name="API sockets"
                     ),

@@ -305,7 +305,9 @@ class EngineExecutor:
         container = container_config.container_spec(task)
         if container.restricted_image:
             auth = self._files.registry_auth(task)
-            await self._images.check_access(container.image, auth, task.stack)
+            await self._images.check_access(
+                container.image, auth, lambda: self._peers(task), task.stack
+            )
 
     async def wait_dependencies(self, task: Task) -> None:
         await self._files.wait_ready(task)

@@ -1,8 +1,8 @@
 """Gets the images of tasks. A tag may have moved in its registry, so each new task asks for it.
 
 The image on the node is used if the registry fails: a service must be able to restart without it.
-But if a role for some stacks has chosen a private image, the registry must have accepted a login of
-the task's stack once on this node.
+An image that is named by its digest comes from other nodes if they have it. But if a role for some
+stacks has chosen a private image, the registry must have accepted a login of the task's stack once.
 """
 
 import asyncio
@@ -11,9 +11,11 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from common.asyncio_tasks import race
 from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
+from common.protocol.layer_peers import ImageOffer
 from common.reason_codes import Reason
 from worker.agent.polling import BRIEF_S
 from worker.images.store.manifest import parse_platform
@@ -30,6 +32,7 @@ ANSWER_S = 5.0  # how long a task waits for the digest of a tag
 SLOW_FOR_S = 60.0
 
 FindPeers = Callable[[], Awaitable["LayerPeers | None"]]
+_Offered = tuple[ImageOffer, "LayerPeers"]
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +60,10 @@ class TaskImages:
         try:
             image = self._images.get(name)
         except NotFound:
-            await pull()
+            if "@" in name and not is_shared_image(name):
+                await self._pull_by_digest(name, auth, peers, stack)
+            else:
+                await pull()
             return
         self._images.on_use(image.id)  # so that the image cleaner does not remove it now
         is_foreign = self._is_foreign(name, image)
@@ -73,6 +79,29 @@ class TaskImages:
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
+    async def _pull_by_digest(
+        self, name: str, auth: RegistryAuth | None, find_peers: FindPeers, stack: str
+    ) -> None:
+        """Pull from other nodes, or else from the registry.
+
+        The nodes are asked again while the registry works or hangs: a new leader may not have known
+        them yet.
+        """
+        peers = await find_peers()
+        offered = await _find_offer(name, peers)
+        if offered is None:
+            pulling = self._images.pull(name, auth, peers=peers, user=stack)
+            async with race(pulling, _wait_for_offer(name, find_peers)) as (pull, waiting):
+                if pull.done():
+                    pull.result()
+                    return
+                offered = waiting.result()
+        try:
+            await self._images.pull_from_nodes(name, *offered)
+        except ShoalError as error:
+            log.info("cannot get image %s from other nodes: %s", name, error)
+            await self._images.pull(name, auth, peers=peers, user=stack)
+
     def _is_foreign(self, name: str, image: "Image") -> bool:
         """Whether `image` is for another platform, and its index may have one for this node.
 
@@ -82,11 +111,16 @@ class TaskImages:
             return False
         return len(self._images.get_record(image.id).manifests) > 1
 
-    async def check_access(self, name: str, auth: RegistryAuth | None, stack: str) -> None:
+    async def check_access(
+        self, name: str, auth: RegistryAuth | None, find_peers: FindPeers, stack: str
+    ) -> None:
         """Raise Forbidden unless `stack` may use this node's image `name`. Raises NotFound."""
         image = self._images.get(name)
         if is_shared_image(name) or self._images.get_record(image.id).is_accessible_to(stack):
             return  # access to shared images was already checked by the managers
+        peers = await find_peers()
+        if peers is not None and await self._images.adopt_access(name, stack, peers):
+            return
         own, reason = "", "no registry is known to have it"
         with contextlib.suppress(Invalid):
             own = parse(name).repository
@@ -126,6 +160,20 @@ class TaskImages:
         except TimeoutError:
             self._slow_until.setdefault(tag.host, now + SLOW_FOR_S)
             raise Unavailable(f"registry {tag.host} did not answer within {limit_s:g} s") from None
+
+
+async def _find_offer(name: str, peers: "LayerPeers | None") -> _Offered | None:
+    if peers is None:
+        return None
+    offer = await peers.find_offer(name)
+    return None if offer is None else (offer, peers)
+
+
+async def _wait_for_offer(name: str, find_peers: FindPeers) -> _Offered:
+    while True:
+        await asyncio.sleep(ANSWER_S)
+        if offered := await _find_offer(name, await find_peers()):
+            return offered
 
 
 def tag_to_look_up(name: str, image: "Image") -> Reference | None:

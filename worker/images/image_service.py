@@ -17,9 +17,9 @@ from common.docker.image_reference import (
     is_shared_image,
     parse,
 )
-from common.errors import Conflict, NotFound, ShoalError
+from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.image import RegistryAuth
-from common.protocol.layer_peers import ImagePeer
+from common.protocol.layer_peers import ImageOffer, ImageOfferRequest, ImagePeer
 from common.volumes.image_settings import ImageSettings
 from worker.images.catalog import AGAIN, Events, ImageCatalog, explain_missing_files
 from worker.images.load_and_save import ImageArchives
@@ -78,6 +78,8 @@ class ImageService:
         # Called if the disk has no room for a pulled image. The argument is the approximate number
         # of bytes to free.
         self.on_full: Callable[[int], None] = _nothing
+        # The images that this node keeps for the services of other nodes (`spare_images.py`)
+        self.spare_names: frozenset[str] = frozenset()
 
     async def open(self) -> None:
         """Read the images from disk, and clean up after a crash. Raises Unavailable."""
@@ -106,6 +108,12 @@ class ImageService:
     def records(self) -> dict[str, ImageRecord]:
         """Return the store's records of all images, by id."""
         return dict(self._store.index.images)
+
+    def spare_ids(self) -> set[str]:
+        """Return the ids of the spare copies, which automatic clean-ups should keep."""
+        digests = self._store.index.digests
+        keys = (parse(name).full_name for name in self.spare_names)
+        return {digests[key] for key in keys if key in digests}
 
     def build_cache_layers(self) -> frozenset[str]:
         """Return the diff ids of the layers that the build cache or a running build needs."""
@@ -261,6 +269,57 @@ class ImageService:
             "pull", reference.familiar_name, {"name": reference.familiar_repository}
         )
         return pulled_image
+
+    def offer(self, request: ImageOfferRequest) -> ImageOffer:
+        """Describe an image for another node. Raises NotFound, Invalid.
+
+        The digest alone is not enough: under the name of its own registry, a stack could prove a
+        right to any image.
+        """
+        is_same_platform = request.platform == str(manifests.parse_platform())
+        if not is_same_platform or not self.has_repo_digest(request.name):
+            raise NotFound(f"No such image: {request.name[:300]}")
+        record = self.get_record(self.get(request.name).id)
+        size = record.size + sum(layer.blob_size for layer in record.layers)
+        return ImageOffer(id=record.id, size=size, users=record.users)
+
+    async def pull_from_nodes(self, ref: str, offer: ImageOffer, peers: LayerPeers) -> None:
+        """Pull the image of `offer` without its registry. It is as private here as it is there.
+
+        Raises NotFound, Unavailable, Invalid.
+        """
+        reference = parse(ref)
+        source = self.shared_source(reference, peers.nodes_with_image, peers.ask)
+        async with self.incoming.pause_gc():
+            pulled = await self._puller.pull(
+                source, reference, manifests.parse_platform(), _nothing, peers
+            )
+            if pulled.record.id != offer.id:  # an index can list the manifest of any other image
+                raise Invalid(f"{ref} is another image here than on the node that offers it")
+            record = msgspec.structs.replace(pulled.record, pulled=True, users=offer.users)
+            await self._catalog.add(record, [reference.with_digest(pulled.digest)])
+        self._catalog.publish_event(
+            "pull", reference.familiar_name, {"name": reference.familiar_repository}
+        )
+
+    async def adopt_access(self, ref: str, stack: str, peers: LayerPeers) -> bool:
+        """Open the image `ref` to `stack` if another node has, and return whether it is open.
+
+        Raises NotFound, Unavailable.
+        """
+        record = self.get_record(ref)
+        if record.is_accessible_to(stack):
+            return True
+        if not stack or "@" not in ref:
+            return False
+        offer = await peers.find_offer(
+            ref, lambda offer: offer.id == record.id and offer.is_open_to(stack)
+        )
+        if offer is not None:
+            async with self.incoming.pause_gc():
+                opened = msgspec.structs.replace(self.get_record(record.id), users=(stack,))
+                await self._catalog.add(opened, ())
+        return offer is not None
 
     async def _users(
         self, image_id: str, source: Reference, auth: RegistryAuth | None, user: str

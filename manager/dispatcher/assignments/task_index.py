@@ -23,6 +23,7 @@ class TaskIndex:
         self.unsettled: set[str] = set()  # tasks that start or stop on nodes that are not down
         self._of_node: dict[str, dict[str, None]] = {}
         self._of_service: dict[str, dict[str, None]] = {}
+        self._of_digest: dict[str, dict[str, None]] = {}  # running tasks, by their image's digest
         self._silent: dict[str, dict[str, None]] = {}  # service id -> its tasks on silent nodes
         self.traffic: dict[
             str, AllowedTraffic
@@ -34,6 +35,11 @@ class TaskIndex:
         self.tasks[task.id] = task
         self._of_node.setdefault(task.node_id, {})[task.id] = None
         self._of_service.setdefault(task.service_id, {})[task.id] = None
+        if digest := _image_digest(task):
+            if task.status.state is TaskState.RUNNING:
+                self._of_digest.setdefault(digest, {})[task.id] = None
+            else:
+                discard_from_index(self._of_digest, digest, task.id)
         if endpoint_entries.is_starting_or_stopping(task) and not self.is_node_down(task.node_id):
             self.unsettled.add(task.id)
         else:
@@ -44,6 +50,7 @@ class TaskIndex:
         del self.tasks[task.id]
         discard_from_index(self._of_node, task.node_id, task.id)
         discard_from_index(self._of_service, task.service_id, task.id)
+        discard_from_index(self._of_digest, _image_digest(task), task.id)
         self.unsettled.discard(task.id)
         self._note(task, is_silent=False)
 
@@ -132,6 +139,17 @@ class TaskIndex:
                 has = task.status.state >= TaskState.READY
                 found[task.node_id] = found.get(task.node_id, False) or has
         return found
+
+    def nodes_running_image(self, image: str) -> list[str]:
+        """Return some nodes where tasks of any service run an image with the digest of `image`."""
+        task_ids = islice(self._of_digest.get(image.partition("@")[2], ()), _LOOKED_AT)
+        node_ids = dict.fromkeys(self.tasks[id].node_id for id in task_ids)
+        return [id for id in node_ids if not self.is_node_down(id)]
+
+
+def _image_digest(task: Task) -> str:
+    container = task.spec.container_spec
+    return "" if container is None else container.image.partition("@")[2]
 
 
 def discard_from_index(index: dict[str, dict[str, None]], at: str, id: str) -> None:

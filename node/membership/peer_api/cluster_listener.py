@@ -27,6 +27,7 @@ from common.protocol.ca import (
     RaftJoin,
     RenewCertRequest,
 )
+from common.protocol.layer_peers import OFFER_PATH, ImageOfferRequest
 from common.protocol.manager_addresses import ManagerListNotice, ManagerListReply
 from common.protocol.usage_history import RouteTraffic, UsageSeries
 from common.waiting import at_most
@@ -134,6 +135,7 @@ class ClusterListener:
         pause = lead(object, lambda manager, node, _: manager.extend_node_grace(node))
         return [
             Route("GET", layer_transfer.PATH, AllowedCallers.NODE, ServedBy.NODE, self._layer),
+            Route("POST", OFFER_PATH, AllowedCallers.NODE, ServedBy.NODE, self._image_offer),
             Route("GET", volume_transfer.PATH, AllowedCallers.NODE, ServedBy.NODE, self._volume),
             Route(
                 "POST",
@@ -414,6 +416,9 @@ class ClusterListener:
     async def _layer(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         with self._registered(request):
             return await self._services.layers.get(request)
+
+    async def _image_offer(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        return self._services.images.handle_offer_request(await _body(request, ImageOfferRequest))
 
     async def _volume(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         with self._registered(request):

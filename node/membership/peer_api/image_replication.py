@@ -26,7 +26,7 @@ from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable, 
 from common.log import rate_limited_logger
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
-from common.protocol.layer_peers import ImagePeer
+from common.protocol.layer_peers import ImageOfferRequest, ImagePeer
 from common.waiting import wait_for_event
 from common.wire import rpc
 from manager.api.manager_status import list_managers
@@ -246,6 +246,11 @@ class ImageReplicator:
         if not self._images.has_repo_digest(asked.name):
             raise NotFound(f"No such image: {asked.name[:300]}")
         return web.json_response({})
+
+    def handle_offer_request(self, asked: ImageOfferRequest) -> web.StreamResponse:
+        """Answer another node's `request_offer`. Raises NotFound, Invalid."""
+        offer = self._images.offer(asked)
+        return web.Response(body=msgspec.json.encode(offer), content_type="application/json")
 
     async def run(self, manager: Manager) -> None:
         """Fetch the images that the cluster needs, and remove the others, until cancelled."""

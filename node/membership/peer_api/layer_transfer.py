@@ -1,7 +1,6 @@
 """Serves this node's image layers to the other nodes of the cluster, and reads theirs.
 
-A node may read a layer if it knows the layer's digest. Nodes learn digests only from the registry,
-which checks the credentials of the node's own task (docs/design/images.md).
+A node may read a layer or manifest if it knows its digest (docs/design/images.md).
 """
 
 import asyncio
@@ -10,11 +9,12 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Protocol
 
 import aiohttp
+import msgspec
 from aiohttp import web
 
 from common.docker.image_reference import is_digest
 from common.errors import NotFound, ShoalError, Unavailable
-from common.protocol.layer_peers import ImagePeer
+from common.protocol.layer_peers import OFFER_PATH, ImageOffer, ImageOfferRequest, ImagePeer
 from common.wire import rpc
 from common.wire.transport_compat import abort
 
@@ -91,3 +91,14 @@ async def request_layer(
     path = f"/layers/{digest}?offset={offset}{'&whole=1' if whole else ''}"
     async with client.download(node.address, path, host=node.node_id, idle_s=IDLE_S) as answer:
         yield answer
+
+
+async def request_offer(
+    client: rpc.Client, node: ImagePeer, request: ImageOfferRequest
+) -> ImageOffer:
+    """Ask another node for an image. Raises ShoalError, also if its release is before 0.6.0."""
+    answer = await client.call(node.address, "POST", OFFER_PATH, request, host=node.node_id)
+    try:
+        return msgspec.json.decode(answer, type=ImageOffer)
+    except msgspec.DecodeError as error:
+        raise Unavailable(f"node {node.node_id} has sent an invalid answer: {error}") from error

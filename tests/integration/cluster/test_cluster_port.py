@@ -25,6 +25,7 @@ ANYBODY = {*NODES, *OUTDATED, "stranger", "foreign manager", "removed worker", "
 
 AT_ALL_NODES = {
     "GET /layers/{digest}": NODES,
+    "POST /images/offer": NODES,
     "GET /volumes/{move}": NODES,
     f"POST {clone_detection.PATH}": NODES,
     f"POST {manager_addresses.PATH}": MANAGERS,

@@ -150,5 +150,43 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
     wait_until(lambda: "'running'" in statuses(), "it runs with a login", 60)
 
 
+def test_a_service_outlives_its_node_while_the_registry_hangs(
+    machines: Cluster, docker: Docker, repository: str, tmp_path: Path
+) -> None:
+    first, *others = machines.machines
+    shoal = Docker(str(Path(sys.executable).with_name("shoal")), first, tmp_path)
+
+    def nodes_running(service: str) -> list[str]:
+        tasks = first.api.get(
+            "/tasks", filters={"service": [service], "desired-state": ["running"]}
+        )
+        names = {node["ID"]: node["Description"]["Hostname"] for node in machines.nodes(first)}
+        return [names[task["NodeID"]] for task in tasks if task["Status"]["State"] == "running"]
+
+    docker("login", repository.partition("/")[0], "-u", registries.USER, "-p", registries.PASSWORD)
+    shoal(
+        "service", "create", "-d", "--name=web", "--with-registry-auth", "--restart-delay=0s",
+        f"--constraint=node.hostname!={first.name}", f"{repository}:1",
+    )  # fmt: skip
+    wait_until(lambda: nodes_running("web"), "it runs", 60)
+    lost, holder = sorted(others, key=lambda machine: machine.name not in nodes_running("web"))
+    image = first.api.get("/services/web")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    drop = f"chain input {{ type filter hook input priority -10; tcp dport {PORT} drop; }}"
+    first.exec("nft", f"table inet outage {{ {drop}; }}")
+    wait_until(lambda: holder.api.get("/images/json"), "a second node has the image", 60)
+    assert not first.api.get("/images/json"), "the service cannot run there"
+
+    lost.kill()
+    wait_until(lambda: nodes_running("web") == [holder.name], "the successor runs", 60)
+
+    # A task on a node without a copy gets the whole image from another service's node.
+    shoal(
+        "service", "create", "-d", "--name=worker", "--no-resolve-image",
+        f"--constraint=node.hostname=={first.name}", image,
+    )  # fmt: skip
+    wait_until(lambda: nodes_running("worker") == [first.name], "it runs without a login", 30)
+    assert not is_open(first, PORT)
+
+
 def _log(directory: Path) -> str:
     return (directory / "access.log").read_text(errors="replace")

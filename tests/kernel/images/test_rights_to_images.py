@@ -49,7 +49,7 @@ class Node:
     async def task(self, stack: str, auth: RegistryAuth | None = None, name: str = "") -> None:
         tasks = TaskImages(self.images)
         await tasks.ensure_pulled(name or self.name, auth, lambda: asyncio.sleep(0), stack)
-        await tasks.check_access(name or self.name, auth, stack)
+        await tasks.check_access(name or self.name, auth, lambda: asyncio.sleep(0), stack)
 
 
 @pytest.fixture

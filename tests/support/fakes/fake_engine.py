@@ -369,6 +369,10 @@ class _Unused:
 
     async def apply_change(self, change: object) -> None: ...
 
+    async def report(self, send: object) -> None: ...
+
+    def on_request(self, request: object) -> None: ...
+
 
 def handlers_of(engine: FakeEngine, networks: Any, local_volumes: Any) -> AgentComponents:
     """Return the handlers of an agent that runs its tasks on `engine`."""
@@ -381,6 +385,7 @@ def handlers_of(engine: FakeEngine, networks: Any, local_volumes: Any) -> AgentC
         volumes=engine.volumes,
         local_volumes=local_volumes,
         holders=ImagePeerLookup(),
+        spares=unused,
         proxy=unused,
         sockets=unused,
     )

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import socket
 import ssl
 import time
@@ -25,6 +26,7 @@ from common.reason_codes import Reason
 from common.wire.http_proxies import proxy_for
 from worker.images.registry import auth as authentication
 from worker.images.registry.auth import Challenge, TokenResponse
+from worker.images.registry.rate_limits import RateLimits
 from worker.images.registry.registry_hosts import RegistryHost, is_restricted_address
 
 Body = Callable[[], AsyncIterator[bytes]]
@@ -58,6 +60,7 @@ class HttpSessions:
         context = internet_client_context()
         self.trusted = _session(context, None)
         self.guarded = _session(context, _RestrictedResolver())
+        self.rate_limits = RateLimits(time.monotonic)
         self._proxies = proxies
 
     def proxy_for_url(self, target: SplitResult) -> str | None:
@@ -223,6 +226,8 @@ class RegistryConnection:
                     f"registry {self.host}: unauthorized: {message or reason}",
                     reason=Reason.REGISTRY_DENIED,
                 )
+            if response.status == 429:
+                raise rate_limit_error(self.host, message or "its token server gives no token")
             raise self._no_token(response, message)
         data = await read_limited_body(response, _MAX_TOKEN, "a token")
         try:
@@ -244,8 +249,13 @@ class RegistryConnection:
     ) -> aiohttp.ClientResponse:
         """Call `send`, and repeat that if the server is busy or the connection fails.
 
-        After the last attempt, return its response, or raise its error.
+        After the last attempt, return its response, or raise its error. If that response has
+        status 429, further reads raise Unavailable for a while, and are not sent.
         """
+        # Registries count for each login, and Docker Hub does not count requests for a digest.
+        counted = (self.host, self._auth, wanted.method)
+        if pause_s := self._web.rate_limits.remaining_s(counted):
+            raise rate_limit_error(self.host, f"this node asks again in {math.ceil(pause_s)} s")
         done = 0
         while True:
             done, asked = done + 1, 0.0
@@ -259,6 +269,8 @@ class RegistryConnection:
                 is_last = done >= self._tries(None, wanted)
                 if response.status not in _BUSY or is_last or asked > _LONGEST_WAIT_S:
                     self._has_answered = True
+                    if response.status == 429 and wanted.method in ("GET", "HEAD"):
+                        self._web.rate_limits.on_refused(counted, asked)
                     return response
                 response.close()
             await asyncio.sleep(max(asked, min(_FIRST_PAUSE_S * 2 ** (done - 1), _LONGEST_PAUSE_S)))
@@ -441,6 +453,13 @@ def _token_request(challenge: Challenge, scopes: Sequence[str], auth: RegistryAu
     if not scopes and authentication.basic_auth_header(auth):
         fields += [("offline_token", "true"), ("client_id", _CLIENT)]
     return _Request("GET", str(URL(realm).extend_query(fields)), {}, None)
+
+
+def rate_limit_error(registry: str, message: str) -> Unavailable:
+    """Return the error for status 429."""
+    return Unavailable(
+        f"registry {registry}: too many requests: {message}", reason=Reason.REGISTRY_RATE_LIMITED
+    )
 
 
 def redirect_denied_error(registry: str, server: str, status: int, message: str) -> Forbidden:

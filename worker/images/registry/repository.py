@@ -21,6 +21,7 @@ from common.reason_codes import Reason
 from worker.images.registry.blob_writer import open_partial_blob, receive_blob
 from worker.images.registry.registry_client import (
     RegistryConnection,
+    rate_limit_error,
     read_limited_body,
     read_registry_error,
     redirect_denied_error,
@@ -264,7 +265,7 @@ def pull_denied_error(name: str, why: object) -> NotFound:
 def registry_error(host: str, status: int, message: str, what: str) -> ShoalError:
     """Return the error for an unsuccessful response, for example if the registry is busy."""
     if status == 429:
-        return Unavailable(f"registry {host}: too many requests: {message or 'try again later'}")
+        return rate_limit_error(host, message or "try again later")
     if status >= 500:
         return Unavailable(f"registry {host} fails with status {status}: {message}")
     return Invalid(f"registry {host} refuses {what} with status {status}: {message}")

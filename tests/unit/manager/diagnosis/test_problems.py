@@ -241,6 +241,7 @@ async def test_a_cluster_without_a_leader_has_a_problem():
         ("pull of x: unauthorized: authentication required", "--with-registry-auth web"),
         ("task: unhealthy container: connection refused", "--health-start-period 60s"),
         ("cannot reach registry nowhere.invalid: no such name", "reach its registry"),
+        ("registry hub.invalid: too many requests: try again later", "the registry limits pulls"),
         ('exec: "/run.sh": permission denied', "make its file executable"),
         ("task: non-zero exit (1): no room left", "see what the containers print"),
         ("task: non-zero exit (1): access denied: manifest not found", "see what the containers"),

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -30,7 +31,9 @@ async def test_a_node_that_is_down_is_not_asked_for_the_remaining_layers(tmp_pat
         raise Unavailable(f"cannot reach {node.address}")
         yield
 
-    peers = LayerPeers("here", [ImagePeer(node_id="down", address="192.0.2.1:1", has=True)], ask)
+    peers = LayerPeers(
+        "here", [ImagePeer(node_id="down", address="192.0.2.1:1", has=True)], ask, AsyncMock()
+    )
     layers = [Descriptor(digest=f"sha256:{number:064}", size=1) for number in range(20)]
     found = await asyncio.gather(
         *(peers.fetch_layer(one, tmp_path / one.digest, lambda _: None) for one in layers)
@@ -55,7 +58,9 @@ async def test_a_full_disk_does_not_count_as_a_failure_of_the_other_node(
         raise DiskFull("no space left")
 
     monkeypatch.setattr(BlobWriter, "write", fail)
-    peers = LayerPeers("here", [ImagePeer(node_id="there", address="192.0.2.1:1", has=True)], ask)
+    peers = LayerPeers(
+        "here", [ImagePeer(node_id="there", address="192.0.2.1:1", has=True)], ask, AsyncMock()
+    )
     layer = Descriptor(digest=f"sha256:{'a' * 64}", size=1)
     with pytest.raises(DiskFull):
         await peers.fetch_layer(layer, tmp_path / "layer", lambda _: None)
