@@ -14,6 +14,7 @@ PROGRAM = Path(__file__).with_name("program.sh").read_text()
 _ENTRYPOINT = ["sh", "/witness/program"]
 _SERVERS = {"mariadb": "mariadbd", "rabbitmq": "rabbitmq-server"}
 _SECOND = 1_000_000_000
+_busybox = functools.cache(images.base_layer)
 
 
 def database(case: Case, build: int) -> TestImage:
@@ -31,6 +32,7 @@ def database(case: Case, build: int) -> TestImage:
     if case.image == "postgres":
         variables |= {"PGDATA": directory, "PG_MAJOR": major}
     return _image(
+        [_busybox()],
         variables,
         Cmd=[_SERVERS.get(case.image, case.image)],
         Volumes={directory: {}},
@@ -48,23 +50,23 @@ def app(case: Case) -> TestImage:
             "Retries": check.retries,
             "StartPeriod": round(check.start_period * _SECOND),
         }
-    return _image({"CLOSES": "yes" if case.closes_sqlite else ""}, **config)
+    layers = [_busybox(), _sqlite()] if case.sqlite else [_busybox()]
+    closes = case.sqlite and case.closes_sqlite
+    return _image(layers, {"CLOSES": "yes" if closes else ""}, **config)
 
 
-def _image(variables: dict[str, Any], **config: Any) -> TestImage:
+def _image(layers: list[bytes], variables: dict[str, Any], **config: Any) -> TestImage:
     env = [images.PATH, *(f"{name}={value}" for name, value in variables.items())]
     architecture = images.architecture()
-    return TestImage(
-        *_layers(), architecture=architecture, Entrypoint=_ENTRYPOINT, Env=env, **config
-    )
+    return TestImage(*layers, architecture=architecture, Entrypoint=_ENTRYPOINT, Env=env, **config)
 
 
 @functools.cache
-def _layers() -> tuple[bytes, bytes]:
+def _sqlite() -> bytes:
     program = shutil.which("sqlite3")
     if program is None:
         raise LabError("the life cycles need SQLite: apt-get install sqlite3")
     sources = {"bin/sqlite3": Path(program)}
     sources |= {str(path).lstrip("/"): path for path in images.libraries(Path(program))}
     files = {name: images.File(path.read_bytes(), 0o755) for name, path in sources.items()}
-    return images.base_layer(), images.layer(files)
+    return images.layer(files)

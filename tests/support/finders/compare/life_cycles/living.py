@@ -19,9 +19,10 @@ from tests.support.finders.compare.life_cycles.sites import REGISTRY, Site
 from tests.support.finders.compare.witness import Witness
 from tests.support.lab.docker_cli import NEWEST_PLUGINS
 from tests.support.lab.hidden_files import laptop_directory
+from tests.support.paths import ROOT
 
-_DEADLINE_S = 240  # only what never happens takes this long
-_POLL_S = 1.5
+_DEADLINE_S = 420  # only what never happens takes this long
+_POLL_S = 1.0
 _STATES = ("began", "ready", "stopped", "completed")  # each other report is a mishap
 
 
@@ -72,7 +73,7 @@ class _Project:
         error = ""
         try:
             returning = self._act(step)
-            wait_until(lambda: self._is_ready(returning), "all are ready", _DEADLINE_S, 0.3)
+            wait_until(lambda: self._is_ready(returning), "all are ready", _DEADLINE_S, _POLL_S)
             rows = self._visit(f"step-{number}")
         except (LabError, subprocess.TimeoutExpired) as failure:
             error = f"{failure}\n{self._state()}"
@@ -145,7 +146,7 @@ class _Project:
         if self._site.is_oracle:
             command = ["up", "--detach", *(["--pull", "never"] if keep_images else [])]
         else:
-            command = ["deploy", *(["--resolve-image", "never"] if keep_images else [])]
+            command = ["deploy", *(["--resolve-image", "changed"] if keep_images else [])]
         done = self._run(*command)
         # matches text: both commands' reports of a failed health check
         if done.returncode != 0 and "healthy" in done.stdout:
@@ -161,6 +162,7 @@ class _Project:
         env = {
             "PATH": os.environ["PATH"],
             "HOME": str(self._directory.with_name(f"home-{self._name}")),
+            "PYTHONPATH": str(ROOT),  # the command has the code of the daemons
             "DOCKER_HOST": host,
             "SHOAL_HOST": host,
             "COMPOSE_PROJECT_NAME": self._name,
@@ -215,7 +217,7 @@ class _Project:
 
         before = inspect()
         machine.exec("kill", "-9", str(before["State"]["Pid"]))
-        wait_until(is_noticed, f"the crash of {service} is noticed", _DEADLINE_S, 0.5)
+        wait_until(is_noticed, f"the crash of {service} is noticed", _DEADLINE_S, _POLL_S)
 
     def _is_ready(self, returning: list[str]) -> bool:
         """Say whether `returning` have started in this step, and no program is still at work."""

@@ -1,5 +1,6 @@
 # The programs of all services, for busybox. The first argument chooses one.
 # The database keeps each row as a file, and answers HTTP. Its image sets DATA, MAJOR and BUILD.
+# Flags are in /dev/shm, which is empty after each start, also that of a container that has crashed.
 
 say() { echo "$service ${BUILD:-1}/$SETTING $1" >/witness/journal; }
 pause() { sleep "$1" & wait $!; }
@@ -38,8 +39,8 @@ printf 'Content-Type: text/plain\r\n\r\n'
 ls "$files/rows"
 END
     chmod +x /tmp/www/cgi-bin/query
-    rm -f /tmp/socket
-    httpd -p 5432 -h /tmp/www && : >/tmp/ready && say ready
+    rm -f /dev/shm/socket
+    httpd -p 5432 -h /tmp/www && : >/dev/shm/ready && say ready
     pause 100000
 }
 
@@ -47,7 +48,7 @@ END
 set_up() {
     mkdir -p "$files/rows"
     echo "$MAJOR" >"$files/version"
-    : >/tmp/socket
+    : >/dev/shm/socket
     pause 1
     be_slow setup
     : >"$files/rows/schema"
@@ -62,17 +63,17 @@ shut_down() {
 
 # The temporary server on the socket has gone when the author of the check expects the first one.
 check_database() {
-    if [ -e /tmp/socket ] && [ "$(age)" -lt "$SOCKET_AGE" ]; then
+    if [ -e /dev/shm/socket ] && [ "$(age)" -lt "$SOCKET_AGE" ]; then
         say checked-temporary-server
         return
     fi
-    [ -e /tmp/ready ] && { [ -z "$NEEDS_SETUP" ] || [ -e "$files/rows/initiated" ]; }
+    [ -e /dev/shm/ready ] && { [ -z "$NEEDS_SETUP" ] || [ -e "$files/rows/initiated" ]; }
 }
 
 serve() {
     trap '[ -z "$CLOSES" ] || sqlite3 /files/app.db "pragma wal_checkpoint"; say stopped; exit' TERM
     say began
-    [ "$service" = worker ] || { httpd -p 8000 -h /tmp && : >/tmp/ready; }
+    [ "$service" = worker ] || { httpd -p 8000 -h /tmp && : >/dev/shm/ready; }
     say ready
     pause 100000
 }
@@ -112,7 +113,7 @@ app | worker) serve ;;
 migrate) migrate "$2" ;;
 setup) trap 'exit 143' TERM; say began; until query initiated; do pause 1; done; say completed ;;
 visit) visit "$2" ;;
-check-app) [ -e /tmp/ready ] ;;
+check-app) [ -e /dev/shm/ready ] ;;
 check-db) service=db; check_database ;;
 *) service=db; database ;;
 esac

@@ -19,7 +19,9 @@ REGISTRY = f"{SUBNET[-2]}:5000"  # on the lab's switch
 
 class _ComposeMachine(DockerMachine):
     def daemon_command(self) -> list[str]:
-        return [*super().daemon_command(), "--insecure-registry", REGISTRY]
+        # The default pools are enough for about 30 projects.
+        pool = ["--default-address-pool", "base=10.200.0.0/16,size=24"]
+        return [*super().daemon_command(), "--insecure-registry", REGISTRY, *pool]
 
 
 class Site:
