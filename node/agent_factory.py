@@ -155,7 +155,11 @@ def _handlers(
         async def peers() -> LayerPeers:
             return _layer_peers(membership, (peer,) if peer.address else ())
 
-        await TaskImages(worker.images).ensure_pulled(image.name, image.auth, peers, image.stack)
+        images = TaskImages(worker.images)
+        if image.may_pull:
+            await images.ensure_pulled(image.name, image.auth, peers, image.stack)
+        else:
+            await images.ensure_present(image.name, peers)
 
     plugins = CSIPlugins(config.csi_directory)
     return AgentComponents(

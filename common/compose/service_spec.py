@@ -14,12 +14,12 @@ from common.compose.error_collector import Keys
 from common.compose.ports import parse_ports
 from common.compose.section_reader import Section
 from common.docker import value_syntax
+from common.errors import Invalid
 from common.model import extension_labels
 
 _RESTART = {"no": "none", "always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
 _TAKE_OUT = "remove it"
 _ON_A_NODE = "remove it, or run the container on one node with `shoal run`"
-_PULLED = "each deployment takes the image that the tag names then"
 # Keys that are ignored with a note, as `docker stack deploy` does.
 _IGNORED_KEYS = {
     "external_links": "put both services on one external network",
@@ -37,10 +37,11 @@ _IGNORED_KEYS = {
 }
 _HARMLESS = {
     "credential_spec": "it is for Windows",
-    "pull_refresh_after": _PULLED,
     "cpu_shares": "all tasks have the same weight",
     "mem_swappiness": "the node decides",
 }
+_PULL_POLICIES = ("", "always", "never", "missing", "if_not_present", "build")
+_REFRESH_INTERVALS = {"daily": "1d", "weekly": "1w"}
 _CPU_PERIOD_US = 100_000  # the kernel's default
 _REFUSED = {
     "volumes_from": "name the volume in both services",
@@ -59,17 +60,34 @@ _REFUSED = {
 } | dict.fromkeys(("device_cgroup_rules", "uts", "blkio_config", "storage_opt"), _ON_A_NODE)
 
 
-def _note_pull_policy(section: Section) -> None:
-    """Add a note for a `pull_policy` that behaves differently here than in Compose."""
+def refresh_interval_ns(section: Section) -> int | None:
+    """Return how old a service's image may get by its `pull_policy`; None if that names no time."""
     policy = section.get_string("pull_policy")
-    if policy in ("daily", "weekly", "refresh") or policy.startswith("every_"):
-        why = f"{_PULLED}, however soon; to keep the deployed image, write missing"
-        section.add_note("pull_policy", f"{policy[:80]} counts as always: {why}")
-    elif policy == "never":
-        why = "it asks no registry, but a node that lacks the image still pulls it"
-        section.add_note("pull_policy", f"never holds only for the command: {why}")
-    elif policy not in ("", "always", "missing", "if_not_present", "build"):
-        why = f"is left out: {policy[:80]!r} is not known; write always, missing or never"
+    key = "pull_policy"
+    if policy == "refresh":
+        key = "pull_refresh_after"
+        text = section.get_string(key) or "0"
+    elif policy.startswith("every_"):
+        text = policy.removeprefix("every_")
+    elif policy in _REFRESH_INTERVALS:
+        text = _REFRESH_INTERVALS[policy]
+    else:
+        return None
+    try:
+        return value_syntax.parse_duration(text)
+    except Invalid as error:
+        section.add_note(key, f"counts as always: {error}")
+        return 0
+
+
+def _check_pull_policy(section: Section) -> None:
+    """Add notes for what has no effect. `cli/deploy/pull_policies.py` applies the policy."""
+    policy = section.get_string("pull_policy")
+    if policy != "refresh":
+        why = "it is for pull_policy: refresh"
+        section.note_ignored_keys({"pull_refresh_after": why}, is_harmless=True)
+    if refresh_interval_ns(section) is None and policy not in _PULL_POLICIES:
+        why = f"is left out: {policy[:80]!r} is not known; write always, missing, never or daily"
         section.add_note("pull_policy", why)
 
 
@@ -96,7 +114,7 @@ def convert_service(
     section.get_strings("profiles")
     for key in ("expose", "attach", "develop"):
         section.get_raw(key)  # mark these keys as known: they need no action here
-    _note_pull_policy(section)
+    _check_pull_policy(section)
     if section.get_string("container_name"):
         why = "is only an alias on the stack's own networks; for external ones, add it to aliases:"
         section.add_verbose_note("container_name", why)

@@ -31,6 +31,8 @@ _KEYS_OF_LABELS = {
     extension_labels.DEPENDS_ON: "depends_on",
     extension_labels.DEVICES: "devices",
     extension_labels.SOURCES: "build",
+    extension_labels.PULL_POLICY: "pull_policy",
+    extension_labels.PULLED_AT: "pull_policy",
 }
 
 Path = tuple[str, ...]

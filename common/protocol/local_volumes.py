@@ -82,6 +82,7 @@ class ImagePull(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     auth: RegistryAuth | None = None
     stack: str = ""
+    may_pull: bool = True  # False: only from other nodes
 
 
 class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):

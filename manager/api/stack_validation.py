@@ -14,7 +14,7 @@ from common.ids import IdGenerator
 from common.model.access_control import ImageAccessUnverified
 from common.model.caller_context import acting_as, non_admin_caller
 from common.model.deployment import DeploymentRequest
-from common.model.extension_labels import SOURCES
+from common.model.extension_labels import PULL_POLICY, PULLED_AT, SOURCES
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Placement
@@ -73,9 +73,10 @@ def _with_deployed_images(view: View, stack: StackSpec) -> StackSpec:
         placement, before = template.placement, old.task_template.placement
         if before is not None and before.platforms:
             placement = replace(placement or Placement(), platforms=before.platforms)
-        sources = {SOURCES: old.labels[SOURCES]} if SOURCES in old.labels else {}
+        of_image = old.labels.keys() & {SOURCES, PULL_POLICY, PULLED_AT}
+        kept = {name: old.labels[name] for name in of_image}
         template = replace(template, container_spec=container, placement=placement)
-        return replace(spec, labels=spec.labels | sources, task_template=template)
+        return replace(spec, labels=spec.labels | kept, task_template=template)
 
     return replace(stack, services=tuple(map(keep_image, stack.services)))
 

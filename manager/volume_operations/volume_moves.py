@@ -17,6 +17,7 @@ from common.clock import Clock
 from common.errors import Conflict, Invalid, ShoalError, describe_error
 from common.ids import IdGenerator
 from common.model.cluster import Cluster
+from common.model.extension_labels import NEVER_PULL, PULL_POLICY
 from common.model.node import Node, NodeState
 from common.model.service import CompanionVolume, Service
 from common.model.volume import is_bind_record_name
@@ -293,6 +294,7 @@ def _images(prepared: PreparedChange) -> dict[str, ImagePull]:
             name=container.image,
             auth=pull_credentials.find(service, service.spec.task_template),
             stack=service_stack(service.spec),
+            may_pull=service.spec.labels.get(PULL_POLICY) != NEVER_PULL,
         )
         for service in filter(is_always_on, prepared.affected_services)
         if (container := service.spec.task_template.container_spec) is not None

@@ -22,6 +22,7 @@ from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
 from common.model import project_mounts, route_label, routes
+from common.model.extension_labels import NEVER_PULL, PULL_POLICY
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
@@ -292,6 +293,9 @@ class EngineExecutor:
         image = container_config.container_spec(task).image
         if image == routes.NODE_HAPROXY:
             await self._images.ensure_scratch_image(image)
+        elif task.service_annotations.labels.get(PULL_POLICY) == NEVER_PULL:
+            await self._images.ensure_present(image, lambda: self._peers(task))
+            await self._check_image(task)
         else:
             auth = self._files.registry_auth(task)
             await self._images.ensure_pulled(image, auth, lambda: self._peers(task), task.stack)

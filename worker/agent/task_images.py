@@ -79,6 +79,22 @@ class TaskImages:
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
+    async def ensure_present(self, name: str, find_peers: FindPeers) -> None:
+        """Like `ensure_pulled`, but no registry is asked. Raises NotFound, Unavailable."""
+        with contextlib.suppress(NotFound):
+            self._images.on_use(self._images.get(name).id)
+            return
+        if is_shared_image(name):
+            await self._images.pull(name, peers=await find_peers())
+        elif "@" in name and (offered := await _find_offer(name, await find_peers())):
+            await self._images.pull_from_nodes(name, *offered)
+        else:
+            raise NotFound(
+                f"No such image: {name}, and its pull_policy forbids a pull; pull or load it on "
+                "this node, or change pull_policy",
+                reason=Reason.IMAGE_MISSING,
+            )
+
     async def _pull_by_digest(
         self, name: str, auth: RegistryAuth | None, find_peers: FindPeers, stack: str
     ) -> None:

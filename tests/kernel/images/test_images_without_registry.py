@@ -191,3 +191,22 @@ async def test_no_spare_copy_makes_a_disk_nearly_full(
     async with keeping(world, node, source, pinned(faulty)) as reports:
         assert (await reports.get()).is_kept == {pinned(faulty): False}
     assert not node.images.records()
+
+
+async def test_a_task_that_may_not_pull_asks_only_other_nodes(
+    world: World, faulty: FaultyRegistry
+) -> None:
+    holder, node, _ = world.nodes
+    tag = f"{faulty.host}/app:1"
+    await holder.images.pull(tag)
+    faulty.seen.clear()
+
+    async def find_peers() -> LayerPeers:
+        return world.peers(node, holder)
+
+    await TaskImages(holder.images).ensure_present(tag, find_peers)
+    await TaskImages(node.images).ensure_present(pinned(faulty), find_peers)
+    assert node.images.get(pinned(faulty)).id == faulty.image.id
+    with pytest.raises(NotFound, match="pull_policy forbids"):
+        await TaskImages(node.images).ensure_present(tag, find_peers)
+    assert not faulty.seen

@@ -222,8 +222,8 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("ports: [{target: 80, protocol: http}]", "ports[0].protocol: 'http' is not known, and m"),
         ("deploy: {endpoint_mode: lvs}", "deploy.endpoint_mode: 'lvs' is not known, and means vip"),
         ("volumes: ['/a:/b:noexec']", "volumes[0]: 'noexec' is left out, as with docker: use ro"),
-        ("pull_policy: daily", "pull_policy: daily counts as always: each deployment takes the"),
-        ("pull_refresh_after: 1d", "pull_refresh_after: is left out: each deployment takes the"),
+        ("pull_policy: every_day", "pull_policy: counts as always: 'day' is not a duration"),
+        ("pull_refresh_after: 1d", "pull_refresh_after: is left out: it is for pull_policy: ref"),
         ("credential_spec: {file: a}", "credential_spec: is left out: it is for Windows"),
         ("environment: ['A =1']", "environment: 'A ' begins or ends with a space, as written"),
         ("environment: {V: 1.10}", "environment.V: is 1.10, as written; docker would pass 1.1:"),
@@ -353,7 +353,7 @@ def test_options_of_a_mount_are_not_separated_by_colons(service: Made) -> None:
         service("volumes: ['/a:/b:ro:z']")
 
 
-@pytest.mark.parametrize("policy", ["never", "daily", "weekly", "every_12h", "refresh", "often"])
+@pytest.mark.parametrize("policy", ["often", "hourly"])
 def test_a_pull_policy_that_is_not_followed_gives_a_note_without_verbose(
     directory: Directory, policy: str
 ) -> None:
