@@ -104,6 +104,7 @@ class ManagerComponents:
             ask_driver=plugin_secret_fetcher(self._plugins, self._store),
             takes_connections=accepts_connections,
             first_leader=self._raft.is_first_leader,
+            resources=self.api.resource_reports,
         )
         scheduler = Scheduler()
         own = (one.node_id for one in list_managers(self._raft.status) if one.leader)

@@ -13,6 +13,7 @@ from common.errors import Invalid
 from common.model.base import ZERO_TIME
 from common.model.task import TaskState, TaskStatus
 from common.protocol.dispatcher import Hello
+from common.protocol.node_resources import REPORTED_TASKS_MAX, ResourceReport
 from common.protocol.overlay_probes import SENDERS_MAX, PathReport
 
 HELLO_BYTES_MAX = 256 * 1024
@@ -24,7 +25,8 @@ _encoder = msgspec.msgpack.Encoder()
 
 def check_hello(said: Hello) -> None:
     """Raise Invalid if an agent's hello message is too large, or has an invalid address."""
-    if len(_encoder.encode(msgspec.structs.replace(said, volume_report=None))) > HELLO_BYTES_MAX:
+    described = msgspec.structs.replace(said, volume_report=None, resources=None)
+    if len(_encoder.encode(described)) > HELLO_BYTES_MAX:
         raise Invalid(f"the node's description has more than {HELLO_BYTES_MAX} bytes")
     for address in (said.address, *said.description.addresses4):
         if not is_ipv4(address):
@@ -44,6 +46,18 @@ def check_data_path_report(report: PathReport) -> None:
         and all(map(is_ipv4, report.refused))
     ):
         raise Invalid("the node's report has an impossible size, time or address")
+
+
+def is_valid_resource_report(report: ResourceReport) -> bool:
+    """Whether all sizes in `report` are possible, and it has no more than a node would send."""
+    sizes = [report.memory_total, report.memory_available, report.disk_total, report.disk_available]
+    for task in report.tasks:
+        sizes += task.used, task.peak, task.start_peak, task.image_size
+    return (
+        len(report.tasks) <= REPORTED_TASKS_MAX
+        and all(0 <= size < 2**60 for size in sizes)
+        and all(len(task.task_id) + len(task.service_id) <= 256 for task in report.tasks)
+    )
 
 
 def is_valid_agent_status(status: TaskStatus) -> bool:

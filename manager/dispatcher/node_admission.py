@@ -22,6 +22,7 @@ from common.protocol.dispatcher import (
     UnknownMessage,
     Welcome,
 )
+from common.protocol.node_resources import ResourceReport
 from common.protocol.timeouts import ANSWER_S
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import node_removed_error
@@ -29,6 +30,7 @@ from manager.dispatcher import duplicate_nodes, node_status
 from manager.dispatcher.agent_connection import AgentConnection
 from manager.dispatcher.node_registry import NodeRegistry, event_loop_time
 from manager.dispatcher.volume_reports import VolumeReports
+from manager.scheduler.resource_reports import ResourceReports
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -48,10 +50,12 @@ class NodeAdmission:
         nodes: NodeRegistry,
         now: Callable[[], dt.datetime],
         volume_reports: VolumeReports,
+        resources: ResourceReports,
     ) -> None:
         """`heard(node_id)` is called when a node of the cluster registers."""
         self._nodes = nodes
         self._store = store
+        self._resources = resources
         self._ids = ids
         self._heard = heard
         self._now = now
@@ -82,6 +86,8 @@ class NodeAdmission:
         rate = self._nodes.records[node_id].registrations
         if not rate.admit(event_loop_time(), self._nodes.liveness.period_s):
             return Refused(reason="too many registrations; slow down")
+        # Before the node is stored as READY, which lets the scheduler use it
+        self.on_resources(node_id, hello.resources)
         try:
             node = await self._register(node_id, hello)
         except TimeoutError:
@@ -98,6 +104,13 @@ class NodeAdmission:
         if node is None:
             return Refused(reason=str(node_removed_error(node_id)), removed=True)
         return self._welcome(node)
+
+    def on_resources(self, node_id: str, report: ResourceReport | None) -> None:
+        """Put a report into the leader's table. After an invalid one, the node has none."""
+        if report is not None and not validate_agent_reports.is_valid_resource_report(report):
+            log.warning("ignoring an invalid resource report of node %s", node_id)
+            report = None
+        self._resources.put(node_id, report)
 
     def on_warnings(self, connection: AgentConnection, warnings: tuple[str, ...]) -> None:
         """Pass changed warnings to `store_warnings`, if a hello with them would be valid."""
@@ -201,4 +214,5 @@ class NodeAdmission:
             revoked=revocation.revocation_list(view, self._now()),
             takes_volume_reports=True,
             takes_warnings=True,
+            takes_resources=True,
         )

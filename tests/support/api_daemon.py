@@ -114,6 +114,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         history=SimpleNamespace(timeline=Timeline()),
         resource_usage=_no_usage,
         port_faults=[],
+        resource_reports={},
         recent_traffic=TrafficHistory(),
         route_traffic=_no_usage,
         is_leader=True,

@@ -36,6 +36,7 @@ from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.network_attachments import AttachFailed, FromAgentAttach
+from common.protocol.node_resources import ResourceReport
 from common.protocol.overlay_probes import PathCheck, PathReport
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import UsageReport
@@ -54,6 +55,7 @@ from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_secrets import TaskSecrets
 from worker.images.spare_images import SpareImageKeeper
 from worker.network.controller.standalone_attachments import StandaloneAttachments
+from worker.pressure.resource_reporter import ResourceReporter
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
@@ -150,6 +152,7 @@ class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
     spares: SpareImageKeeper
     proxy: NodeProxy
     sockets: TaskApiSockets
+    resources: ResourceReporter | None = None
 
 
 class _NewSessionNeeded(Exception):
@@ -177,6 +180,7 @@ class Agent:
         self._files, self.holders = handlers.files, handlers.holders
         self.spares = handlers.spares
         self._proxy, self._sockets = handlers.proxy, handlers.sockets
+        self._resources = handlers.resources
         self._remotes = ManagerPicker(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
         self._silent: set[str] = set()  # managers from which the last attempt got no answer
@@ -215,6 +219,9 @@ class Agent:
                         self._sockets.run(self._executor.task_ids), name="API sockets"
                     ),
                 ]
+                if self._resources is not None:
+                    self._resources.sample()  # for the first hello
+                    others.append(group.create_task(self._resources.run(), name="resources"))
                 await self.volumes.wait_for_plugins()
                 await self._sessions()
                 await self._tasks.remove_all()
@@ -334,6 +341,7 @@ class Agent:
                 volume_report=stack.enter_context(local.report_session()),
                 checks_paths=self._paths is not None,
                 drains=self._executor.drains,
+                resources=self._resources.latest if self._resources else None,
             )
             # Run the session in an asyncio task of its own. Otherwise, if `stream.close` times out
             # after a failed session, Python could report a cancellation instead of the timeout.
@@ -442,6 +450,12 @@ class Agent:
     async def usage_report(self, task_ids: tuple[str, ...]) -> UsageReport:
         tasks = await self._tasks.usage(task_ids)
         return UsageReport(at_ns=int(_now() * 1e9), tasks=tasks)
+
+    async def report_resources(
+        self, hello: Hello, send: Callable[[ResourceReport], Awaitable[None]]
+    ) -> None:
+        if self._resources is not None:
+            await self._resources.send_changes(hello.resources, send)
 
     async def check_ports(self, check: PortCheck) -> PortReport:
         return await self._executor.check_ports(check)

@@ -3,15 +3,12 @@
 import asyncio
 import dataclasses
 import heapq
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
 from common.protocol.node_resources import REPORTED_TASKS_MAX, ResourceReport, TaskMemory
-
-log = logging.getLogger(__name__)
 
 WARM_UP_S = 120.0  # for so long after its start, a task may still grow to its usual size
 PEAK_MINUTES = 10  # so long a peak counts as recent
@@ -57,7 +54,7 @@ class _Peaks:
 class ResourceReporter:
     """Measures all the time, so that a new leader gets the peaks with the node's hello."""
 
-    def __init__(self, measure: Callable[[], Awaitable[Measurement]]) -> None:
+    def __init__(self, measure: Callable[[], Measurement]) -> None:
         self._measure = measure
         self._peaks: dict[str, _Peaks] = {}  # by task id
         self._sampled = asyncio.Event()
@@ -68,14 +65,10 @@ class ResourceReporter:
         while True:
             is_tight = self.latest is None or self.latest.memory_available < _TIGHT
             await asyncio.sleep(_TIGHT_SAMPLE_S if is_tight else _CALM_SAMPLE_S)
-            await self.sample()
+            self.sample()
 
-    async def sample(self) -> None:
-        try:
-            measured = await self._measure()
-        except OSError as error:
-            log.warning("cannot measure the free memory and disk space: %s", error)
-            return
+    def sample(self) -> None:
+        measured = self._measure()
         tasks = heapq.nlargest(REPORTED_TASKS_MAX, measured.report.tasks, lambda task: task.used)
         self._peaks = {task.task_id: self._peaks.get(task.task_id) or _Peaks() for task in tasks}
         followed = (self._peaks[t.task_id].add(t, measured.ages_s[t.task_id]) for t in tasks)

@@ -45,6 +45,7 @@ class Machine:
         self.storage: Any = CSIPlugins(world.directory / "csi")
         self.local_volumes: Any = NoLocalVolumes()
         self.paths: Any = None  # see `AgentComponents.paths`
+        self.resources: Any = None  # see `AgentComponents.resources`
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -66,7 +67,8 @@ class Machine:
             rng=self.world.rng,
         )
         handlers = handlers_of(self.engine, self.networks, self.local_volumes)
-        self.agent = Agent(self, host, self.engine, replace(handlers, paths=self.paths))
+        handlers = replace(handlers, paths=self.paths, resources=self.resources)
+        self.agent = Agent(self, host, self.engine, handlers)
         self._running = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:

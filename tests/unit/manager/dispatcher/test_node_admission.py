@@ -14,6 +14,7 @@ from manager.dispatcher.node_registry import NodeRegistry
 from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.volume_reports import VolumeReports
+from manager.scheduler.resource_reports import ResourceReports
 from manager.store.store import Store
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
@@ -23,6 +24,7 @@ HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
 
 def _admission(store: Store) -> NodeAdmission:
     return NodeAdmission(
+        resources=ResourceReports(),
         volume_reports=VolumeReports(
             store, VolumeRequests(IdGenerator(random.Random(1)), PendingRequests(lambda *_: False))
         ),
