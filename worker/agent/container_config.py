@@ -178,7 +178,7 @@ def _host(
         init=spec.init,
         sysctls=spec.sysctls or None,
         ulimits=spec.ulimits or None,
-        oom_score_adj=spec.oom_score_adj or default_oom_score(task),
+        oom_score_adj=oom_score(task),
         log_config=_log_config(task),
         memory=limits.memory_bytes,
         memory_swap=_memory_and_swap(resources),
@@ -190,9 +190,12 @@ def _host(
     )
 
 
-def default_oom_score(task: Task) -> int:
+def oom_score(task: Task) -> int:
     """Return the task's `oom_score_adj`. With 0, it stays outside the memory fence."""
-    has_state = is_stateful(task.service_annotations.labels, task.spec.container_spec)
+    spec = task.spec.container_spec
+    if spec is not None and spec.oom_score_adj:
+        return spec.oom_score_adj
+    has_state = is_stateful(task.service_annotations.labels, spec)
     return 0 if has_state or routes.is_proxy_task(task) else TASK_SCORE
 
 

@@ -61,19 +61,18 @@ class MemoryFence:
     def prepare(self, container: Container, cgroup: str) -> None:
         """Create and limit the slot of a container that is about to start in `cgroup`.
 
-        This blocks. Raises OSError.
+        This blocks. Without a memory controller, the container starts without these limits; if
+        cgroups cannot be created at all, the shim reports that.
         """
         if fence_of(cgroup) != self.path:
             return
         slot = os.path.dirname(cgroup)
-        self._hierarchy.make_parent(self.path)
-        with contextlib.suppress(OSError):  # the kernel may have no memory controller
+        with contextlib.suppress(OSError):
+            self._hierarchy.make_parent(self.path)
             self.memory.count_children(self.path)
-        self._hierarchy.make_parent(slot)
-        for path, limit in self.first_limits(container, slot).items():
-            with contextlib.suppress(OSError):
-                if not self.memory.limit(path):
-                    self.memory.set_limit(path, limit)
+            self._hierarchy.make_parent(slot)
+            for path, limit in self.first_limits(container, slot).items():
+                self.memory.set_limit(path, limit)
         if slot == self.builds:
             for weight in _BUILD_WEIGHTS:
                 with contextlib.suppress(OSError):  # not every kernel has these weights

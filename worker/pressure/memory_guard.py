@@ -262,7 +262,7 @@ class MemoryGuard:
             host = container.host_config
             slots.append(Slot(path, 0, host.oom_score_adj, reserved=host.memory_reservation))
         limit = memory_limits.slot_limits(totals.limit, slots)[path]
-        return {self._fence.path: totals.limit, path: limit}
+        return {path: limit, self._fence.path: totals.limit}
 
     # --- kills
 
