@@ -77,6 +77,7 @@ class MemoryGuard:
         self._wake = asyncio.Event()
         self._kills: list[_Kill] = []
         self._totals = _Totals()
+        self._has_started = False  # whether a container has entered the fence since `measure`
         self._slots: list[Slot] = []
         self._inside = Growth()  # of the tasks in the fence
         self._anywhere = Growth()  # of all containers
@@ -118,7 +119,8 @@ class MemoryGuard:
                     await self._wake.wait()
             calm += 1
             try:
-                if self._wake.is_set() or calm >= _CALM_LOOKS or await self._has_changed():
+                is_due = self._wake.is_set() or self._has_started or calm >= _CALM_LOOKS
+                if is_due or await self._has_changed():
                     calm = 0
                     await self.measure()
             except OSError as error:
@@ -133,6 +135,7 @@ class MemoryGuard:
     async def measure(self) -> None:
         """Measure all containers, set the limits, and record the kills since the last time."""
         self._wake.clear()
+        self._has_started = False
         kills = self._kills
         self._kills = []
         known = self._engine.list(all=True)
@@ -255,6 +258,7 @@ class MemoryGuard:
 
     def _first_limits(self, container: Container, path: str) -> dict[str, int]:
         """Return the limits for a container that starts in the slot `path`, and for the fence."""
+        self._has_started = True
         totals = self._read_totals()
         builds = Slot(self._fence.builds, self._held(self._fence.builds), FIRST_TO_DIE)
         slots = [Slot("tasks", max(totals.held - builds.held, 0), score=0), builds]
