@@ -264,8 +264,9 @@ class Machine(Namespaces):
         with self.log.open("ab") as log:
             command = self.enter(argv, directory=code)
             if self.size.memory:
-                service = ["sh", "-c", _AS_SERVICE, "sh", *command]
-                command = in_cgroup(f"{self.cgroup_parent}/{SYSTEM}", service)
+                command = in_cgroup(f"{self.cgroup_parent}/{SYSTEM}", command)
+            if self.size != Size():
+                command = ["sh", "-c", _AS_SERVICE, "sh", *command]
             subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
         wait_until(Path(pid_file).exists, f"{self.name}: the daemon starts", 10, 0.005)
 

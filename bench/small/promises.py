@@ -1,0 +1,54 @@
+"""The record of a row, and the promises that hold in every row."""
+
+import collections
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+BUILD = "a build"
+STALLED_S = 5.0  # a longer wait for the database, the proxy or the daemon
+
+
+@dataclass
+class Series:
+    """The results of one kind of request."""
+
+    count: int = 0
+    errors: list[str] = field(default_factory=list)
+    slowest_s: float = 0.0
+
+
+@dataclass
+class Record:
+    """What happened in one row."""
+
+    requests: Series = field(default_factory=Series)  # of a visitor to the shop
+    commits: Series = field(default_factory=Series)  # of a client of the database
+    proxy: Series = field(default_factory=Series)
+    daemon: Series = field(default_factory=Series)
+    database_restarts: int = 0  # with crash recoveries
+    killed: collections.Counter[str] = field(default_factory=collections.Counter)  # processes
+    has_kills: bool = False  # unlike `killed`, this is known during the row
+    leaders: set[str] = field(default_factory=set)
+    unmet: list[str] = field(default_factory=list)  # promises of this row alone
+    notes: list[str] = field(default_factory=list)
+    outputs: list[str] = field(default_factory=list)  # of commands
+
+    def expect(self, holds: object, otherwise: str) -> None:
+        if not holds:
+            self.unmet.append(otherwise)
+
+
+def broken(record: Record, offenders: Collection[str]) -> list[str]:
+    """Return the broken promises. Only processes of `offenders` may have been killed."""
+    lines = [f"{name} was killed" for name in sorted(record.killed) if name not in offenders]
+    if record.database_restarts:
+        lines.append("the database restarted")
+    if len(record.leaders) > 1:
+        lines.append(f"the leader changed: {', '.join(sorted(record.leaders))}")
+    protected = {"database": record.commits, "proxy": record.proxy, "daemon": record.daemon}
+    for name, series in (protected | {"site": record.requests}).items():
+        if series.errors:
+            lines.append(f"the {name} failed {len(series.errors)} times: {series.errors[0]}")
+        if name in protected and series.slowest_s > STALLED_S:
+            lines.append(f"the {name} stalled for {series.slowest_s:.1f} s")
+    return [*lines, *record.unmet]
