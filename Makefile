@@ -208,6 +208,17 @@ $(addprefix vm-test-,$(RUNTIMES)): vm-test-%: vm-disk
 vm-test-cluster: vm-disk
 	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/network/test_reachability.py
 
+# The virtual machine has no PostgreSQL or Python to build images from, so they travel with the project.
+SMALL_ROWS := one fifty build release file
+SMALL_IMAGES := build/small-images
+
+.PHONY: vm-small
+vm-small: vm-disk ## let a virtual machine with 1 GB and cgroup v2 run out of memory and disk; or some rows: SMALL_ROWS=fifty (root)
+	@$(BIN)/python -c 'import pathlib, bench.small.stacks as stacks; stacks.save_archives(pathlib.Path("$(SMALL_IMAGES)"))'
+	@$(BIN)/python -m compileall -qq bench cli common lab manager node worker
+	$(IN_VM) --memory 1024 env SHOAL_LAB_PATIENCE=3 .venv/bin/python -m bench.small \
+		--whole-machine --alone --managers 1 --images $(SMALL_IMAGES) $(ARGS) $(SMALL_ROWS)
+
 .PHONY: vm-service
 vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
 	@./tests/support/install/packages.sh vm $(ARCH)
@@ -318,6 +329,11 @@ lab-down: setup ## remove the cluster of `make lab`
 .PHONY: bench
 bench: packages setup ## measure the main operations, compared with Docker Swarm if dockerd is installed (root)
 	@$(BIN)/python -m bench.main_job $(if $(shell command -v dockerd),--peer docker)
+
+.PHONY: bench-small
+bench-small: packages setup ## let machines with 1 GB run out of memory and disk, compared with Docker Compose: ARGS='--runs 3' (root)
+	@./tests/support/install/newest_docker.sh
+	@$(BIN)/python -m bench.small $(ARGS)
 
 .PHONY: bench-consensus
 bench-consensus: setup ## measure the Raft log and the store, compared with etcd if it is installed

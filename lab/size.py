@@ -19,6 +19,7 @@ MB = 1 << 20
 GB = 1 << 30
 SYSTEM = "system"  # the cgroup of a machine's own processes, below its top cgroup
 _SMALLEST = 16 * MB
+_LAB_PROCESSES = 4  # about so many are busy in a lab
 _JOIN = 'while [ "$1" != -- ]; do echo 0 >"$1" || exit; shift; done; shift; exec "$@"'
 
 
@@ -56,6 +57,9 @@ def limit_memory(name: str, limit: int) -> None:
         cgroups.create(hierarchy, name)
         top = hierarchy / name
         (top / SYSTEM).mkdir(exist_ok=True)
+        # On a busy computer, a whole lab would otherwise get the CPU time of one process.
+        _write_if_present(top.parent / "cpu.shares", _LAB_PROCESSES * 1024)
+        _write_if_present(top.parent / "cpu.weight", _LAB_PROCESSES * 100)
         if (top / "memory.max").exists():
             (top / "memory.max").write_text(str(limit))
             _write_if_present(top / "memory.swap.max", 0)
@@ -106,7 +110,7 @@ def _members_file(cgroup: Path) -> Path:
 
 
 def _write_if_present(path: Path, value: int) -> None:
-    if path.exists():  # a kernel that does not count swap has no files for it
+    if path.exists():  # it depends on the controller, and on the kernel's options
         path.write_text(str(value))
 
 

@@ -1,0 +1,56 @@
+"""Tests the memory of a machine that is a container, with the files of both versions of cgroups."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
+
+Writer = Callable[[Path, int | None, int], None]
+MB = 1 << 20
+PHYSICAL = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def version_1(root: Path, limit: int | None, used: int) -> None:
+    """Write the files of a cgroup that has 30 MB of caches among the `used` bytes."""
+    files = {
+        "limit_in_bytes": limit or 9223372036854771712,
+        "usage_in_bytes": used,
+        "kmem.usage_in_bytes": 10 * MB,
+        "stat": f"active_file 0\ntotal_active_file {5 * MB}\ntotal_inactive_file {15 * MB}",
+    }
+    (root / "memory").mkdir()
+    for name, value in files.items():
+        (root / f"memory/memory.{name}").write_text(f"{value}\n")
+
+
+def version_2(root: Path, limit: int | None, used: int) -> None:
+    stat = f"active_file {5 * MB}\ninactive_file {15 * MB}\nslab_reclaimable {10 * MB}"
+    for name, value in {"max": limit or "max", "current": used, "stat": stat}.items():
+        (root / f"memory.{name}").write_text(f"{value}\n")
+
+
+@pytest.mark.parametrize("write", [version_1, version_2])
+class TestTopCgroup:
+    def test_its_limit_is_the_size_and_caches_are_available(
+        self, tmp_path: Path, write: Writer
+    ) -> None:
+        write(tmp_path, 64 * MB, 60 * MB)
+        assert machine_memory(str(tmp_path)) == 64 * MB
+        assert available_memory(str(tmp_path)) == 34 * MB
+
+    def test_nothing_is_available_above_the_limit(self, tmp_path: Path, write: Writer) -> None:
+        write(tmp_path, 64 * MB, 100 * MB)
+        assert available_memory(str(tmp_path)) == 0
+
+    @pytest.mark.parametrize("limit", [None, 2 * PHYSICAL])
+    def test_no_limit_adds_memory(self, tmp_path: Path, write: Writer, limit: int | None) -> None:
+        write(tmp_path, limit, 2 * PHYSICAL)
+        assert machine_memory(str(tmp_path)) == PHYSICAL
+        assert 0 < available_memory(str(tmp_path)) < PHYSICAL
+
+
+def test_the_top_cgroup_of_a_host_has_no_files_for_limits(tmp_path: Path) -> None:
+    assert machine_memory(str(tmp_path)) == PHYSICAL
