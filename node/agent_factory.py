@@ -22,6 +22,7 @@ from node.membership.credentials.identity import NodeIdentity
 from node.membership.peer_api import layer_transfer, volume_transfer
 from node.worker import Worker
 from worker.agent.agent import Agent, AgentComponents, AgentEnvironment
+from worker.agent.container_config import oom_score
 from worker.agent.exec_runner import Process
 from worker.agent.executor import EngineExecutor, is_host_path_in_use
 from worker.agent.image_peers import ImagePeerLookup
@@ -86,8 +87,14 @@ def make_agent(
     agent = Agent(membership, host, executor, handlers)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
+    worker.memory.score_of_task = partial(_score_of_task, agent)
     worker.route_counters = handlers.proxy.route_counters
     return agent
+
+
+def _score_of_task(agent: Agent, task_id: str) -> int | None:
+    tasks = agent.unfinished_tasks() or ()
+    return next((oom_score(task) for task in tasks if task.id == task_id), None)
 
 
 class _Description(msgspec.Struct):
