@@ -3,6 +3,11 @@
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from common.reason_codes import Reason
+
+# Problems with these codes come first, because they cause many others.
+SHORTAGES = (Reason.OUT_OF_MEMORY, Reason.DISK_FULL)
+
 P = TypeVar("P")
 _DEPTH_MAX = 50  # number of services through which a chain of dependencies is followed
 

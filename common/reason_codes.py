@@ -77,6 +77,9 @@ class Reason(enum.StrEnum):
     DISK_FULL = enum.auto()
     MANAGER_PAUSED = enum.auto()  # its disk is full, too
 
+    # Problems
+    MEMORY_LEAK = enum.auto()  # a warning that alerts report
+
     # Certificates
     WRONG_ADDRESS = enum.auto()  # the name does not lead to this cluster
     CHALLENGE_REFUSED = enum.auto()

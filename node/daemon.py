@@ -171,6 +171,7 @@ class Daemon:
             from node.membership.peer_api.image_replication import ImageReplicator
             from node.membership.swarm_lifecycle import Swarm
             from worker.agent.usage_history import UsageHistory
+            from worker.pressure.leak_detector import LeakDetector
 
             freeze_gc()
             deps = MembershipDeps(
@@ -200,6 +201,7 @@ class Daemon:
                     self.engine.statistics.container_usages,
                     self.clock,
                     self.config.state_dir / "usage-history",
+                    LeakDetector(self._worker.shortages.set_growth).add,
                 ),
                 traffic=self._route_traffic,
                 relay=lambda manager: relay_cluster_events(manager, self.engine.events),

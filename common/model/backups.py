@@ -127,6 +127,8 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     is_damaged: bool = False  # only for REPOSITORY: until a check has read all its data
     # Only for CLUSTER: id of a service -> paths at which its containers had data in no volume
     layer_data: dict[str, tuple[str, ...]] = {}
+    # Since 0.6.0: the bytes that the last backup has copied on the node's disk, before sending them
+    copy_size: int = 0
 
 
 def backup_version(made_at: dt.datetime) -> str:

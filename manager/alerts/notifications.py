@@ -8,6 +8,7 @@ import msgspec
 
 from common.model.alert import NotifiedError
 from common.protocol.problem import Problem
+from common.reason_codes import Reason
 
 ALERT_AFTER_S = 60.0  # shorter errors are part of each deployment or reboot
 QUIET_S = 180.0  # an error that returns within this time has not ended
@@ -34,6 +35,16 @@ class _TrackedError(msgspec.Struct):
     total_s: float = 0.0
 
 
+def _is_urgent(problem: Problem) -> bool:
+    # The expiry of a client certificate never becomes an error: only its holder is locked out.
+    # Nor does a volume that may have lost its data: that may be intended.
+    return (
+        problem.severity == "error"
+        or problem.kind in ("access", "backup")
+        or problem.reason_code == Reason.MEMORY_LEAK
+    )
+
+
 def _key(problem: Problem) -> NotifiedError:
     pattern = zlib.crc32(re.sub(r"\d+", "0", problem.text).encode(errors="replace"))
     return NotifiedError(kind=problem.kind, name=problem.name, pattern=f"{pattern:x}")
@@ -57,12 +68,7 @@ class ErrorTracker:
         }
 
     def record_problems(self, problems: Iterable[Problem], now: float) -> None:
-        # The expiry of a client certificate never becomes an error: only its holder is locked out.
-        # Nor does a volume that may have lost its data: that may be intended.
-        urgent = (
-            one for one in problems if one.severity == "error" or one.kind in ("access", "backup")
-        )
-        self._present = {_key(one): one for one in urgent}
+        self._present = {_key(one): one for one in problems if _is_urgent(one)}
         for key in {*self._present, *map(_subject, self._present)}:
             if (seen := self._seen.get(key)) is None:
                 self._seen[key] = _TrackedError(now)

@@ -39,11 +39,12 @@ def record_success(
     *,
     age: VolumeAge | None = None,
     loss: DataLoss | None = None,
+    copy_size: int = 0,
 ) -> str:
     """Store a good backup, and return its warning."""
     warning = "; ".join(filter(None, (loss.text if loss else "", warning)))
     status = replace(_status(tx, name), made_at=at, size=size, warning=warning[:ERROR_MAX])
-    status = replace(status, age=age or VolumeAge(), loss=loss)
+    status = replace(status, age=age or VolumeAge(), loss=loss, copy_size=copy_size)
     _put(tx, plan, replace(status, failed_at=None, error="", waits_for_schedule=False))
     return warning
 

@@ -207,6 +207,7 @@ class BackupSteps:
                 size=one.size,
                 age=age,
                 loss=loss,
+                copy_size=result.needed_bytes,
             )
             warning = "; ".join(result.notes)
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):

@@ -1,17 +1,22 @@
-"""Finds backups and checks that have failed, or that should have succeeded by now."""
+"""Finds backups and checks that have failed, or that should have succeeded, or will lack room."""
 
 import datetime as dt
 from collections.abc import Iterator
 from functools import partial
 
+from common.disk.reserve import reserve_of
+from common.disk.usage_breakdown import format_size
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, backup_version
 from common.model.base import ZERO_TIME
+from common.model.node import Node
 from common.model.remedy import OR, command
 from common.model.service import Service
+from common.model.volume import VolumeRecord
 from common.protocol.problem import Problem
 from manager.backups import coverage, schedule
 from manager.backups.repository import find_backup_plan
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.queries.nodes import hostname_or_id
 from manager.specs.local_volumes import volume_record_names
 from manager.store.view import View
 
@@ -43,6 +48,38 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         yield from _problems(plan, status, schedule.backup_due_at(plan, status, created_at), now)
+    for target in found:
+        yield from _room_problems(snapshot, target.record)
+
+
+def _room_problems(snapshot: ClusterSnapshot, volume: VolumeRecord) -> Iterator[Problem]:
+    """Warn while a backup still fits. It needs room for its copy, and twice the disk's reserve."""
+    status = snapshot.view.get(BackupStatus, volume.id)
+    node = snapshot.view.get(Node, volume.home)
+    disk = snapshot.resources.get(volume.home)
+    if status is None or node is None or disk is None or not disk.disk_total:
+        return
+    reserve = reserve_of(disk.disk_total)
+    room = max(disk.disk_available - reserve, 0)
+    margin = max(status.copy_size // 2, reserve)
+    if status.error or not status.copy_size or room >= status.copy_size + margin:
+        return
+    name = hostname_or_id(node)
+    yield Problem(
+        severity="warning",
+        kind="backup",
+        id=volume.id,
+        name=volume.id,
+        text=f"its backups will stop, because the disk of {name} is getting too full",
+        reasons=(
+            f"each backup first copies {format_size(status.copy_size)} on that disk, "
+            f"which has room for {format_size(room)}",
+        ),
+        remedy=f"give {name} a larger disk"
+        + OR
+        + f"free space on {name}; to see what takes it, run there: "
+        + command("system", "df", "--verbose"),
+    )
 
 
 def backups_needed_by(view: View, service: Service) -> set[str]:

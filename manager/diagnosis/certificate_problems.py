@@ -1,8 +1,9 @@
-"""Finds host names of routes whose certificate is missing or not renewed, or whose CDN fails."""
+"""Finds routes whose certificate or CDN fails, and client certificates that expire soon."""
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
 
+from common.model.access_control import Access
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.remedy import OR, command
 from common.model.service import Service
@@ -14,6 +15,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.routes.listing import service_routes
 from manager.store.view import View
 
+CLIENT_NOTICE = dt.timedelta(days=14)
 _ENABLE = command("certificate", "enable")
 
 
@@ -83,3 +85,21 @@ async def probe_public_hosts(whole: View, services: Sequence[Service]) -> list[P
 
 def _format_time(moment: dt.datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M} UTC"
+
+
+def client_cert_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Warn of those of `shoal access` that expire soon, unless they were issued for so short."""
+    view, now = snapshot.view, snapshot.now
+    for access in view.find(Access):
+        end = access.expires_at
+        if access.created_at < end - CLIENT_NOTICE <= now:
+            verb = "expires" if now < end else "expired"
+            yield Problem(
+                severity="warning",
+                kind="access",
+                id=access.id,
+                name=access.name,
+                text=f"the client certificate {verb} on {end:%Y-%m-%d}",
+                remedy="give its holder a new one if needed, and then run: "
+                + command("access", "rm", access.name),
+            )

@@ -8,13 +8,15 @@ from common.cpu_offload import run_cpu_bound
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task, TaskState
+from common.model.task import Task
 from common.protocol.problem import Problem
-from common.reason_codes import Reason
 from manager.diagnosis.alert_problems import alert_delivery_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
-from manager.diagnosis.certificate_problems import certificate_problems, probe_public_hosts
-from manager.diagnosis.client_cert_problems import client_cert_problems
+from manager.diagnosis.certificate_problems import (
+    certificate_problems,
+    client_cert_problems,
+    probe_public_hosts,
+)
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.connectivity_problems import affects_service_network, connectivity_problems
 from manager.diagnosis.crash_problems import crash_problems
@@ -24,6 +26,11 @@ from manager.diagnosis.node_problems import host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
 from manager.diagnosis.route_problems import probe_through_proxy, traffic_problems
 from manager.diagnosis.service_problems import service_problems
+from manager.diagnosis.shortage_problems import (
+    is_shortage_of,
+    put_shortages_first,
+    shortage_problems,
+)
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
 from manager.routes.traffic_history import TrafficHistory
@@ -33,6 +40,7 @@ from manager.store.view import View
 Check = Callable[[ClusterSnapshot], Iterable[Problem]]
 
 CHECKS: Sequence[Check] = (
+    shortage_problems,
     manager_problems,
     host_name_problems,
     connectivity_problems,
@@ -79,7 +87,8 @@ async def diagnose(
     found += probed
     if traffic is not None:
         found += traffic_problems(view, routed, traffic, probed + errors, snapshot.now)
-    return sorted(found, key=lambda problem: problem.severity)
+    found.sort(key=lambda problem: problem.severity)
+    return put_shortages_first(view, found, snapshot.now)
 
 
 def _run_checks_for(snapshot: ClusterSnapshot, service: Service) -> list[Problem]:
@@ -88,17 +97,17 @@ def _run_checks_for(snapshot: ClusterSnapshot, service: Service) -> list[Problem
     proxy = proxy_service.find(view) if ROUTE in service.spec.labels else None
     found = run_checks(dataclasses.replace(snapshot, focus=[*filter(None, (service, proxy))]))
     of_proxy = [one for one in found if proxy and one.id == proxy.id and one.severity == "error"]
-    tasks = view.find(Task, service_id=service.id)
-    nodes = {task.node_id for task in tasks if task.desired_state is TaskState.RUNNING}
     backups = backups_needed_by(view, service)
-    return [one for one in found if _affects(one, service, nodes, backups)] + of_proxy
+    return [one for one in found if _affects(snapshot, one, service, backups)] + of_proxy
 
 
-def _affects(problem: Problem, service: Service, node_ids: set[str], backups: set[str]) -> bool:
+def _affects(
+    snapshot: ClusterSnapshot, problem: Problem, service: Service, backups: set[str]
+) -> bool:
     return (
         problem.id == service.id
         # On a full disk, a task still counts as running while its writes fail.
-        or (problem.id in node_ids and problem.reason_code == Reason.DISK_FULL)
+        or is_shortage_of(snapshot.view, problem, service.id, snapshot.now)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
         or (problem.kind == "backup" and problem.name in backups)
         or affects_service_network(problem.kind, problem.name, service)

@@ -12,6 +12,7 @@ from operator import attrgetter
 import msgspec
 
 from common.model import routes
+from common.model.alert import Incident
 from common.model.base import Model
 from common.model.certificates import Certificate
 from common.model.extension_labels import ROUTE
@@ -27,6 +28,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.node_problems import check_node, node_problems
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.diagnosis.service_problems import check_service, service_problems, sort_problems
+from manager.diagnosis.shortage_problems import put_shortages_first
 from manager.diagnosis.task_advice import is_waiting_to_run
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.update import is_in_progress
@@ -38,7 +40,7 @@ from manager.store.watch import Kinds
 from manager.verdicts import progress
 from manager.volume_rules import consumers
 
-KINDS: Kinds = frozenset({Certificate, Node, Service, Task, VolumeHome, VolumeRecord})
+KINDS: Kinds = frozenset({Certificate, Incident, Node, Service, Task, VolumeHome, VolumeRecord})
 SERVICES_PER_BATCH = 50  # number of services after which the event loop does other work
 
 
@@ -187,7 +189,8 @@ class ConsoleOverview:
         # These two checks are costly, so they have run above, only for what has changed.
         problems = [*run_checks(snapshot, skip=(node_problems, service_problems)), *probed]
         problems += [problem for own in self._problems.values() for problem in own]
-        shown = tuple(sort_problems(sorted(problems, key=attrgetter("name"))))
+        problems = sort_problems(sorted(problems, key=attrgetter("name")))
+        shown = tuple(put_shortages_first(view, problems, snapshot.now))
         is_same, self._shown = shown == self._shown, shown
         is_new, self._is_new = self._is_new, False
         was_trying, self._trying_routes = self._trying_routes, trying_routes

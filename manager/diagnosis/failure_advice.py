@@ -2,7 +2,7 @@
 
 import re
 
-from common.model.remedy import OR, Words, command, shell_command
+from common.model.remedy import OR, Words, command, guess, shell_command
 from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
@@ -23,9 +23,9 @@ def failure_remedies(service: Service, task: Task, node: str) -> tuple[Words, ..
     if task.status.state is TaskState.COMPLETE:
         return ("keep its command in the foreground; what should run only once is a job", logs)
     if reason is Reason.OUT_OF_MEMORY:
-        return (_more_memory(service, task, node),)
+        return (guess(_more_memory(service, task, node)),)
     if reason is Reason.UNHEALTHY:
-        return logs, *_health_remedies(service, task)
+        return logs, *map(guess, _health_remedies(service, task))
     if reason is Reason.CRASHED:
         return (logs,)
     return _not_started(service, task, node)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from common.model import extension_labels, routes
 from common.model.node import Node
-from common.model.remedy import OR, Words, command
+from common.model.remedy import OR, Words, command, guess
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes.http_probe import RESPONSE_S
@@ -157,9 +157,9 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
     if route.answer == routes.NO_TASK:
         return (
             f"its tasks run, but the proxy cannot connect to their port {route.port}",
-            f"let the program listen at 0.0.0.0:{route.port}, not at 127.0.0.1"
+            guess(f"let the program listen at 0.0.0.0:{route.port}, not at 127.0.0.1")
             + OR
-            + f"name its port in the label {extension_labels.ROUTE}",
+            + guess(f"name its port in the label {extension_labels.ROUTE}"),
         )
     if route.answer == routes.NO_RESPONSE:
         return (
@@ -167,7 +167,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             "see its log: "
             + command("service", "logs", service.spec.name)
             + OR
-            + "if it hangs, add a health check, and replace its tasks: "
+            + guess("if it hangs, add a health check, and replace its tasks: ")
             + service_update_command(service, "--force"),
         )
     if route.maintenance:
@@ -178,7 +178,9 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             "see its log, and those of the services behind it: "
             + command("service", "logs", service.spec.name)
             + OR
-            + f"if that is intended, set the label {extension_labels.ROUTE_CHECK} to another path "
-            "or to off",
+            + guess(
+                f"if that is intended, set the label {extension_labels.ROUTE_CHECK} to another "
+                "path or to off"
+            ),
         )
     return None

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from common.model import extension_labels, route_label
 from common.model.network import Network
 from common.model.node import Node, NodeState
-from common.model.remedy import OR, Words, command, join_remedies
+from common.model.remedy import OR, Words, command, guess, join_remedies
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import health_rules
@@ -92,7 +92,7 @@ def _causes(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) 
         yield _explain_never_healthy(service, stuck)
     if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
         said = f"{closed[0].status.err} ({format_count(len(closed), 'task')})"
-        yield Advice((said,), _LISTEN)
+        yield Advice((said,), tuple(map(guess, _LISTEN)))
     if failing := [task for task in waiting if task.status.reason is Reason.BAD_RESPONSE]:
         said = f"{failing[0].status.err} ({format_count(len(failing), 'task')})"
         yield Advice((said,), ("see its log: " + command("service", "logs", service.spec.name),))
@@ -164,14 +164,14 @@ def _explain_never_healthy(service: Service, tasks: Sequence[Task]) -> Advice:
     said = f"{tasks[0].status.err} ({format_count(len(tasks), 'task')})"
     logs = command("service", "logs", "--tail", 50, service.spec.name)
     wait = "if it is still at work, wait, since a change of the service stops it; see: " + logs
-    return Advice((said,), (wait, *health_rules.compose_remedies(tasks[0])))
+    return Advice((said,), (wait, *map(guess, health_rules.compose_remedies(tasks[0]))))
 
 
 def explain_failing_check(service: Service, task: Task) -> Advice:
     """Return the advice for a stateful task that gets time to become healthy again."""
     logs = command("service", "logs", "--tail", 50, service.spec.name)
     replace_now = service_update_command(service, "--force")
-    ways = "see whether it recovers: " + logs, "if it hangs, replace it now: " + replace_now
+    ways = "see whether it recovers: " + logs, guess("if it hangs, replace it now: " + replace_now)
     return Advice((task.status.err,), ways)
 
 

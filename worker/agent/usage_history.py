@@ -122,17 +122,22 @@ class UsageHistory:
     """Measures the CPU and memory use of the machine and its services, while `run` is running."""
 
     def __init__(
-        self, measure: Callable[[], Awaitable[Sequence[ContainerUsage]]], clock: Clock, path: Path
+        self,
+        measure: Callable[[], Awaitable[Sequence[ContainerUsage]]],
+        clock: Clock,
+        path: Path,
+        on_measured: Callable[[float, Sequence[ContainerUsage]], None] = lambda *_: None,
     ) -> None:
         """Create an empty history; `run` fills it.
 
         `measure` returns the usage of each running container. `path` is the file in which the
-        history survives a restart of the daemon.
+        history survives a restart of the daemon. `on_measured` gets each measurement with its time.
         """
         self.hour = UsageRingBuffer()
         self._day = UsageRingBuffer()
         self._disk: tuple[int, int] | None = None
         self._measure = measure
+        self._on_measured = on_measured
         self._clock = clock
         self._directory = path.parent
         self._files = {path: self.hour, path.with_name(f"{path.name}-day"): self._day}
@@ -159,7 +164,9 @@ class UsageHistory:
                 # The timer can fire a little early, which must not count as the previous step.
                 step = int((self._clock.now().timestamp() + 1) // STEP_S)
                 try:
-                    self.hour.add(step, used := self._rates(await self._measure()))
+                    usages = await self._measure()
+                    self._on_measured(step * STEP_S, usages)
+                    self.hour.add(step, used := self._rates(usages))
                     self._day.add_peaks(step * STEP_S // DAY_STEP_S, used)
                     room = await read_in_thread(read_disk_space, self._directory)
                     self._disk = room.total - room.free, room.total

@@ -12,7 +12,7 @@ PERIOD_S = 300
 _PERIODS_KEPT = 288  # a day
 _PARTS = 6  # a window is cut into so many parts, each of which has to lie above the one before
 _PART_LENGTHS = (24, 6, 2, 1)  # in periods, so the windows last 12 hours to 30 minutes
-_GROWTH_MIN = 16 << 20
+_GROWTH_MIN, _GROWTH_SHARE = 16 << 20, 0.1  # less than either may be noise
 
 
 class LeakDetector:
@@ -61,7 +61,7 @@ def _is_steady(parts: Sequence[int]) -> bool:
     """Whether `parts` rise all the time, and at the end about as fast as at the beginning."""
     rises = [later - earlier for earlier, later in pairwise(parts)]
     return (
-        sum(rises) >= _GROWTH_MIN
+        sum(rises) >= max(_GROWTH_MIN, _GROWTH_SHARE * parts[0])
         and min(rises) >= sum(rises) / len(rises) / 2
         and sum(rises[-2:]) >= 0.85 * sum(rises[:2])
     )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from cli.client.client import Client
 from cli.client.errors import CliError, ignore_not_found
 from common.model import extension_labels
-from common.problem_order import sort_causes_first
+from common.problem_order import SHORTAGES, sort_causes_first
 
 if TYPE_CHECKING:
     from cli.client.api_types import DiagnosisEvent, Problem
@@ -34,8 +34,7 @@ class DiagnosisTarget:
         found = sort_causes_first(
             [*unique.values()], lambda one: (one["Severity"], one["Name"], one.get("WaitsFor", ()))
         )
-        # A deployment fails because of its services.
-        return sorted(found, key=lambda one: (one["Severity"], one["Kind"] == "stack"))
+        return sorted(found, key=_rank)
 
     def _is_of_node(self, problem: Problem) -> bool:
         named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")
@@ -51,6 +50,12 @@ class DiagnosisTarget:
             if not ids.isdisjoint((event["ID"], event.get("NodeID")))
             or (event["Kind"], event["Name"]) == ("stack", self.stack)
         ]
+
+
+def _rank(problem: Problem) -> tuple[str, bool, bool]:
+    """Put shortages first, and deployments last, which fail because of their services."""
+    is_shortage = problem.get("ReasonCode") in SHORTAGES
+    return problem["Severity"], not is_shortage, problem["Kind"] == "stack"
 
 
 def find_diagnosis_target(client: Client, name: str) -> DiagnosisTarget:

@@ -28,7 +28,16 @@ if TYPE_CHECKING:
 PERIOD_NS = 2 * fmt.SECOND_NS
 # Seconds between the first requests. The managers know the CPU use only after several requests.
 _FIRST_S = 1.0
-_NODES = ("NODE", "STATUS", "AVAILABILITY", "TASKS", "CPU", "TASK MEMORY", "TOTAL MEMORY")
+_NODES = (
+    "NODE",
+    "STATUS",
+    "AVAILABILITY",
+    "TASKS",
+    "CPU",
+    "TASK MEMORY",
+    "TOTAL MEMORY",
+    "FREE MEMORY",
+)
 _SERVICES = ("SERVICE", "TASKS", "CPU", "MEMORY", "IMAGE", "UPDATE")
 _TASKS = ("TASK", "NODE", "STATE", "CPU", "MEMORY", "SINCE", "ERROR")
 _KEYS = "q: quit   c, m, n: tasks by CPU, memory, name"
@@ -37,13 +46,15 @@ _KEYS = "q: quit   c, m, n: tasks by CPU, memory, name"
 class ClusterState(NamedTuple):
     """The state of the cluster at one moment, in the API's form.
 
-    `usage` is the resource use of tasks, by their ids.
+    `usage` is the resource use of tasks, by their ids. `free_memory` is what tasks can still get,
+    by node id.
     """
 
     nodes: list[Node]
     services: list[Service]
     tasks: list[Task]
     usage: dict[str, dict[str, Any]]
+    free_memory: dict[str, int]
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -93,7 +104,18 @@ def fetch_cluster_state(client: Client) -> ClusterState:
             if task["DesiredState"] != "complete" or task["Status"]["State"] not in GONE
         ],
         usage=client.get("/shoal/usage"),
+        free_memory=_fetch_free_memory(client),
     )
+
+
+def _fetch_free_memory(client: Client) -> dict[str, int]:
+    try:
+        resources = client.get("/shoal/node-resources")
+    except ApiError as error:
+        if error.status not in (403, 404, 409):  # a manager before 0.6.0 lacks the route
+            raise
+        return {}
+    return {id: left["FreeMemoryBytes"] for id, left in resources.items()}
 
 
 def render_view(
@@ -104,7 +126,7 @@ def render_view(
     `order` says how to sort the tasks: "cpu", "memory" or "name". `width` is the number of columns
     of the terminal (0: no limit).
     """
-    nodes, services, tasks, usage = state
+    nodes, services, tasks, usage, free_memory = state
     hosts = {node["ID"]: _hostname(node) for node in nodes}
     names = {service["ID"]: service["Spec"]["Name"] for service in services}
     ready = sum(node["Status"]["State"] == "ready" for node in nodes)
@@ -121,6 +143,7 @@ def render_view(
             len(own := [task for task in running if task.get("NodeID") == node["ID"]]),
             *_used(own, usage),
             _total_memory(node),
+            fmt.human_size_binary(free_memory[node["ID"]]) if node["ID"] in free_memory else "-",
         )
         for node in sorted(nodes, key=_hostname)
     ]

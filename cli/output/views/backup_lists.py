@@ -73,6 +73,9 @@ def _row(covered: dict[str, Any]) -> tuple[str, ...]:
     titles = {"Error": "backup failed", "CheckError": "check failed", "Warning": "warning"}
     if is_repository := covered["Name"] == _REPOSITORY:
         titles["Error"] = "removal of old versions failed"
+    remarks = [f"{title}: {status[key]}" for key, title in titles.items() if status.get(key)]
+    if caveat := status.get("CheckResult", "").partition("warning: ")[2]:
+        remarks.append(f"last check: {caveat}")
     return (
         covered["Name"],
         covered.get("Node", "-"),
@@ -81,7 +84,7 @@ def _row(covered: dict[str, Any]) -> tuple[str, ...]:
         if status.get("MadeAt") and not is_repository
         else "-",
         format_age(status.get("CheckedAt")),
-        "; ".join(f"{title}: {status[key]}" for key, title in titles.items() if status.get(key)),
+        "; ".join(remarks),
     )
 
 

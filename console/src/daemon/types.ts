@@ -58,6 +58,11 @@ export interface NodeRow {
   Labels: Record<string, string>;
 }
 
+/** What tasks can still get on a node. */
+export interface NodeResources {
+  FreeMemoryBytes: number;
+}
+
 export interface Problem {
   Severity: "error" | "warning";
   Kind: "cluster" | "node" | "service" | "stack" | "alert" | "backup" | "access";

@@ -2,8 +2,8 @@
 
 import type { JSX } from "preact";
 import { useCluster } from "../cluster";
-import { filters, get } from "../daemon/api";
-import type { NodeRow, Task, UsageSeries } from "../daemon/types";
+import { filters, get, getIfKnown } from "../daemon/api";
+import type { NodeResources, NodeRow, Task, UsageSeries } from "../daemon/types";
 import { hrefOf } from "../route";
 import { colourOf, ErrorText, Meter, State } from "./basics";
 import { bytes, compare, counted, cpus } from "./format";
@@ -19,8 +19,12 @@ const GROUP = 5; // squares that only show a number share an element, because hu
 export const useNodeUsage = (): Loaded<Record<string, UsageSeries>> =>
   useLoaded(() => get<Record<string, UsageSeries>>("/shoal/usage-history"), [useTicks(USAGE_MS)]);
 
+export const useNodeResources = (): Loaded<Record<string, NodeResources> | null> =>
+  useLoaded(() => getIfKnown<Record<string, NodeResources>>("/shoal/node-resources"), [useTicks(USAGE_MS)]);
+
 export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReserved?: boolean }): JSX.Element {
   const usage = useNodeUsage();
+  const resources = useNodeResources();
   const count = nodes.reduce((sum, node) => sum + node.Tasks, 0);
   const isFew = nodes.length > 0 && nodes.length <= NODES_MAX && count <= LOADED_MAX;
   const wanted = filters({ node: nodes.map((node) => node.ID), "desired-state": ["running", "ready", "complete"] });
@@ -43,7 +47,12 @@ export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReser
               <small>Marked down. Its tasks are lost.</small>
             ) : (
               <>
-                <Load node={node} usage={usage.data?.[node.ID]} showReserved={showReserved === true} />
+                <Load
+                  node={node}
+                  usage={usage.data?.[node.ID]}
+                  freeMemory={resources.data?.[node.ID]?.FreeMemoryBytes}
+                  showReserved={showReserved === true}
+                />
                 <Squares node={node} tasks={tasks.data?.filter((task) => task.NodeID === node.ID && isWanted(task))} />
               </>
             )}
@@ -79,13 +88,24 @@ function Squares({ node, tasks }: { node: NodeRow; tasks: Task[] | undefined }):
 const newest = (values: (number | null)[] | undefined): number | undefined =>
   values?.findLast((value): value is number => value !== null);
 
-function Load(props: { node: NodeRow; usage: UsageSeries | undefined; showReserved: boolean }): JSX.Element {
-  const { node, usage, showReserved } = props;
+function Load(props: {
+  node: NodeRow;
+  usage: UsageSeries | undefined;
+  freeMemory: number | undefined;
+  showReserved: boolean;
+}): JSX.Element {
+  const { node, usage, freeMemory, showReserved } = props;
   return (
     <>
       <Figure name="CPUs" used={newest(usage?.CPUs)} total={node.CPUs} shown={cpus} />
       {showReserved && <Figure name="CPUs reserved" used={node.ReservedCPUs} total={node.CPUs} shown={cpus} />}
       <Figure name="Memory" used={newest(usage?.MemoryBytes)} total={node.Memory} shown={bytes} />
+      {freeMemory !== undefined && (
+        <div class="figure">
+          <small>Memory free for tasks</small>
+          <small>{bytes(freeMemory)}</small>
+        </div>
+      )}
       {showReserved && <Figure name="Memory reserved" used={node.ReservedMemory} total={node.Memory} shown={bytes} />}
       {usage?.DiskBytes && <Figure name="Disk" used={usage.DiskBytes[0]} total={usage.DiskBytes[1]} shown={bytes} />}
     </>

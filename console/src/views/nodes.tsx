@@ -11,7 +11,7 @@ import { bytes, counted, matches } from "../parts/format";
 import { Homes } from "../parts/homes";
 import { JoinDialog } from "../parts/join";
 import { useLoaded } from "../parts/load";
-import { NodeCards, useNodeUsage } from "../parts/node_cards";
+import { NodeCards, useNodeResources, useNodeUsage } from "../parts/node_cards";
 import { CHANGES, NodeChange, type NodeAction } from "../parts/node_change";
 import { isWanted, Tasks } from "../parts/tasks";
 import { stacksText, useRights } from "../rights";
@@ -56,9 +56,11 @@ export function Node({ name }: { name: string }): JSX.Element {
   const [node] = found;
   const [change, setChange] = useState<NodeAction>();
   const usage = useNodeUsage();
+  const resources = useNodeResources();
   if (node === undefined) return <Empty>There is no node {name}.</Empty>;
   if (found.length > 1) return <Namesakes name={name} nodes={found} />;
   const series = usage.data?.[node.ID];
+  const freeMemory = resources.data?.[node.ID]?.FreeMemoryBytes;
   const isDown = node.State === "down";
   const offered: NodeAction[] = [
     node.Availability === "active" ? "pause" : "active",
@@ -88,6 +90,7 @@ export function Node({ name }: { name: string }): JSX.Element {
         <span>{node.Availability}</span>
         <span>
           {node.CPUs} CPUs, {bytes(node.Memory)}
+          {freeMemory !== undefined && `, ${bytes(freeMemory)} free for tasks`}
         </span>
         <span>release {node.Release}</span>
         {Object.entries(node.Labels).map(([label, value]) => (

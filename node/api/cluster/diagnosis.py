@@ -46,6 +46,7 @@ class DiagnosisRoutes:
             Route("GET", "/shoal/history", self.event_history, on_leader=True, stale=True),
             Route("GET", "/shoal/incidents", self.list_incidents, on_leader=True, stale=True),
             Route("GET", "/shoal/usage-history", self.usage_history, on_leader=True),
+            Route("GET", "/shoal/node-resources", self.node_resources, on_leader=True),
             Route("POST", "/shoal/verdict", self.stream_verdict, on_leader=True, endless=True),
             Route("GET", "/shoal/watch", self.stream_overview, on_leader=True, endless=True),
         ]
@@ -119,6 +120,19 @@ class DiagnosisRoutes:
         # Any node may have run tasks that are deleted by now.
         found = await manager.resource_usage(view.find(Node), span + wanted.id)
         return json_response(_usage_json(sum_usage([*found.values()])))
+
+    async def node_resources(self, request: web.Request) -> web.StreamResponse:
+        """Return the memory and disk space that tasks can still get, by node id.
+
+        Nodes that are not connected, or have a release before 0.6.0, are left out.
+        """
+        reports = leading_manager(self._daemon).resource_reports
+        return json_response(
+            {
+                id: {"FreeMemoryBytes": left.memory_available, "FreeDiskBytes": left.disk_available}
+                for id, left in reports.items()
+            }
+        )
 
     async def stream_verdict(self, request: web.Request) -> web.StreamResponse:
         """Send the progress of services that were just changed, one JSON object in each line.
@@ -201,7 +215,7 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
         managers,
         _timeline(manager),
         manager.port_faults,
-        manager.resource_reports,
+        manager.api.resource_reports.by_node,
     )
 
 

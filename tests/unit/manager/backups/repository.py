@@ -99,7 +99,11 @@ class Nodes:
             self.snapshots = [one for one in self.snapshots if one.id not in task.snapshot_ids]
         found = self.snapshots if task.action == actions.LIST else new
         return BackupResult(
-            snapshots=tuple(found), refused=refused, repository_id="r", ages=self.ages
+            snapshots=tuple(found),
+            refused=refused,
+            repository_id="r",
+            ages=self.ages,
+            needed_bytes=sum(one.size for one in new),
         )
 
     def _add(self, task, volume, content):

@@ -20,6 +20,7 @@ from common.model.caller_context import acting_as
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
+from common.protocol.node_resources import ResourceReport
 from manager.alerts.notifications import ALERT_AFTER_S, ErrorTracker
 from manager.backups import coverage, runner
 from manager.backups.recovery.report import summary_lines
@@ -61,6 +62,21 @@ def alerts(nodes):
             backup_problems(ClusterSnapshot(nodes.store.view(), nodes.clock.now())), at
         )
     return errors.build_notification(()).lines
+
+
+@pytest.mark.parametrize(("free_mb", "warns"), [(2000, False), (560, True), (480, True)])
+async def test_why_warns_while_a_backup_still_fits_on_the_disk(disks, nodes, db, free_mb, warns):
+    """On 4 GB, the reserve is 200 MB. So the copy of 70 MB fits until 470 MB are free."""
+    [home] = disks.where(db)
+    disk = ResourceReport(
+        memory_total=0,
+        memory_available=0,
+        disk_total=4 * 10**9,
+        disk_available=(free_mb - 200) * 10**6,
+    )
+    snapshot = ClusterSnapshot(nodes.store.view(), nodes.clock.now(), resources={home: disk})
+    texts = [problem.text.partition(",")[0] for problem in backup_problems(snapshot)]
+    assert texts == (["its backups will stop"] if warns else [])
 
 
 @pytest.mark.parametrize("how", ["wiped", "created again", "set up again", "removed for days"])

@@ -233,6 +233,14 @@ def test_an_unset_variable_does_not_choose_the_backup(daemon, group, flag, value
     assert "is empty" in result.output
 
 
+def test_ls_says_if_a_check_has_only_read_the_files(daemon):
+    result = "checked version 2026-03-01T03:00:00Z; warning: all files were only read"
+    status = BackupStatus(id="data", checked_at=dt.datetime.now(dt.UTC), check_result=result)
+    covered = (BackedUpVolume(name="data", status=status),)
+    daemon.answers[""] = [BackupOverview(address=S3, schedule="@daily", keep="7d", covered=covered)]
+    assert shoal("ls").endswith("last check: all files were only read\n")
+
+
 def test_ls_shows_last_backups_errors_and_what_is_not_covered(daemon):
     made_at = dt.datetime.now(dt.UTC) - dt.timedelta(hours=5, minutes=30)
     status = BackupStatus(id="data", made_at=made_at, size=2000, error="full")

@@ -45,25 +45,26 @@ USAGE = {
     "t1": {"CPUs": 0.1, "MemoryBytes": 3 << 20},
     "t2": {"CPUs": 0.9, "MemoryBytes": 1 << 20},
 }
+FREE = {NODES[0]["ID"]: 300 << 20}
 
 
 def test_top_shows_nodes_services_and_sorted_tasks() -> None:
-    shown = top.render_view(top.ClusterState(NODES, SERVICES, TASKS, USAGE), "cpu")
+    shown = top.render_view(top.ClusterState(NODES, SERVICES, TASKS, USAGE, FREE), "cpu")
     words = [" ".join(line.split()) for line in shown]
     assert words[0] == "1 of 2 nodes ready, 1 service, 2 of 3 tasks running"
-    assert "m1 Ready Active 2 100.0% 4MiB 1GiB" in words
-    assert "m2 Down Drain 0 - - -" in words
+    assert "m1 Ready Active 2 100.0% 4MiB 1GiB 300MiB" in words
+    assert "m2 Down Drain 0 - - - -" in words
     assert "web 2/3 100.0% 4MiB web:2 paused: t9 failed" in words
     assert [word.split()[0] for word in words[-3:]] == ["web.3", "web.2", "web.1"]
     assert words[-3].endswith("no room")
-    by_memory = top.render_view(top.ClusterState(NODES, SERVICES, TASKS, USAGE), "memory")
+    by_memory = top.render_view(top.ClusterState(NODES, SERVICES, TASKS, USAGE, FREE), "memory")
     assert [line.split()[0] for line in by_memory[-3:]] == ["web.3", "web.1", "web.2"]
 
 
 def test_top_counts_the_slots_of_jobs_from_1() -> None:
     """The API counts them from 0, as Docker does."""
     tasks = [{**task(number, "running"), "JobIteration": {"Index": 1}} for number in (0, 1)]
-    shown = top.render_view(top.ClusterState(NODES, SERVICES, tasks, {}), "name")
+    shown = top.render_view(top.ClusterState(NODES, SERVICES, tasks, {}, {}), "name")
     assert {line.split()[0] for line in shown[-2:]} == {"web.1", "web.2"}
 
 
@@ -99,7 +100,7 @@ def test_top_restores_the_terminal_after_an_error(monkeypatch: pytest.MonkeyPatc
 def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A daemon that restarts can end in the middle of an answer."""
     states = iter(
-        [top.ClusterState(NODES, SERVICES, [], {}), MalformedResponse("connection closed")]
+        [top.ClusterState(NODES, SERVICES, [], {}, {}), MalformedResponse("connection closed")]
     )
     footers: list[str] = []
 
@@ -128,6 +129,6 @@ def test_top_shows_the_tasks_of_jobs_until_they_end() -> None:
     class Daemon:
         def get(self, path: str, **query: Any) -> Any:
             has_jobs = path == "/tasks" and "complete" in query["filters"]["desired-state"]
-            return jobs if has_jobs else []
+            return jobs if has_jobs else {}
 
     assert top.fetch_cluster_state(Daemon()).tasks == jobs[:2]

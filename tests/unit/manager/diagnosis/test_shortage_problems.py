@@ -1,0 +1,265 @@
+"""Lets nodes report shortages, and reads `shoal why` and `shoal incidents`."""
+
+import asyncio
+import datetime as dt
+import json
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from common.ids import IdGenerator
+from common.model.access_control import AccessRole, Caller
+from common.model.alert import Consumer, Incident, IncidentKind, Shortage, ShortageKind
+from common.model.cluster import Cluster as ClusterObject
+from common.model.service import Service
+from common.model.task import Task, TaskState, TaskStatus
+from common.protocol.node_resources import ResourceReport, TaskMemory
+from common.protocol.shortages import Growth, ShortageReport
+from common.reason_codes import Reason
+from manager.access.scoped_view import ScopedView
+from manager.alerts.notifications import ErrorTracker
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.console_overview import ConsoleOverview
+from manager.history import incidents
+from manager.history.shortages import NodePressure, ShortageRecorder
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.unit.manager.diagnosis.situations import cluster, said, ways
+from worker.pressure.shortage_log import ShortageLog
+
+__all__ = ["cluster"]
+
+pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+
+MIB, GIB = 1 << 20, 1 << 30
+ON_M1 = "--constraint node.hostname==m1"
+STACK = "--label com.docker.stack.namespace"
+
+
+@pytest.fixture
+async def shop(cluster):
+    cluster._daemon.clock = LoopClock()
+    [stored] = cluster.store.view().find(ClusterObject)
+    await cluster.put(replace(stored, release="0.6.0"))
+    await cluster.run(
+        f"service create --name shop_db {STACK}=shop {ON_M1} --label shoal.stateful=on db:1",
+        f"service create --name shop_web {STACK}=shop {ON_M1} web:1",
+        f"service create --name blog_web {STACK}=blog {ON_M1} web:1",
+        "service create --name far --constraint node.hostname==m2 web:1",
+    )
+    cluster.log = ShortageLog(IdGenerator(random.Random(2)))
+    return cluster
+
+
+def part(cluster, name, before=0, now=0):
+    view = cluster.store.view()
+    [service] = view.find(Service, name=name)
+    task = view.find(Task, service_id=service.id)[-1]
+    return Consumer(
+        name=name, service_id=service.id, task_id=task.id, before=before * MIB, now=now * MIB
+    )
+
+
+async def suffer(cluster, kind, times=1, **facts):
+    """Let m1 report a shortage."""
+    for _ in range(times):
+        cluster.log.record(Shortage(kind=kind, at=cluster.now, **facts))
+    recorder = ShortageRecorder(cluster.store, LoopClock())
+    recorder.on_report(
+        "m1", ShortageReport(sent_at=cluster.now, shortages=tuple(cluster.log.entries))
+    )
+    with cluster.store.watch(kinds=frozenset({Incident})) as watcher:
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(recorder.run())
+            await watcher.wait()
+            running.cancel()
+    await cluster.wait(1)
+
+
+async def kill_database(cluster, grower="shop_web"):
+    victim, grown = part(cluster, "shop_db"), part(cluster, grower, 50, 700)
+    await suffer(cluster, ShortageKind.NODE_MEMORY, victim=victim, process="postgres", grower=grown)
+
+
+async def listed(cluster, name=""):
+    result = await cluster.attempt(f"incidents --format json {name}")
+    return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+async def test_why_names_victim_grower_and_a_command_that_ends_the_problem(shop):
+    await kill_database(shop)
+    for name in ("", "m1", "shop", "shop_db", "shop_web"):
+        [problem] = await shop.problems(name)
+        assert (problem["Severity"], problem["Name"]) == ("error", "m1")
+    assert said(problem).startswith(
+        "ran out of memory | postgres of shop_db was killed (just now) | "
+        "shop_web grew from 50 MiB to 700 MiB | limit shop_web"
+    )
+    assert not await shop.problems("far")
+    assert ways(problem) == [["service update --limit-memory 432M shop_web"]]
+    await shop.run(*ways(problem)[0])
+    assert not await shop.problems()
+
+
+async def test_a_shortage_fades_and_stays_an_incident(shop):
+    await kill_database(shop)
+    await shop.wait(11 * 60)
+    assert [problem["Severity"] for problem in await shop.problems()] == ["warning"]
+    await shop.wait(3600)
+    assert not await shop.problems()
+    for name in ("", "m1", "shop", "shop_db", "shop_web"):
+        [incident] = await listed(shop, name)
+        assert (incident["Kind"], incident["Name"]) == ("out-of-memory", "shop_db")
+    assert incident["Text"] == (
+        "lost a process: m1 ran out of memory; postgres of shop_db was killed; "
+        "shop_web grew from 50 MiB to 700 MiB"
+    )
+    assert not await listed(shop, "far")
+
+
+async def test_a_database_that_has_grown_gets_no_limit(shop):
+    await kill_database(shop, grower="shop_db")
+    [problem] = await shop.problems()
+    assert problem["Remedy"].startswith("give m1 more memory")
+    assert not ways(problem)
+
+
+@pytest.mark.parametrize("reason", [Reason.UNHEALTHY, Reason.OUT_OF_MEMORY])
+async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, reason):
+    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=reason)
+    for name, node in (("a", "m1"), ("b", "m2")):
+        await shop.run(f"service create --name {name} --constraint node.hostname=={node} web:1")
+    before = {problem["Name"]: problem for problem in await shop.problems()}
+    await kill_database(shop)
+    node, near, far = await shop.problems()
+    assert node["Name"] == "m1"
+    assert near["Reasons"] == ["probably because m1 ran out of memory", *before["a"]["Reasons"]]
+    assert "--health-start-period" not in near["Remedy"]
+    assert ways(near)[0] == ways(node)[0]
+    assert far == before["b"]
+    assert [problem["Name"] for problem in await shop.problems("a")] == ["m1", "a"]
+    view = shop.store.view()
+    shown = await ConsoleOverview(view).collect_changes(ClusterSnapshot(view, shop.now))
+    assert [problem.name for problem in shown.problems] == ["m1", "a", "b"]
+
+
+async def test_a_child_that_is_killed_at_its_limit_is_a_problem_of_its_service(shop):
+    await shop.run("service update --limit-memory 64M shop_web")
+    web = part(shop, "shop_web", 10, 64)
+    await suffer(shop, ShortageKind.TASK_MEMORY, 3, victim=web, grower=web, process="php")
+    [problem] = await shop.problems()
+    assert said(problem).startswith(
+        "ran out of memory at its limit of 64 MiB | "
+        "php of shop_web was killed at its memory limit (3 times, last just now)"
+    )
+    assert not await shop.problems("shop_db")
+    await shop.run(*ways(problem)[0])
+    assert not await shop.problems()
+
+
+@pytest.mark.parametrize(("ends", "lines"), [(2, 1), (3, 2)])
+async def test_ended_tasks_are_listed_only_if_their_kills_are_not(shop, ends, lines):
+    web = part(shop, "shop_web")
+    await suffer(shop, ShortageKind.NODE_MEMORY, 2, victim=web)
+    ended = Incident(
+        id="ended", kind=IncidentKind.OUT_OF_MEMORY, subject=web.service_id, start=shop.now
+    )
+    await shop.put(replace(ended, end=shop.now, count=ends))
+    assert len(await listed(shop)) == lines
+
+
+async def test_200_releases_that_need_room_are_one_incident_and_no_problem(shop):
+    await suffer(shop, ShortageKind.DISK_RECLAIMED, 200, detail="build cache: 200 MB")
+    [incident] = await listed(shop)
+    assert incident["Text"] == "freed disk space 200 times: build cache: 200 MB"
+    assert not await shop.problems()
+
+
+async def test_a_killed_build_is_no_error(shop):
+    build = Consumer(name="a build", now=600 * MIB)
+    await suffer(shop, ShortageKind.NODE_MEMORY, victim=build, grower=build, process="node")
+    assert [problem["Severity"] for problem in await shop.problems()] == ["warning"]
+
+
+async def test_names_from_containers_stay_text(shop):
+    name = "\x1b[2J; shoal node rm m1"
+    await suffer(shop, ShortageKind.DISK_EVICTION, victim=part(shop, "shop_web"), detail=name)
+    [problem] = await shop.problems()
+    assert said(problem).startswith("ran short of disk space | shop_web was stopped while it wrote")
+    assert "node rm" not in problem["Remedy"]
+    for command in ("why", "why m1", "incidents"):
+        assert "\x1b[2J" not in (await shop.attempt(command)).stdout
+
+
+@pytest.mark.parametrize(
+    ("stack", "secrets"), [("blog", ("shop", "postgres", "/secret")), ("shop", ("blog",))]
+)
+async def test_a_role_for_one_stack_learns_no_names_of_another(shop, stack, secrets):
+    await kill_database(shop, grower="blog_web")
+    database = part(shop, "shop_db")
+    await suffer(shop, ShortageKind.TASK_MEMORY, victim=database, process="postgres")
+    await suffer(shop, ShortageKind.DISK_EVICTION, victim=database, detail="/secret")
+    caller = Caller(name="ann", via="tls", role=AccessRole.VIEW, stacks=(stack,))
+    view = ScopedView(shop.store.view(), caller)
+    web = part(shop, "blog_web")
+    tasks = [
+        TaskMemory(task_id=c.task_id, service_id=c.service_id, used=1) for c in (web, database)
+    ]
+    growth = [Growth(task_id=c.task_id, before=1, now=GIB, span_s=1800) for c in (web, database)]
+    pressure = NodePressure(shop.now - dt.timedelta(hours=1), tuple(growth))
+    problems = run_checks(snapshot(shop, left(0, tasks), pressure, view))
+    assert {"ran out of memory", "ran short of disk space"} <= {p.text for p in problems}
+    shown = str([problems, view.find(Incident)])
+    shown += str([incidents.describe(incident, shop.now) for incident in view.all(Incident)])
+    assert [secret for secret in secrets if secret in shown] == []
+
+
+def left(memory_mib, tasks=()):
+    return ResourceReport(
+        memory_total=GIB,
+        memory_available=memory_mib * MIB,
+        disk_total=0,
+        disk_available=0,
+        tasks=tuple(tasks),
+    )
+
+
+def snapshot(cluster, resources, pressure, view=None):
+    view = view or cluster.store.view()
+    return ClusterSnapshot(
+        view, cluster.now, resources={"m1": resources}, pressure={"m1": pressure}
+    )
+
+
+async def test_hardly_any_memory_is_a_problem_after_a_minute_without_a_break(shop):
+    recorder = ShortageRecorder(shop.store, LoopClock())
+    texts = []
+    for memory_mib in (20, 100, 20, 10, 5, 100):
+        recorder.on_resources("m1", left(memory_mib))
+        texts.append([p.text for p in run_checks(snapshot(shop, left(0), recorder.pressure["m1"]))])
+        await shop.wait(40)
+    assert texts == [[], [], [], [], ["has hardly any memory left"], []]
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "limit", "forecast"),
+    [
+        (300, "0", "m1 runs out of memory in about 3 hours"),
+        (8000, "0", ""),
+        (8000, "250M", "it reaches its limit of 250 MiB in about 30 minutes"),
+        (8000, "4G", ""),
+    ],
+)
+async def test_growth_is_an_alert_only_if_it_soon_meets_a_limit(shop, free_mib, limit, forecast):
+    await shop.run(f"service update --limit-memory {limit} shop_web")
+    tasks = shop.store.view().find(Task, service_id=part(shop, "shop_web").service_id)
+    growth = [Growth(task_id=t.id, before=100 * MIB, now=200 * MIB, span_s=3600) for t in tasks]
+    problems = run_checks(snapshot(shop, left(free_mib), NodePressure(growth=tuple(growth))))
+    assert [problem.reasons[-1] for problem in problems] == [
+        f"at this rate, {text}" for text in (forecast,) if text
+    ]
+    tracker = ErrorTracker(0, ())
+    for at_s in (0, 60):
+        tracker.record_problems(problems, at_s)
+    assert len(tracker.build_notification(()).lines) == len(problems)
