@@ -51,7 +51,7 @@ def lab(context: click.Context, prefix: str) -> None:
 )
 @click.pass_obj
 def up(
-    cluster: Cluster, machines: int, managers: int | None, **size_options: tuple[str, ...]
+    cluster: Cluster, /, machines: int, managers: int | None, **size_options: tuple[str, ...]
 ) -> None:
     """Start the machines and join them to one cluster."""
     if any(size_options.values()):
