@@ -34,6 +34,7 @@ class Reason(enum.StrEnum):
 
     # A task waits on its node.
     VOLUME_IN_USE = enum.auto()
+    AWAITING_DISK = enum.auto()  # its predecessor has filled the disk
     AWAITING_PORT = enum.auto()
     NOT_LISTENING = enum.auto()  # AWAITING_PORT for too long
     AWAITING_RESPONSE = enum.auto()  # it answers with errors, unlike the tasks that run
@@ -61,6 +62,7 @@ class Reason(enum.StrEnum):
     # A task has ended.
     CRASHED = enum.auto()
     OUT_OF_MEMORY = enum.auto()
+    DISK_EVICTED = enum.auto()  # its node has stopped it, because it was filling the disk
     UNHEALTHY = enum.auto()
     TIME_LIMIT = enum.auto()
     INTERRUPTED = enum.auto()

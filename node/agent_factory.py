@@ -29,9 +29,11 @@ from worker.agent.image_peers import ImagePeerLookup
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskSecrets
+from worker.backups.writable_layer_data import find_data_paths
 from worker.engine.ended_task_cleanup import remove_ended_tasks_on_volume
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
+from worker.pressure.disk_tasks import AgentTasks, TaskFiles
 from worker.proxy.node_proxy import NodeProxy
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -82,12 +84,19 @@ def make_agent(
     description.task_warnings = executor.warnings
     task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
     host = AgentEnvironment(
-        describe=description.fresh, task_db=task_db, boot_id=boot_id, clock=clock, rng=rng
+        describe=description.fresh,
+        task_db=task_db,
+        boot_id=boot_id,
+        clock=clock,
+        rng=rng,
+        evictions=worker.disk_guard,
     )
     agent = Agent(membership, host, executor, handlers)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     worker.memory.score_of_task = partial(_score_of_task, agent)
+    tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)
+    worker.reclaimer.tasks = TaskFiles(worker.engine, tasks, find_data_paths)
     worker.route_counters = handlers.proxy.route_counters
     return agent
 
@@ -156,7 +165,8 @@ def _handlers(
         from worker.backups.task_runner import BackupTaskRunner
 
         cluster = ClusterBackupFiles(lambda: membership.manager, worker.images.shared, clock)
-        return BackupTaskRunner(ResticRunner(worker.engine, worker.images, config), cluster)
+        restic = ResticRunner(worker.engine, worker.images, config, worker.reclaimer.make_room)
+        return BackupTaskRunner(restic, cluster)
 
     async def pull(image: ImagePull, peer: ImagePeer) -> None:
         async def peers() -> LayerPeers:

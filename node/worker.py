@@ -24,6 +24,8 @@ from worker.engine.model.container import Container
 from worker.images.image_gc import ImageCleaner
 from worker.images.image_service import ImageService
 from worker.network.controller.controller import NetworkController
+from worker.pressure.disk_guard import DiskGuard
+from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.memory_guard import MemoryGuard
 from worker.pressure.shortage_log import ShortageLog
 from worker.prune_protection import ResourcesUsedByTasks
@@ -80,6 +82,24 @@ class Worker:
             clock,
         )
         self.disk = DiskSpaceMonitor(config.state_dir, self._container_names, self._written_paths)
+        self.reclaimer = DiskReclaimer(
+            config=config,
+            engine=self.engine,
+            images=self.images,
+            builds=self.builds,
+            last_use=self.cleaner.last_use,
+            shortages=self.shortages,
+            clock=clock,
+        )
+        self.images.incoming.reserve.make_room = self.reclaimer.make_room
+        self.disk_guard = DiskGuard(
+            state_dir=config.state_dir,
+            directories=lambda: self.disk.directories,
+            engine=self.engine,
+            reclaimer=self.reclaimer,
+            shortages=self.shortages,
+            clock=clock,
+        )
         # Replaced when an agent is created.
         self.task_needs: Callable[[], ResourcesUsedByTasks] = ResourcesUsedByTasks
         # Replaced when an agent is created.
@@ -110,11 +130,14 @@ class Worker:
             await self.engine.volumes.protect_legacy_volumes(state / "volumes-marked", in_cluster)
             await self.builds.open()
             stack.push_async_callback(self.builds.close)
+            stack.push_async_callback(self.reclaimer.close)
             background = BackgroundTasks()
             stack.push_async_callback(background.close)
             background.start(self.cleaner.run(), "removing old images")
             background.start(self.log_archive.run_cleanup(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
+            if self._config.resource_guards:
+                background.start(self.disk_guard.run(), "guarding the disk")
             background.start(self.memory.run(), "watching the memory")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
@@ -167,6 +190,7 @@ class Worker:
         await self._forget_volumes()
         await self.networks.leave()
         self.images.managers = None
+        self.reclaimer.tasks = None
         self.task_needs, self.route_counters = ResourcesUsedByTasks, None
         await self.images.shared.clear()
         await run_in_thread_shielded(shutil.rmtree, self.agent_directory, ignore_errors=True)

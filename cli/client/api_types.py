@@ -209,6 +209,7 @@ class DeploymentHistory(TypedDict):
     TakesProjectFiles: NotRequired[bool]
     ChecksLosses: NotRequired[bool]
     Release: NotRequired[str]
+    WithoutImages: NotRequired[list[int]]
 
 
 class DryRunStep(TypedDict):

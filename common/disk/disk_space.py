@@ -37,13 +37,18 @@ class DiskSpace(NamedTuple):
 
     @property
     def reserved_bytes(self) -> int:
-        """The number of bytes that logs and builds leave free."""
+        """The number of bytes that logs, builds and pulls leave free."""
         return reserve_of(self.total)
 
     @property
+    def reserved_files(self) -> int:
+        """The number of inodes that builds and pulls leave free."""
+        return min(self.files // LOW_FILES_SHARE, LOW_FILES) // 2
+
+    @property
     def is_full(self) -> bool:
-        """Whether only the reserve is left, or no file can be created."""
-        return self.free < self.reserved_bytes or (self.files > 0 and not self.free_files)
+        """Whether only the reserve of bytes or of inodes is left."""
+        return self.free < self.reserved_bytes or self.free_files < self.reserved_files
 
     @property
     def is_low_on_inodes(self) -> bool:

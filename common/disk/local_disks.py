@@ -30,6 +30,17 @@ def disks_for_paths(paths: Iterable[str]) -> dict[int, Path]:
     return found
 
 
+def paths_on_device(paths: Iterable[str], device: int) -> set[str]:
+    """Return those of `paths` that are on the local file system with this device number."""
+    kinds = {Path(mount.point): mount.kind for mount in read_mounts()}
+    there = set()
+    for path in paths:
+        with contextlib.suppress(OSError):  # it was deleted
+            if _mount_point(Path(path), kinds) and os.stat(path).st_dev == device:
+                there.add(path)
+    return there
+
+
 def _mount_point(path: Path, kinds: Mapping[Path, str]) -> Path | None:
     """Follow the links in `path`, and return its mount point; None if it leaves this machine."""
     here, left, links = Path("/"), list(path.parts), 0

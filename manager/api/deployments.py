@@ -84,6 +84,7 @@ class DeploymentHistory(Model, frozen=True, kw_only=True):
     takes_project_files: bool = False
     checks_losses: bool = False
     release: str = ""  # as which the cluster works
+    without_images: tuple[int, ...] = ()  # only on request: no node has their built images
 
 
 class DeployResponse(Model, frozen=True, kw_only=True):
@@ -190,6 +191,25 @@ class Deployments:
         return await self._stacks.in_thread_if_large(
             request.stack, lambda spec: self._review(view, self.prepare_spec(spec), request).losses
         )
+
+    def images_by_deployment(self, stack: str) -> dict[int, set[str]]:
+        """Return the images that a rollback to each number would need, and no service has now."""
+        view = self._store.view()
+        specs = (service.spec.task_template.container_spec for service in view.all(Service))
+        current = {spec.image for spec in specs if spec is not None}
+        return {
+            deployment.number: set(deployment.images) - current
+            for deployment in history.list_deployments(view, stack)
+        }
+
+    def rollback_number(self, stack: str, request: RollbackRequest) -> int:
+        """Return the number to which a rollback goes; 0 if the request is a repeated or bad one."""
+        view = self._store.view()
+        known = {deployment.request_id for deployment in history.list_deployments(view, stack)}
+        if not request.request_id or request.request_id not in known:
+            with contextlib.suppress(Invalid):  # the rollback itself reports it
+                return _rollback_target(view, stack, request).number
+        return 0
 
     async def list_rollback_losses(self, stack: str, request: RollbackRequest) -> list[Loss]:
         """Return what a rollback would lose. Raises the errors of `roll_back`."""

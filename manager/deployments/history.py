@@ -1,7 +1,7 @@
 """Reads the deployments of a stack, and decides which ones to keep and to go back to."""
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -9,9 +9,10 @@ from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
-from common.model.service import ServiceSpec
+from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
+from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from common.release_versions import is_older
 from manager.deployments import contents
@@ -65,6 +66,34 @@ def last_successful(history: Sequence[Deployment]) -> Deployment | None:
         origin = by_number[origin].rollback_to
     earlier = (one for one in successful_deployments(history) if one.number < origin)
     return next((one for one in earlier if not _has_same_specs(one, latest)), None)
+
+
+def old_release_images(view: View, named: Collection[str]) -> list[str]:
+    """Return those of the digests `named` that neither run nor serve a rollback by one.
+
+    The image that was deployed longest ago comes first.
+    """
+    specs = [task.spec for task in view.all(Task) if not task.status.state.has_ended]
+    for service in view.all(Service):
+        specs += [spec.task_template for spec in (service.spec, service.previous_spec) if spec]
+    needed = {spec.container_spec.image for spec in specs if spec.container_spec}
+    deployments = sorted(view.all(Deployment), key=lambda deployment: deployment.created_at)
+    for stack in {deployment.stack for deployment in deployments}:
+        history = list_deployments(view, stack)
+        targets = (last_successful(history), last_other_release(history))
+        for deployment in (history[0], *successful_deployments(history)[:1], *targets):
+            needed.update(deployment.images if deployment else ())
+    ranks = {
+        _digest(image): rank
+        for rank, deployment in enumerate(deployments)
+        for image in deployment.images
+    }
+    old = set(named) - set(map(_digest, needed))
+    return sorted(old, key=lambda digest: (ranks.get(digest, -1), digest))
+
+
+def _digest(image: str) -> str:
+    return image.partition("@")[2]
 
 
 def last_other_release(history: Sequence[Deployment]) -> Deployment | None:

@@ -41,6 +41,7 @@ class DiskSpaceMonitor:
         self._state_dir = state_dir
         self._counted = -COUNT_S  # time of the last measurement, by the event loop's clock
         self._low: dict[Path, DiskSpace] = {}  # the nearly full disks, as they were then
+        self.directories: tuple[Path, ...] = ()  # one on each disk that is checked
         self.warnings: tuple[str, ...] = ()  # one text for each disk that is nearly full
 
     async def run(self) -> None:
@@ -60,6 +61,7 @@ class DiskSpaceMonitor:
         seconds.
         """
         own, others = await read_in_thread(_rooms, self._state_dir, self._written())
+        self.directories = (*own, *others)
         low = {directory: room for directory, room in (own | others).items() if room.is_low}
         now = asyncio.get_running_loop().time()
         # Change the warnings rarely, because each change is sent to the managers.

@@ -15,10 +15,12 @@ from common.clock import Clock
 from common.docker.image_reference import Reference, parse
 from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.backups import BackupPlan
+from manager.deployments.history import old_release_images
 from manager.manager import Manager
 from manager.queries.needed_images import NeededImages
 from manager.state_backups.online_backup import live_backup
 from manager.state_backups.restore import StateBackup, read_backup
+from manager.store.view import View
 from worker.images.shared_image_backup import SharedImageBackup
 from worker.images.shared_image_store import SharedImageStore
 
@@ -69,13 +71,14 @@ class ClusterBackupFiles:
             else:
                 complete.append(f"{name.full_name}\n")
         await run_in_thread_shielded((directory / IMAGE_LIST).write_text, "".join(complete))
-        return missing_image_warnings(lacking)
+        return missing_image_warnings(await read_in_thread(_still_needed, view, lacking))
 
     async def check(self, directory: Path) -> tuple[str, ...]:
         """Return what a restored `directory` has. Raises ShoalError if it is damaged."""
         _, key = await self._current()
         found = await read_cluster_backup(directory, key)
-        return f"read {found.summary}", *missing_image_warnings(found.lacking)
+        lacking = await read_in_thread(_still_needed, found.backup.view, found.lacking)
+        return f"read {found.summary}", *missing_image_warnings(lacking)
 
     async def _current(self) -> tuple[Manager, str]:
         """Return this node's manager when it has all changes, and the key for the state."""
@@ -117,6 +120,12 @@ def missing_image_warnings(lacking: list[Reference]) -> tuple[str, ...]:
         f"({names}); if a service needs one, deploy its stack again"
     )
     return (note,) if lacking else ()
+
+
+def _still_needed(view: View, lacking: list[Reference]) -> list[Reference]:
+    """Leave out old releases, which a manager with a small disk removes on purpose."""
+    old = old_release_images(view, [name.digest for name in lacking])
+    return [name for name in lacking if name.digest not in old]
 
 
 def _short(name: Reference) -> str:

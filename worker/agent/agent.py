@@ -52,6 +52,7 @@ from worker.agent.node_tasks import NodeTasks
 from worker.agent.polling import POLL_MAX_S
 from worker.agent.session import ManagerUnresponsive, Session, SessionEnded
 from worker.agent.task_api_sockets import TaskApiSockets
+from worker.agent.task_manager import Evictions
 from worker.agent.task_secrets import TaskSecrets
 from worker.images.spare_images import SpareImageKeeper
 from worker.network.controller.standalone_attachments import StandaloneAttachments
@@ -138,6 +139,7 @@ class AgentEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     clock: Clock
     rng: random.Random
+    evictions: Evictions | None = None
 
 
 class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
@@ -193,8 +195,10 @@ class Agent:
             host.boot_id,
             starts=0,
             has_leader=lambda: self._has_session,
+            evictions=host.evictions,
         )
         self.unfinished_tasks = self._tasks.unfinished
+        self.find_task = self._tasks.find
         self._described = NodeDescription()
         self._manager = ""
         self._has_session = False

@@ -20,7 +20,7 @@ from common.protocol.timeouts import WORK_S
 from worker.agent.executor import Executor
 from worker.agent.status_reporter import StatusReporter, can_batch_status, is_starting_or_stopping
 from worker.agent.task_db import TaskDatabase
-from worker.agent.task_manager import TaskManager, remove_orphaned_container
+from worker.agent.task_manager import Evictions, TaskManager, remove_orphaned_container
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.concurrency_limit import ConcurrencyLimit
 
@@ -46,6 +46,7 @@ class NodeTasks:
         starts: int,
         *,
         has_leader: Callable[[], bool] = lambda: True,
+        evictions: Evictions | None = None,
     ) -> None:
         """Prepare to run tasks; `resume_stored_tasks` starts this.
 
@@ -58,6 +59,7 @@ class NodeTasks:
         - `has_leader`: whether the node has a session. If not, it restarts ended tasks itself.
         """
         self.reporter = StatusReporter()
+        self._evictions = evictions
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
@@ -67,7 +69,7 @@ class NodeTasks:
         # Limits for simultaneous starts, by the volume drivers that the tasks use.
         self._starts: dict[frozenset[str], ConcurrencyLimit] = {}
         self._task_managers: dict[str, TaskManager] = {}  # by task id
-        self._fence = VolumeFence(executor, self._assigned)
+        self._fence = VolumeFence(executor, self.find)
         # The newest work for each task, which waits for earlier work for the same task.
         self._running: dict[str, asyncio.Task[None]] = {}
         self._fingerprints: dict[str, tuple[str, str]] = {}
@@ -159,7 +161,8 @@ class NodeTasks:
         found = [await self._executor.usage(id) for id in task_ids if id in self._task_managers]
         return tuple(each for each in found if each is not None)
 
-    def _assigned(self, task_id: str) -> Task | None:
+    def find(self, task_id: str) -> Task | None:
+        """Return the task with this id, if it is assigned to this node."""
         task_manager = self._task_managers.get(task_id)
         return None if task_manager is None else task_manager.task
 
@@ -199,6 +202,7 @@ class NodeTasks:
             boot_id=self._boot_id,
             revive=revive,
             has_leader=self._has_leader,
+            evictions=self._evictions,
         )
         self._task_managers[task.id] = task_manager
         self._run_in_order(task.id, task_manager.run)

@@ -11,7 +11,7 @@ both states anew, and the pure function `next_step` chooses one step.
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -52,6 +52,16 @@ RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be
 _STEPS_TO_START = (TaskStep.PREPARE, TaskStep.REPORT_READY, TaskStep.START)
 
 
+class Evictions(Protocol):
+    """Knows the tasks that their node has stopped because they filled its disk."""
+
+    def was_evicted(self, task_id: str) -> bool: ...
+
+    def start_blocker(self, task: Task) -> str:
+        """Return why the successor of such a task must not start yet, or ""."""
+        ...
+
+
 class TaskManager:
     """Runs one task of this node.
 
@@ -72,6 +82,7 @@ class TaskManager:
         boot_id: str = "",
         revive: bool = False,
         has_leader: Callable[[], bool] = lambda: True,
+        evictions: Evictions | None = None,
     ) -> None:
         """Prepare to run `task`, whose last reported state was `status`.
 
@@ -98,6 +109,7 @@ class TaskManager:
         # leader. The container is then started again.
         self._revive = revive or status.boot_id not in ("", boot_id)
         self._has_leader = has_leader
+        self._evictions = evictions
         self._restarts: list[float] = []  # times of the restarts that count for `max_attempts`
         self._removed = False
         self._is_released = False
@@ -215,6 +227,8 @@ class TaskManager:
                 await self._executor.keep_journals(self.task)
                 state, err = final_task_state(seen)
                 message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
+                if err and self._evictions and self._evictions.was_evicted(self.task.id):
+                    reason = Reason.DISK_EVICTED
                 self._set_state(state, message, seen, err, reason)
             case TaskStep.REPORT_MISSING:
                 err = "task: the container has vanished"
@@ -300,9 +314,25 @@ class TaskManager:
             self._report_wait(reason, seen)
             await self._unless(self._news, poll_until(has_changed))
             return
-        if self.status.state < TaskState.STARTING or self.status.reason is Reason.VOLUME_IN_USE:
+        if text := self._disk_blocker():
+            await self._wait_for_disk(text, seen)
+            return
+        has_waited = self.status.reason in (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK)
+        if self.status.state < TaskState.STARTING or has_waited:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
+
+    def _disk_blocker(self) -> str:
+        return self._evictions.start_blocker(self.task) if self._evictions else ""
+
+    async def _wait_for_disk(self, text: str, seen: ObservedContainer | None) -> None:
+        async def has_changed() -> bool:
+            return self._disk_blocker() != text
+
+        if text != self.status.err:
+            message = "waiting for disk space"
+            self._set_state(self.status.state, message, seen, text, Reason.AWAITING_DISK)
+        await self._unless(self._news, poll_until(has_changed))
 
     async def _start_once(self) -> None:
         await self._unless(self._stopping, self._executor.wait_dependencies(self.task))

@@ -38,6 +38,7 @@ from worker.backups.restic_errors import ResticFailed
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD, TmpfsFile
 from worker.images.image_service import ImageService
+from worker.images.store.reserve_guard import MakeRoom, free_nothing
 from worker.runtime import capabilities
 from worker.volumes.cancellation_shield import run_uninterrupted
 
@@ -83,8 +84,15 @@ class ResticOutput(NamedTuple):
 class ResticRunner:
     """The restic of this machine. It works also if the machine is in no cluster."""
 
-    def __init__(self, engine: Engine, images: ImageService, config: DaemonConfig) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        images: ImageService,
+        config: DaemonConfig,
+        make_room: MakeRoom = free_nothing,
+    ) -> None:
         self.engine = engine
+        self.make_room = make_room
         self.config = config
         self._images = TaskImages(images)
         self._directory = config.state_dir / "restic"

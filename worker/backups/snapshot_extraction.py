@@ -51,6 +51,7 @@ async def check_disk_space(
 ) -> None:
     """Raise Conflict if the files of `snapshots` would fill the disk of `directory`."""
     needed = sum([await required_space(restic, one, path) for one in snapshots])
+    await restic.host.make_room(directory, needed)
     room = await read_in_thread(read_disk_space, directory)
     if needed > (free := max(room.free - room.reserved_bytes, 0)):
         names = ", ".join(one.name for one in snapshots)

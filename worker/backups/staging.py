@@ -28,6 +28,7 @@ from worker.backups.scratch_dirs import scratch_directory
 from worker.backups.staging_copy import LastBackup, StagingCopy
 from worker.engine import task_journals
 from worker.engine.engine import Engine
+from worker.images.store.reserve_guard import MakeRoom, free_nothing
 from worker.volumes.cancellation_shield import run_uninterrupted
 from worker.volumes.disk_errors import translate_disk_errors
 
@@ -64,6 +65,7 @@ async def stage_volumes(
     pause_s: float,
     also_copy: Collection[Path] = (),
     last: Mapping[str, LastBackup] | None = None,
+    make_room: MakeRoom = free_nothing,
 ) -> AsyncIterator[StagedVolumes]:
     """Within this context, provide a copy of plain `volumes`. Raises ShoalError and OSError.
 
@@ -73,10 +75,17 @@ async def stage_volumes(
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
     records = list(map(engine.volumes.get_record, volumes))
+    loop = asyncio.get_running_loop()
+
+    def make_room_from_thread(directory: Path, size: int) -> None:
+        asyncio.run_coroutine_threadsafe(make_room(directory, size), loop).result()
+
     async with contextlib.AsyncExitStack() as stack:
         with translate_disk_errors(f"copy {', '.join(volumes)} for a backup"):
             directory = await stack.enter_async_context(scratch_directory(engine, "staged-"))
-            copy = await run_in_thread_shielded(StagingCopy, sources, directory, also_copy, last)
+            copy = await run_in_thread_shielded(
+                StagingCopy, sources, directory, also_copy, last, make_room_from_thread
+            )
             paused_s = await _fill(engine, volumes, pause_s, copy)
             if records != list(map(engine.volumes.get_record, volumes)):
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")

@@ -15,7 +15,7 @@ import pickle
 import stat
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,7 +84,9 @@ class StagingCopy:
         directory: Path,
         also_copy: Collection[Path] = (),
         last: Mapping[str, LastBackup] | None = None,
+        make_room: Callable[[Path, int], None] = lambda directory, size: None,
     ) -> None:
+        self._make_room = make_room
         # The volumes in which each file that has changed since the `last` backup has a newer mtime.
         self.true_mtimes = dict(last or {})
         self.inodes: dict[int, int] = {}  # see `LastBackup`
@@ -151,6 +153,7 @@ class StagingCopy:
         if small + large > self._budget:
             self._largest, large = _SMALL, 0
         needed += 0 if self._has_reflinks else min(small + large, self._budget)
+        self._make_room(self._directory, needed + _ROOM_STEP)
         self._need(needed, f"needs {format_size(needed)}")
 
     def copy_changes(self, in_use: FilesInUse) -> None:

@@ -43,7 +43,9 @@ async def back_up_volumes(
     before = {name: known.pop(name) for name in names if name in known}
     last = {name: times for name, (to, times) in before.items() if to == address}
     for _ in range(ATTEMPTS):
-        async with stage_volumes(engine, names, task.pause_s, to_copy, last) as copy:
+        async with stage_volumes(
+            engine, names, task.pause_s, to_copy, last, restic.host.make_room
+        ) as copy:
             paused_s = max(paused_s, copy.paused_s)
             empty = await read_in_thread(_without_data, copy.directory, present)
             saved = []

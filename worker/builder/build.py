@@ -91,7 +91,7 @@ class Builder:
         """
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_translate_file_errors())
-            await stack.enter_async_context(self._images.incoming.pause_gc())
+            await stack.enter_async_context(self._images.incoming.pause_gc(pins=True))
             # Not in a thread, because a build that is cancelled now could not remove the directory.
             workspace = BuildTempDir(self._running)
             stack.callback(self._remove, workspace)

@@ -13,13 +13,13 @@ from urllib.parse import unquote
 
 import msgspec
 
-from common.asyncio_tasks import race, read_in_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
+from common.disk import disk_space
 from common.disk.disk_usage import disk_usage
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
-from worker.builder import free_space_guard
 from worker.builder.context_cache import CachedContext, ContextCache, Key
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
@@ -167,7 +167,12 @@ class BuildService:
             )
         state_dir = self._running.parent.parent  # each of its directories may be on another disk
         disks = (self._running, state_dir / "images", state_dir / "containers")
-        await free_space_guard.check_free_space(disks, self._free_cache, free_space_guard.HEADROOM)
+        reserve = self._images.incoming.reserve
+        for directory in disks:
+            with contextlib.suppress(OSError):  # the build reports a disk that fails
+                # Its size is unknown, and it can fill a small disk between two looks.
+                room = await read_in_thread(disk_space.read_disk_space, directory)
+                await reserve.require(directory, "this build", likely=room.reserved_bytes)
 
         async def build(builder: "Builder") -> str:
             if not request.kept_as or chunks is None:
@@ -177,12 +182,7 @@ class BuildService:
                 return await builder.build(request, directory, report)
 
         try:
-            work = build(self._builder)
-            watch = free_space_guard.watch_free_space(disks, self._free_cache)
-            async with race(work, watch, cancel_once=True, name="build") as (working, watching):
-                if not working.done():
-                    watching.result()
-                return working.result()
+            return await reserve.run(build(self._builder), disks, "this build")
         finally:
             try:
                 await self._images.build_cache.save()
@@ -194,9 +194,23 @@ class BuildService:
                 )
             self._background.start(self._shrink(), "shrink the cache of builds")
 
-    async def _free_cache(self, missing: int) -> None:
+    async def free_cache(self, missing: int) -> bool:
+        """Remove about `missing` bytes of the cache. Return False if nothing could be removed."""
         total = _CachedLayers(await self.cache_entries(), self._images).total
-        await self.prune_cache(lambda one: not one.shared, keep=max(total - missing, 0))
+        is_pinned = self._images.incoming.is_pinned
+
+        def frees_space(entry: BuildCacheEntry) -> bool:
+            return not (entry.shared or (entry.step and is_pinned(entry.step.record.id)))
+
+        gone, _ = await self.prune_cache(frees_space, keep=max(total - missing, 0))
+        return bool(gone)
+
+    async def remove_steps_with(self, diff_ids: set[str]) -> None:
+        """Remove the cached steps that have one of these layers, unless a container uses them."""
+        for step in self._images.build_cache:
+            has_layer = any(layer.diff_id in diff_ids for layer in step.record.layers)
+            if has_layer and step.record.id not in self._engine.references.used_images():
+                await self._images.build_cache.remove(step)
 
     async def _shrink(self) -> None:
         """Remove the least recently used steps from the build cache, until it has `_STEPS` steps.
@@ -226,7 +240,7 @@ class BuildService:
                 key=step.key,
                 kind=REGULAR,
                 told=step.told,
-                size=step.size + self._count_layers(step, counted),
+                size=_own_size(step, self._images) + self._count_layers(step, counted),
                 created=step.created,
                 used=step.used,
                 uses=step.uses,
@@ -244,7 +258,7 @@ class BuildService:
         """Return the size in bytes of the step's layers that are not in `counted`, and add them."""
         left = {one.diff_id: one for one in step.record.layers if one.diff_id not in counted}
         counted.update(left)
-        return sum(self._images.layer_size(one) + one.blob_size for one in left.values())
+        return sum(map(self._images.stored_size, left.values()))
 
     def _busy_mounts(self) -> set[str]:
         return self._builder.cache_mounts_in_use() if self._builder is not None else set()
@@ -317,6 +331,11 @@ class BuildService:
         await run_in_thread_shielded(remove_tree, gone)
 
 
+def _own_size(step: CachedStep, images: ImageService) -> int:
+    """Return the disk space of the layer that a step has added."""
+    return images.stored_size(step.record.layers[-1]) if step.layer else 0
+
+
 def _contexts(kept: dict[Key, CachedContext]) -> list[BuildCacheEntry]:
     found = []
     for (_, name), (path, used) in kept.items():
@@ -337,13 +356,12 @@ class _CachedLayers:
         steps = [one.step for one in found if one.step is not None]
         layers = {layer.diff_id: layer for step in steps for layer in step.record.layers}
         self._users = Counter(layer.diff_id for step in steps for layer in step.record.layers)
-        self._sizes = {step.layer: step.size for step in steps}
+        self._sizes = {step.layer: _own_size(step, images) for step in steps}
         # Layers of images count as 0 bytes, because the images keep them anyway.
         self._sizes |= dict.fromkeys(images.layer_sizes(), 0)
         # Layers that only the build cache still uses, because their images were removed.
         for diff_id in set(layers) - set(self._sizes):
-            layer = layers[diff_id]
-            self._sizes[diff_id] = images.layer_size(layer) + layer.blob_size
+            self._sizes[diff_id] = images.stored_size(layers[diff_id])
         directories = sum(one.size for one in found if one.step is None)
         self.total = directories + sum(self._sizes[diff_id] for diff_id in layers)
 

@@ -41,6 +41,7 @@ class ImageCatalog:
         self._build_cache = build_cache
         self._events = events
         self._on_use = on_use
+        build_cache.on_use = store.pin
         self._details: dict[str, ParsedImageConfig] = {}
         self._unread: set[str] = set()  # ids of images whose configuration is lost
         self._writing = asyncio.Lock()
@@ -85,12 +86,14 @@ class ImageCatalog:
     def get_record(self, ref: str) -> ImageRecord:
         """Return the record of an image, or of a build step's result. Raises NotFound, Invalid."""
         try:
-            return tags.find_image(self._store.index, ref).record
+            record = tags.find_image(self._store.index, ref).record
         except NotFound:
             step = self._build_cache.find_by_image(ref)
             if step is None:
                 raise
-            return step.record
+            record = step.record
+        self._store.pin(record)
+        return record
 
     def is_damaged(self, record: ImageRecord) -> bool:
         """Whether the image has lost its configuration or a layer."""

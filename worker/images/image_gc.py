@@ -42,6 +42,7 @@ class ImageCleaner:
         self._rules = rules
         self._clock = clock
         self._last_use = LastUsedTimes(images.directory / "last-use.json")
+        self.last_use = self._last_use.get
         self._wanted = asyncio.Event()
         self._missing = 0  # approximate number of bytes to free for a pull that found the disk full
         images.on_use = lambda image_id: self._last_use.touch(image_id, self._now())

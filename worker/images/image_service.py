@@ -170,8 +170,28 @@ class ImageService:
             return sizes
         blobs = {layer.blob: layer for each in index.images.values() for layer in each.layers}
         for layer in blobs.values():
-            sizes[layer.diff_id] += layer.blob_size
+            sizes[layer.diff_id] += self._packed_size(layer)
         return sizes
+
+    def stored_size(self, layer: Layer) -> int:
+        """Return the disk space of a layer in bytes, packed and unpacked."""
+        return self.layer_size(layer) + self._packed_size(layer)
+
+    def _packed_size(self, layer: Layer) -> int:
+        # A manager's shared images have the same file, and keep it when the layer is removed.
+        return 0 if self.shared.blob_path(layer.blob).exists() else layer.blob_size
+
+    def shared_names(self) -> dict[str, set[str]]:
+        """Return the digests of the images that have only shared names, by the image's id."""
+        index = self._store.index
+        others = set(index.tags.values())
+        digests: dict[str, set[str]] = {}
+        for name, image_id in index.digests.items():
+            if is_shared_image(name):
+                digests.setdefault(image_id, set()).add(name.partition("@")[2])
+            else:
+                others.add(image_id)
+        return {image_id: digests[image_id] for image_id in digests.keys() - others}
 
     def has_layer(self, diff_id: str) -> bool:
         """Whether the layer exists on disk, for an image or for the build cache."""
@@ -227,7 +247,7 @@ class ImageService:
         """
         reference, wanted = parse(ref), manifests.parse_platform(platform)
         report = progress or _nothing
-        async with self.incoming.pause_gc():
+        async with self.incoming.pause_gc(pins=True):
             repository = await self._source(reference, auth, peers)
             if is_shared_image(ref) and self.shared.blob_path(reference.digest).exists():
                 peers = None  # this manager has the layers itself

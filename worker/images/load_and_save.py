@@ -42,8 +42,9 @@ class ImageArchives:
         `aliases` need an archive of one image; see `ImageArchive.with_original_digests`. Raises
         Invalid, Unavailable, and NotFound if an image is only for other platforms.
         """
-        async with self._incoming.pause_gc():
-            return await self._load(stream, progress or (lambda _: None), aliases)
+        async with self._incoming.pause_gc(pins=True):
+            work = self._load(stream, progress or (lambda _: None), aliases)
+            return await self._store.reserve.run(work, [self._store.directory], "this image")
 
     async def _load(
         self, stream: AsyncIterator[bytes], report: Report, aliases: Sequence[str]
@@ -135,7 +136,7 @@ class ImageArchives:
         made_for = manifests.parse_platform(platform)
         named = [from_repo_and_tag(repository, tag)] if repository else []
         settings = apply(changes)
-        async with self._incoming.pause_gc():
+        async with self._incoming.pause_gc(pins=True):
             with self._incoming.temporary_paths(1) as (path,):
                 await self._incoming.stream_to_file(stream, path)
                 layer = await self._incoming.add_layer(path)
@@ -157,7 +158,7 @@ class ImageArchives:
 
         Raises NotFound, Invalid, Unavailable.
         """
-        async with self._incoming.pause_gc():
+        async with self._incoming.pause_gc(pins=True):
             below = self._catalog.get_record(base)
             with self._incoming.temporary_paths(1) as (path,):
                 await self._incoming.stream_to_file(layer, path)

@@ -11,9 +11,10 @@ These copies are not among the node's images, so no prune and no `image rm` reac
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk import atomic_files
@@ -25,7 +26,6 @@ from worker.images.registry.repository import ImageSource
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import (
     ContentStore,
-    DiskFull,
     file_digest,
     translate_disk_full,
 )
@@ -35,8 +35,19 @@ from worker.images.store.singleflight import Report, SingleFlight
 # How long an image that nothing names stays: a service for it may be about to be created.
 KEPT_S = 24 * 3600.0
 KEPT_ON_FULL_DISK_S = 3600.0
-RESERVE = 100_000_000  # bytes of the disk that downloads leave for the Raft log
 _RECHECK_S = 24 * 3600.0  # files are read again after this time, even if they seem unchanged
+
+
+class ExpendableImages(NamedTuple):
+    """The digests of the copies that may go if the disk needs their space, in that order."""
+
+    unneeded: tuple[str, ...] = ()  # the cluster does not name them any more
+    old: tuple[str, ...] = ()  # only a rollback by more than one deployment needs them
+
+
+async def keep_all() -> ExpendableImages:
+    """Answer for a node that cannot ask the cluster's store."""
+    return ExpendableImages()
 
 
 class SharedImageStore:
@@ -52,6 +63,9 @@ class SharedImageStore:
         self._holding = 0
         self._sweeping = asyncio.Lock()
         self._may_have_leftovers = True
+        self._fetching: list[list[Descriptor]] = []  # the files of each image that is being fetched
+        self.removed: set[str] = set()  # digests of the images that went for lack of space
+        self.expendable: Callable[[], Awaitable[ExpendableImages]] = keep_all
 
     def blob_path(self, digest: str) -> Path:
         """Return the path of a file of a shared image, whether it exists or not."""
@@ -61,10 +75,22 @@ class SharedImageStore:
         """Whether this node may have files of shared images. Call it in a thread: it blocks."""
         return self._kept.is_dir()
 
+    def has_all(self, digests: Collection[str]) -> bool:
+        """Whether this node has a copy of each of these images."""
+        return all((self._kept / _hex(digest)).exists() for digest in digests)
+
+    def kept_since(self) -> dict[str, float]:
+        """Return when each image was last shared or needed. Call it in a thread: it blocks."""
+        times = {}
+        for path in self._kept.glob("?" * 64):
+            with contextlib.suppress(FileNotFoundError):  # it has expired meanwhile
+                times[f"sha256:{path.name}"] = path.stat().st_mtime
+        return times
+
     def image_sizes(self) -> dict[str, int]:
         """Return the bytes of each image by its digest. Call it in a thread: it blocks.
 
-        A file counts once, and not at all if it is also among the node's images.
+        A file counts once. If it is also among the node's images, it counts only here.
         """
         found: dict[str, int] = {}
         seen: set[str] = set()
@@ -73,7 +99,7 @@ class SharedImageStore:
                 names = set(path.read_text(errors="replace").split()) - seen
                 seen |= names
                 infos = ((self._blobs / name).stat() for name in names)
-                found[f"sha256:{path.name}"] = sum(i.st_size for i in infos if i.st_nlink == 1)
+                found[f"sha256:{path.name}"] = sum(info.st_size for info in infos)
         return found
 
     def find_local_blob(self, digest: str) -> Path | None:
@@ -89,11 +115,37 @@ class SharedImageStore:
         async with self._no_sweep():
             await run_in_thread_shielded(self._create_directories)
             parts = await image_descriptors(name, source)
-            for part in parts:
-                await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
-            async with self._sweeping:  # two writers would use the same temporary file
-                await run_in_thread_shielded(self._note, name.digest, parts, now)
+            async with self._sweeping:
+                self._fetching.append(parts)
+            try:
+                for part in parts:
+                    fetch = partial(self._fetch, source, part)
+                    await self._flights.run(part.digest, fetch, _silent)
+                async with self._sweeping:  # two writers would use the same temporary file
+                    await run_in_thread_shielded(self._note, name.digest, parts, now)
+            finally:
+                self._fetching.remove(parts)
+        self.removed.discard(name.digest)
         return sum(part.size for part in parts)
+
+    async def remove(self, digest: str) -> None:
+        """Remove an image at once, because the disk needs its space. Raises OSError."""
+        async with self._sweeping:
+            busy = {_hex(part.digest) for parts in self._fetching for part in parts}
+            self.removed.add(digest)
+            await run_in_thread_shielded(self._remove, digest, busy)
+
+    def _remove(self, digest: str, busy: set[str]) -> None:
+        path = self._kept / _hex(digest)
+        names = set(path.read_text(errors="replace").split())
+        path.unlink()
+        for name in (names - busy) & self._unlisted_blobs():
+            (self._blobs / name).unlink()
+
+    def _unlisted_blobs(self) -> set[str]:
+        atomic_files.sync_directory(self._kept)  # no removed list may return without its files
+        lists = (path.read_text(errors="replace") for path in self._kept.iterdir())
+        return set(os.listdir(self._blobs)) - {name for text in lists for name in text.split()}
 
     async def remove_expired(self, needed: Collection[str], now: float) -> list[str]:
         """Remove the images that were long neither shared nor `needed`, and return their digests.
@@ -147,12 +199,8 @@ class SharedImageStore:
         own = await read_in_thread(self.find_local_blob, part.digest)
         if own == path:
             return
-        free = (await read_in_thread(read_disk_space, self._blobs)).free
-        if own is None and free < part.size + RESERVE:
-            raise DiskFull(
-                f"no space left on the disk of {self._directory}: {free / 1e6:.0f} MB are free, "
-                f"and {(part.size + RESERVE) / 1e6:.0f} MB are needed: remove images or other files"
-            )
+        if own is None:
+            await self._store.reserve.require(self._blobs, "this image", part.size)
         new = path.with_suffix(".new")
         await run_in_thread_shielded(lambda: new.unlink(missing_ok=True))
         await source.download_blob(part, new, report)
@@ -181,10 +229,7 @@ class SharedImageStore:
                 path.unlink()
                 gone.append(digest)
         if gone or self._may_have_leftovers:
-            atomic_files.sync_directory(self._kept)
-            lists = (path.read_text(errors="replace") for path in self._kept.iterdir())
-            listed = {name for text in lists for name in text.split()}
-            for name in set(os.listdir(self._blobs)) - listed:
+            for name in self._unlisted_blobs():
                 (self._blobs / name).unlink()
             self._may_have_leftovers = False
         return gone

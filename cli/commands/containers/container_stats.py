@@ -164,7 +164,7 @@ def df(client: Client, verbose: bool, output: str) -> None:
         headings = ("TYPE", "TOTAL", "ACTIVE", "SIZE", "RECLAIMABLE")
         fmt.show_list(headings, df_rows(found), [], quiet=False, output=output)
     if output == "table" and "SharedImageUsage" in found:
-        click.echo("\nShared images are removed a day after no service or rollback needs them.")
+        click.echo("\nShared images go a day after no rollback needs them, or when space is short.")
     if output == "table" and found.get("Largest"):
         click.echo(f"\nLargest: {found['Largest']}.")
 

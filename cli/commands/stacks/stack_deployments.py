@@ -232,6 +232,8 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         return
     if not found["Deployments"]:
         client.get(f"/shoal/stacks/{name}")
+    checked = client.get(f"/shoal/stacks/{name}/deployments", checkImages=True)
+    lost = checked.get("WithoutImages") or ()
     rows = [
         (
             one["Number"],
@@ -244,9 +246,13 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         for one in found["Deployments"]
     ]
     headings = ("NUMBER", "CREATED", "BY", "STATE", "CHANGED", "MESSAGE")
-    fmt.show_list(
-        headings, rows, found["Deployments"], quiet=False, output=style, below=("MESSAGE",)
-    )
+    objects = [{**one, "ImagesRemoved": one["Number"] in lost} for one in found["Deployments"]]
+    fmt.show_list(headings, rows, objects, quiet=False, output=style, below=("MESSAGE",))
+    if lost and style == "table":
+        numbers = ", ".join(map(str, sorted(lost)))
+        click.echo(
+            f"\nNo rollback to {numbers} is possible: no node has the built images any more."
+        )
     if found["Changes"] and style == "table":
         click.echo(f"\nChanged since deployment {output.last_deployment_number(found)}:")
         show_object_changes(found["Changes"], verbose=False)

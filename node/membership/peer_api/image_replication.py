@@ -12,7 +12,7 @@ Before a manager is demoted, the others take over its images (`hand_over_images`
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 import msgspec
@@ -21,20 +21,23 @@ from aiohttp import web
 from common.asyncio_tasks import cancel_and_wait, read_in_thread
 from common.backoff import Backoff
 from common.clock import Clock
+from common.disk.disk_space import read_disk_space
 from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable, describe_error
 from common.log import rate_limited_logger
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
 from common.protocol.layer_peers import ImageOfferRequest, ImagePeer
-from common.waiting import wait_for_event
+from common.waiting import at_most, wait_for_event
 from common.wire import rpc
 from manager.api.manager_status import list_managers
+from manager.deployments.history import old_release_images
 from manager.manager import Manager
 from manager.queries.needed_images import NeededImages
 from manager.store import node_version_checks
 from node.membership.peer_api.layer_transfer import request_layer
 from worker.images.image_service import ImageService
+from worker.images.shared_image_store import KEPT_ON_FULL_DISK_S, ExpendableImages, keep_all
 from worker.images.store.content_store import DiskFull
 
 log = rate_limited_logger(__name__)
@@ -48,6 +51,9 @@ RETRY_MAX_S = 60.0
 WARN_S = 120.0  # a missing image is reported after this time
 HOLD_S = 120.0  # a manager has this long to fetch an image, plus the time at SLOWEST
 HAND_OVER_S = 20.0  # a demotion waits this long for copies; clients give up after a minute
+CATCH_UP_S = 2.0  # a clean-up of the disk waits this long for the leader
+LOST_S = 3.0  # how long to ask other nodes whether a rollback is possible
+_ASKED_AT_ONCE = 8
 SLOWEST = 250_000  # bytes a second
 WORKERS_QUERIED = 16  # number of workers that a manager asks for a file that no manager has
 
@@ -85,6 +91,8 @@ class ImageReplicator:
         self._lacking: dict[str, tuple[type[ShoalError], float]] = {}  # why, and since when
         # Only these get a warning: for a lost image of an earlier revision, there is no remedy.
         self._in_use: dict[str, Reference] = {}
+        # Digests that the store has named since they were shared. Others may await their service.
+        self._was_named: set[str] = set()
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -101,6 +109,7 @@ class ImageReplicator:
 
         Raises NotFound if no node that answers has the image, and Unavailable.
         """
+        self._was_named.discard(name.digest)
         try:
             size = await self._hold(manager, name)
         except DiskFull:
@@ -216,6 +225,7 @@ class ImageReplicator:
         """Answer another manager's `share`. The cluster listener has checked its certificate."""
         if not is_shared_image(asked.name):
             raise Invalid(f"{asked.name[:300]!r} is not the name of a shared image")
+        self._was_named.discard(parse(asked.name).digest)
         await self._hold(manager, parse(asked.name), asked.sender)
         return web.json_response({})
 
@@ -254,6 +264,61 @@ class ImageReplicator:
 
     async def run(self, manager: Manager) -> None:
         """Fetch the images that the cluster needs, and remove the others, until cancelled."""
+        self._images.shared.expendable = partial(self._expendable, manager)
+        try:
+            await self._run(manager)
+        finally:
+            self._images.shared.expendable = keep_all
+
+    async def _expendable(self, manager: Manager) -> ExpendableImages:
+        """Return the copies that may go when the disk is short. Raises ShoalError."""
+        kept = await read_in_thread(self._images.shared.kept_since)
+        if not kept:
+            return ExpendableImages()
+        try:
+            async with asyncio.timeout(CATCH_UP_S):
+                await manager.catch_up()  # an outdated store would not name the newest images
+        except TimeoutError:
+            return ExpendableImages()
+        view = manager.store.view()
+        named = await read_in_thread(NeededImages().collect, view, with_tasks=True)
+        old = await read_in_thread(old_release_images, view, named)
+        self._was_named &= kept.keys()
+        long_ago = self._now() - KEPT_ON_FULL_DISK_S
+        unneeded = [
+            digest
+            for digest in sorted(kept.keys() - named.keys(), key=kept.__getitem__)
+            if digest in self._was_named or kept[digest] < long_ago
+        ]
+        # An old release may have been built or shared again just now, for a new deployment.
+        old = [digest for digest in old if digest in kept and digest in self._was_named]
+        return ExpendableImages(tuple(unneeded), tuple(old))
+
+    async def lost_images(self, manager: Manager, images: Collection[str]) -> set[str]:
+        """Return those of the shared `images` that all nodes that were asked deny having.
+
+        If one of them does not answer, the image does not count as lost.
+        """
+        lost = set()
+        nodes = self._nodes(manager)
+
+        async def ask(image: str) -> None:
+            name = parse(image)
+            source = self._images.shared_source(name, nodes, partial(request_layer, self._client))
+            with contextlib.suppress(Unavailable):
+                try:
+                    await source.manifest(name.digest)
+                except NotFound:
+                    lost.add(image)
+
+        slots = asyncio.Semaphore(_ASKED_AT_ONCE)
+        async with at_most(LOST_S), asyncio.TaskGroup() as group:
+            for image in images:
+                await slots.acquire()
+                group.create_task(ask(image)).add_done_callback(lambda _: slots.release())
+        return lost
+
+    async def _run(self, manager: Manager) -> None:
         news = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(_watch_services(manager, news), name="services with shared images")
@@ -294,9 +359,16 @@ class ImageReplicator:
                 await manager.catch_up()  # an outdated store would not name the newest images
         names = await read_in_thread(needed.collect, manager.store.view(), with_tasks=may_remove)
         for digest, at in list(checked.items()):
-            if digest not in names or not 0 <= self._now() - at < CHECK_S:
+            if (
+                digest not in names
+                or digest in self._images.shared.removed
+                or not 0 <= self._now() - at < CHECK_S
+            ):
                 del checked[digest]
         self._lacking = {key: value for key, value in self._lacking.items() if key in names}
+        self._was_named |= names.keys()
+        for digest in await self._without_room(manager, names, names.keys() - checked.keys()):
+            checked[digest] = self._now()
         for digest in names.keys() - checked.keys():
             try:
                 await self._hold(manager, names[digest])
@@ -310,6 +382,21 @@ class ImageReplicator:
             await self._images.remove_shared(gone, self._users)
         if len(checked) < len(names):
             raise Unavailable("images are missing")
+
+    async def _without_room(
+        self, manager: Manager, names: dict[str, Reference], digests: set[str]
+    ) -> set[str]:
+        """Return those of `digests` that are old releases which this disk cannot afford."""
+        shared = self._images.shared
+        shared.removed &= names.keys()
+        lacking = {digest for digest in digests if not shared.has_all([digest])}
+        if lacking and not (await read_in_thread(read_disk_space, self._images.directory)).is_low:
+            lacking &= shared.removed
+        if not lacking:
+            return set()
+        return lacking.intersection(
+            await read_in_thread(old_release_images, manager.store.view(), names)
+        )
 
     def _is_lost(self, digest: str, error: ShoalError) -> bool:
         """Log a new reason for a missing image. Return whether no node has had it for long."""

@@ -70,8 +70,9 @@ def test_a_full_disk_passes_without_a_restart(cluster):
     wait_until(lambda: running(small), "db runs", WAIT_S)
     database, daemon = running(small), small.daemon
 
-    # A log stops at the reserve, and is named.
-    create(small, "chatty", "yes $(seq 200)", "--log-opt", "max-size=1g")
+    # The log of a task that is never stopped ends at the reserve, and is named.
+    stateful = ("--label", "shoal.stateful=on")
+    create(small, "chatty", "yes $(seq 200)", "--log-opt", "max-size=1g", *stateful)
     wait_until(lambda: "has a full disk" in problems(other), "why says it", WAIT_S)
     why = " ".join(shoal(other, "why")[1].split())
     assert re.search(r"^error m1: .* the log of container chatty\.1\.\w+ takes 1\d\d MB", why)

@@ -23,6 +23,7 @@ from worker.images.store.manifest import Descriptor, Manifest, ManifestIndex, Pl
 from worker.images.store.singleflight import Report, SingleFlight
 
 _DOWNLOADS = 4  # simultaneous downloads from registries, for all pulls together
+_UNPACKED = 3  # a compressed layer unpacks to about this many times its size
 
 
 class PullResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +58,7 @@ class Puller:
     ) -> None:
         self._store = store
         self._layers = layers
+        self._shared = shared
         self._flights: SingleFlight[None] = SingleFlight()
         self._slots = asyncio.Semaphore(_DOWNLOADS)
         self.offers = PeerLayerServer(store, self._flights, shared)
@@ -80,11 +82,23 @@ class Puller:
         raw = await self._config(repository, manifest, self._is_known(reference, told.digest))
         config = manifests.parse_config(raw, len(manifest.layers), reference.familiar_name)
         pairs = list(zip(manifest.layers, config.rootfs.diff_ids, strict=True))
-        try:
-            await read_in_thread(self._check_room, manifest.layers)
+
+        async def fetch_layers() -> None:
             await gather_or_cancel(
                 self._layer(repository, peers, *pair, report) for pair in _unique(pairs)
             )
+
+        reserve = self._store.reserve
+        directory = self._store.directory
+        what = f"image {reference.familiar_name}"
+        try:
+            least, likely = await read_in_thread(self._needed_bytes, _unique(pairs))
+            if least:
+                await reserve.require(directory, what, least, likely)
+                await reserve.run(fetch_layers(), [directory], what)
+                await reserve.require(directory, what)  # it may have unpacked to much more
+            else:
+                await fetch_layers()
         except DiskFull:
             self._delete_partial_layers(manifest.layers)
             raise
@@ -145,15 +159,19 @@ class Puller:
         except OSError:
             return b""
 
-    def _check_room(self, layers: Sequence[Descriptor]) -> None:
-        """Raise DiskFull if the missing layers do not fit on the disk.
-
-        Only their packed size counts, because the unpacked size is unknown.
-        """
-        missing = {
-            one.digest: one.size for one in layers if not self._store.has_blob(one.digest, one.size)
-        }
-        self._store.check_free_space(missing)
+    def _needed_bytes(self, pairs: Sequence[tuple[Descriptor, str]]) -> tuple[int, int]:
+        """Return the space that the missing layers take at least, and probably. It blocks."""
+        downloads = least_unpacked = likely_unpacked = 0
+        for blob, diff_id in pairs:
+            is_shared_here = self._shared(blob.digest).exists()  # such a file is only linked
+            if not (self._store.has_blob(blob.digest, blob.size) or is_shared_here):
+                downloads += blob.size
+                with contextlib.suppress(FileNotFoundError):
+                    downloads -= self._store.partial_blob_path(blob.digest).stat().st_size
+            if not self._store.has_layer(diff_id):
+                least_unpacked += blob.size
+                likely_unpacked += blob.size if blob.digest == diff_id else _UNPACKED * blob.size
+        return downloads + least_unpacked, downloads + likely_unpacked
 
     def _delete_partial_layers(self, layers: Sequence[Descriptor]) -> None:
         """Delete the partly downloaded layers, because the disk is full.

@@ -58,6 +58,7 @@ class BuildCache:
         self._noted: dict[str, float] = {}
         self._protected: list[CachedStep] = []
         self._writing = asyncio.Lock()
+        self.on_use: Callable[[ImageRecord], None] = lambda _: None  # gets the result of `find`
         self.unread = False  # whether some files could not be read at the start
 
     def open(self, whole: Callable[[ImageRecord], bool]) -> None:
@@ -156,6 +157,7 @@ class BuildCache:
         known = self._steps.get(key)
         if known is None:
             return None
+        self.on_use(known.record)
         step = known if known.config else await read_in_thread(self._read_again, known)
         if step is None:
             return None

@@ -29,7 +29,7 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from common.disk import atomic_files, state_files
@@ -38,19 +38,14 @@ from common.docker.image_reference import is_digest, parse
 from common.errors import Unavailable
 from worker.images.store import index_recovery, layer_size
 from worker.images.store.index import ImageRecord, StoreIndex
+from worker.images.store.reserve_guard import DiskFull as DiskFull
+from worker.images.store.reserve_guard import ReserveGuard
 
 _CHUNK = 1024 * 1024
 _RESUME_S = 24 * 3600.0  # number of seconds for which an interrupted download is kept
 _INDEX = "index.json"
-_UNPACKED = 4  # an unpacked image takes about this many times the size of its download
 
 log = logging.getLogger(__name__)
-
-
-class DiskFull(Unavailable):
-    """The disk is full. `missing` is the approximate number of bytes that should be freed."""
-
-    missing = 1_000_000_000  # assumed if the number of bytes is unknown
 
 
 class ContentStore:
@@ -64,6 +59,9 @@ class ContentStore:
         self._unsynced = False  # whether there are new blobs or layers since the last sync
         self._syncing = threading.Lock()
         self._incoming = 0
+        self._unpinned = 0  # number of pauses that need all files
+        self.pinned: set[str] = set()  # digests; see `pause_gc`
+        self.reserve = ReserveGuard()
         self._serials = itertools.count(1)
         # This text is a part of temporary files' names. It is different after each daemon start.
         self._mark = secrets.token_hex(8)
@@ -128,38 +126,36 @@ class ContentStore:
                     raise
 
     @contextlib.contextmanager
-    def pause_gc(self) -> Iterator[None]:
+    def pause_gc(self, *, pins: bool = False) -> Iterator[None]:
         """Delete no unneeded files within this context.
 
         Files of an image that is being added seem unneeded, because they are not in the index yet.
+
+        Builds and pulls may need space meanwhile. With `pins`, an urgent `collect_garbage` keeps
+        only what was asked for since the pause began, by its path or with `pin`.
         """
         self._incoming += 1
+        self._unpinned += not pins
         try:
             yield
         finally:
             self._incoming -= 1
+            self._unpinned -= not pins
+            if not self._incoming:
+                self.pinned = set()
 
-    def check_free_space(self, blobs: Mapping[str, int]) -> None:
-        """Raise DiskFull if the disk has no room for the missing parts of these blobs.
-
-        `blobs` maps digests to sizes.
-        """
-        size = sum(blobs.values())
-        for digest in blobs:
-            with contextlib.suppress(FileNotFoundError):
-                size -= self.partial_blob_path(digest).stat().st_size
-        free = shutil.disk_usage(self.directory).free
-        if size > free:
-            error = DiskFull(
-                f"no space left on the disk of {self.directory}: the image needs {size / 1e6:.1f} "
-                f"MB and {free / 1e6:.1f} MB are free: remove images or other files"
-            )
-            error.missing = _UNPACKED * size - free
-            raise error
+    def pin(self, record: ImageRecord) -> None:
+        """Keep the files of an image until the end of all present pauses."""
+        if self._incoming:
+            self.pinned.update((record.id, *record.manifests))
+            for layer in record.layers:
+                self.pinned.update((layer.blob, layer.diff_id))
 
     def blob_path(self, digest: str) -> Path:
         """Return the path of a blob, whether it exists or not."""
         assert is_digest(digest), digest
+        if self._incoming:
+            self.pinned.add(digest)
         return self.directory / "blobs" / "sha256" / digest.removeprefix("sha256:")
 
     def has_blob(self, digest: str, size: int = -1) -> bool:
@@ -261,6 +257,8 @@ class ContentStore:
     def layer_path(self, diff_id: str) -> Path:
         """Return the directory of an unpacked layer, whether it exists or not."""
         assert is_digest(diff_id), diff_id
+        if self._incoming:
+            self.pinned.add(diff_id)
         return self.directory / "layers" / diff_id.removeprefix("sha256:")
 
     def has_layer(self, diff_id: str) -> bool:
@@ -278,18 +276,17 @@ class ContentStore:
         """Return the size of a layer's files in bytes, or 0 if the layer is missing."""
         return self._sizes.get(diff_id, 0)
 
-    def collect_garbage(self) -> None:
-        """Move unneeded files to the trash, unless an image is being added.
+    def collect_garbage(self, *, urgent: bool = False) -> None:
+        """Move unneeded files to the trash, unless `pause_gc` keeps them.
 
         This is quick; `empty_trash` deletes the files.
         """
-        if self._incoming:
-            # keep the files of an image that is being added; `collect_garbage` is called again
-            # afterwards
-            return
-        self._discard_old_downloads()
+        if self._unpinned or (self._incoming and not urgent):
+            return  # `collect_garbage` is called again after the pause
+        if not self._incoming:
+            self._discard_old_downloads()
         for path in self._unneeded():
-            if path not in self._kept:
+            if path not in self._kept and f"sha256:{path.name}" not in self.pinned:
                 if path.parent.name == "layers":
                     self._sizes.pop(f"sha256:{path.name}", None)
                 self._discard(path)

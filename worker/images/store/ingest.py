@@ -11,6 +11,8 @@ from worker.images.store.content_store import ContentStore, file_digest, transla
 from worker.images.store.index import ImageRecord, Layer
 from worker.images.store.layer_store import LayerStore
 
+_SMALL = 16 * 1024  # a layer of this size, such as the proxy's empty one, may use the reserve
+
 
 class ImageIngest:
     """Adds layers and configurations to the store.
@@ -21,26 +23,32 @@ class ImageIngest:
     def __init__(self, store: ContentStore, layers: LayerStore) -> None:
         self._store = store
         self._layers = layers
+        self.reserve = store.reserve
 
     @contextlib.asynccontextmanager
-    async def pause_gc(self) -> AsyncIterator[None]:
+    async def pause_gc(self, *, pins: bool = False) -> AsyncIterator[None]:
         """Keep all files of the store while a new image is being added.
 
-        At the end of the last such context, `collect_garbage` deletes unneeded files.
+        At the end of the last such context, `collect_garbage` deletes unneeded files. For `pins`,
+        see `ContentStore.pause_gc`.
         """
         try:
-            with self._store.pause_gc():
+            with self._store.pause_gc(pins=pins):
                 yield
         finally:
             await self.collect_garbage()
 
-    async def collect_garbage(self) -> None:
+    def is_pinned(self, image_id: str) -> bool:
+        """Whether a running build, pull or load has asked for this image."""
+        return image_id in self._store.pinned
+
+    async def collect_garbage(self, *, urgent: bool = False) -> None:
         """Delete files in the image store that no image and no build step needs.
 
-        While an image is being added, all of them are kept.
+        While an image is being added, all of them are kept, or if it is `urgent` the pinned ones.
         """
         # `collect_garbage` runs on the event loop, so no file gets a user while it is removed.
-        self._store.collect_garbage()
+        self._store.collect_garbage(urgent=urgent)
         await run_in_thread_shielded(self._store.empty_trash)
 
     @contextlib.contextmanager
@@ -107,6 +115,8 @@ class ImageIngest:
                 return await self.add_layer(plain, diff_id)
         digest = await read_in_thread(file_digest, path)
         size = (await read_in_thread(path.stat)).st_size
+        if size > _SMALL and not (diff_id and self._store.has_layer(diff_id)):
+            await self.reserve.require(self._store.directory, "this image", size)
         await run_in_thread_shielded(self._store.commit_blob, path, digest)
         blob = self._store.blob_path(digest)
         if not diff_id and kind == manifest.OCI_LAYER:

@@ -1,6 +1,7 @@
 """Records when each image was last used on this node. A file keeps these times over restarts."""
 
 import logging
+import math
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -37,6 +38,10 @@ class LastUsedTimes:
     def touch(self, image_id: str, now: float) -> None:
         """Record that an image is used now, or will be soon."""
         self._known[image_id] = now
+
+    def get(self, image_id: str) -> float:
+        """Return the last use of an image. An unknown one has just arrived."""
+        return self._known.get(image_id, math.inf)
 
     def update(self, images: Iterable[str], used: Iterable[str], now: float) -> dict[str, float]:
         """Return when each of `images` was last used, and forget all other images.

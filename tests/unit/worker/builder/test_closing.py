@@ -19,6 +19,7 @@ from worker.builder.build_request import BuildRequest
 from worker.builder.build_service import BuildService
 from worker.builder.temp_directory import BuildTempDir
 from worker.images.image_service import ImageService
+from worker.images.store.reserve_guard import ReserveGuard
 
 
 class World:
@@ -27,10 +28,12 @@ class World:
     def __init__(self, directory: Path) -> None:
         self.started, self.events = asyncio.Event(), list[str]()
         engine = SimpleNamespace(references=SimpleNamespace(used_images=set))
-        images = SimpleNamespace(build_cache=SimpleNamespace(save=self._save))
+        images = SimpleNamespace(
+            build_cache=SimpleNamespace(save=self._save),
+            incoming=SimpleNamespace(reserve=ReserveGuard()),
+        )
         self.builds = BuildService(cast(Any, engine), cast(Any, images), LoopClock(), directory)
         self.builds._builder = cast(Any, SimpleNamespace(build=self._build))
-        self.builds._free_cache = lambda _: asyncio.sleep(0)
         work = self.builds.build(BuildRequest(), None, cast(Any, None))
         self.client = asyncio.get_running_loop().create_task(work, name="client")
 
@@ -62,7 +65,7 @@ async def test_a_build_ends_at_the_reserve_of_the_disk(
     world = World(tmp_path)
     await world.started.wait()
     monkeypatch.setattr(disk_space, "read_disk_space", lambda _: disk_space.DiskSpace(10**9, 10**6))
-    with pytest.raises(Unavailable, match="no room for this build: its last 50 MB are kept"):
+    with pytest.raises(Unavailable, match="no room for this build; its last 50 MB are kept"):
         await world.client
     assert world.events == ["container removed", "steps kept"]
     refused = World(tmp_path)

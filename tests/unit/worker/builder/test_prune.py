@@ -17,6 +17,7 @@ from worker.builder.build_service import BuildCacheEntry, BuildService
 from worker.engine.model.container import BUILD
 from worker.images.store.build_cache import BuildCache, CachedStep
 from worker.images.store.index import ImageRecord, Layer
+from worker.images.store.reserve_guard import ReserveGuard
 
 pytestmark = pytest.mark.real_time
 
@@ -52,8 +53,10 @@ async def builds(tmp_path: Path) -> BuildService:
     images = SimpleNamespace(
         build_cache=steps,
         layer_sizes=lambda: {"named": 10},
-        layer_size=lambda _: 6,
-        incoming=SimpleNamespace(collect_garbage=tidy),
+        stored_size=lambda _: 10,
+        incoming=SimpleNamespace(
+            collect_garbage=tidy, reserve=ReserveGuard(), is_pinned=lambda _: False
+        ),
     )
     engine = SimpleNamespace(
         list=lambda all: [], references=SimpleNamespace(used_images=lambda: {"sha256:b"})
@@ -92,6 +95,7 @@ async def test_a_build_frees_the_cache_before_it_fails_for_lack_of_room(builds, 
         return "built"
 
     monkeypatch.setattr(disk_space, "read_disk_space", read_room)
+    builds._images.incoming.reserve.make_room = lambda _, size: builds.free_cache(size)
     builds._builder = SimpleNamespace(build=build, cache_mounts_in_use=set)
     assert await builds.build(BuildRequest(), None, None) == "built"
     assert [one.key for one in await builds.cache_entries()] == ["b", "d"]

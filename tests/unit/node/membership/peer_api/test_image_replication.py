@@ -32,7 +32,12 @@ class World:
         view = Fake(all=lambda _: nodes.values(), get=lambda _, id: nodes[id])
         status = Fake(members=self.members, followers=self.followers.values(), leader_id="m1")
         self.manager: Any = Fake(raft=Fake(status=status), store=Fake(view=lambda: view))
-        shared = Fake(fetch_image=self.fetch_image, has_images=lambda: False)
+        shared = Fake(
+            fetch_image=self.fetch_image,
+            has_images=lambda: False,
+            has_all=lambda _: True,
+            removed=set(),
+        )
         images: Any = Fake(shared=shared, shared_source=lambda *_: None)
         this: Any = self
         self.shim = ImageReplicator(

@@ -1,0 +1,126 @@
+"""Checks when a disk counts as short, and who is blamed for it."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from common.disk.disk_space import DiskSpace
+from worker.pressure import disk_policy
+from worker.pressure.disk_policy import BIND, LOG, OWN_FILES, VOLUME, Level, Place, Sample, Writer
+
+MB = 1_000_000
+UPLOADS, ROWS, HOST = Place(VOLUME, "uploads"), Place(VOLUME, "rows"), Place(BIND, "/srv")
+
+
+def writer(name: str, *mounts: Place, may_stop: bool = True) -> Writer:
+    places = (Place(OWN_FILES, name), Place(LOG, name), *mounts)
+    return Writer(name, name.partition(".")[0], may_stop, places)
+
+
+def blamed(
+    writers: list[Writer],
+    lost: int,
+    grown: dict[Place, int | None],
+    written: dict[str, int],
+    *,
+    inodes: bool = False,
+) -> tuple[str, Place] | None:
+    """Return the container and the place that are blamed. Each place has had 1000 before."""
+    sizes = {place: 1000 for writer in writers for place in writer.places}
+    after = sizes | {place: None if n is None else 1000 + n for place, n in grown.items()}
+    before = Sample(10_000, sizes, {})
+    offender = disk_policy.find_offender(
+        writers, before, Sample(10_000 - lost, after, written), inodes=inodes
+    )
+    return None if offender is None else (offender.writer.id, offender.place)
+
+
+@pytest.mark.parametrize("place", [Place(OWN_FILES, "web"), Place(LOG, "web"), UPLOADS, HOST])
+def test_the_task_whose_files_have_grown_is_blamed(place: Place) -> None:
+    writers = [writer("site"), writer("web", UPLOADS, HOST), writer("db", ROWS, may_stop=False)]
+    grown: dict[Place, int | None] = {place: 90, ROWS: 10}
+    assert blamed(writers, 100, grown, {"web": 90, "db": 500, "site": 900}) == ("web", place)
+
+
+def test_a_task_is_not_blamed_for_what_others_write_to_its_mounts() -> None:
+    writers = [writer("web", UPLOADS, HOST), writer("standalone", UPLOADS, may_stop=False)]
+    assert blamed(writers, 100, {UPLOADS: 100}, {"web": 5, "standalone": 95}) is None
+    assert blamed(writers, 100, {HOST: 100}, {}) is None
+    assert blamed(writers, 100, {UPLOADS: 100}, {}, inodes=True) is None
+
+
+def test_replicas_that_fill_the_disk_together_are_blamed() -> None:
+    writers = [writer(f"web.{slot}", UPLOADS) for slot in (1, 2, 3)]
+    written = {"web.1": 30, "web.2": 40, "web.3": 30}
+    assert blamed(writers, 100, {UPLOADS: 100}, written) == ("web.2", UPLOADS)
+    assert blamed(writers, 100, {UPLOADS: 100}, {}, inodes=True) == ("web.1", UPLOADS)
+
+
+def test_a_volume_with_too_many_files_is_judged_by_what_its_task_has_written() -> None:
+    writers = [writer("web", UPLOADS), writer("db", ROWS, may_stop=False)]
+    assert blamed(writers, 100, {UPLOADS: None}, {"web": 100}) == ("web", UPLOADS)
+    assert blamed(writers, 100, {UPLOADS: None, ROWS: 100}, {"web": 100, "db": 100}) is None
+
+
+@given(
+    apps=st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 1000), st.integers(0, 1000))),
+    by_database=st.integers(0, 3000),
+    by_host=st.integers(0, 3000),
+)
+def test_a_task_is_stopped_exactly_if_tasks_have_taken_most_of_the_space(
+    apps: list[tuple[int, int, int]], by_database: int, by_host: int
+) -> None:
+    """Each app adds to its own files and to its volume, and overwrites what it has."""
+    writers = [writer("db", ROWS, may_stop=False)]
+    grown: dict[Place, int | None] = {ROWS: by_database}
+    written = {"db": by_database}
+    added = {}
+    for number, (to_files, to_volume, overwritten) in enumerate(apps):
+        name = f"app{number}"
+        writers.append(writer(name, Place(VOLUME, name)))
+        grown |= {Place(OWN_FILES, name): to_files, Place(VOLUME, name): to_volume}
+        added[name] = to_files + to_volume
+        written[name] = added[name] + overwritten
+    result = blamed(writers, sum(added.values()) + by_database + by_host, grown, written)
+    assert (result is not None) == (sum(added.values()) > by_database + by_host)
+    assert result is None or added[result[0]] == max(added.values())
+
+
+@given(gigabytes=st.integers(4, 2000), rate=st.integers(MB, 500 * MB), late_s=st.floats(0, 0.2))
+def test_a_steady_writer_is_stopped_in_time_and_not_much_earlier(
+    gigabytes: int, rate: int, late_s: float
+) -> None:
+    total = gigabytes * 1000 * MB
+    room = DiskSpace(total, min(total // 2, 4000 * MB))
+    looks_with_samples = 0
+    while True:
+        seconds = disk_policy.next_look_s(room) + late_s
+        before = room
+        room = room._replace(free=room.free - int(rate * seconds))
+        level, _ = disk_policy.levels(room, before, seconds)
+        if level.needs_stop(is_reclaiming=True, measuring_s=0):
+            break
+        looks_with_samples += level.needs_measuring
+    assert looks_with_samples
+    assert room.reserved_bytes // 4 < room.free < room.reserved_bytes + rate
+
+
+def test_a_disk_with_room_is_left_alone() -> None:
+    room = DiskSpace(80_000 * MB, 40_000 * MB, 5_000_000, 4_000_000)
+    assert disk_policy.next_look_s(room) == disk_policy.LOOK_MAX_S
+    assert disk_policy.missing_bytes(room, 5000 * MB) == 0
+    for level in disk_policy.levels(room, room._replace(free=45_000 * MB), 10):
+        assert not level.needs_measuring
+        assert not level.needs_stop(is_reclaiming=False, measuring_s=1)
+
+
+def test_a_slow_writer_is_stopped_only_after_the_clean_up() -> None:
+    assert not Level(90, 100).needs_stop(is_reclaiming=True, measuring_s=0)
+    assert Level(90, 100).needs_stop(is_reclaiming=False, measuring_s=0)
+    assert not Level(0, 0).needs_measuring  # a file system without a limit for inodes
+
+
+def test_a_lack_of_inodes_asks_for_space_and_is_an_error_before_the_last_one() -> None:
+    room = DiskSpace(4000 * MB, 3000 * MB, 260_000, 4)
+    assert room.is_full
+    assert disk_policy.missing_bytes(room, 0) > 0
