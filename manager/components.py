@@ -172,6 +172,8 @@ class ManagerComponents:
             call=partial(webhook.call, self._proxies),
             traffic=route_checks.traffic,
             port_faults=dispatcher.ports.faults,
+            resources=lambda: dispatcher.resources.by_node,
+            pressure=dispatcher.shortages.pressure.copy,
         )
         return LeaderComponents(
             dispatcher,

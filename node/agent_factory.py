@@ -195,6 +195,7 @@ def _handlers(
             lambda task, progress: backup_tasks().run(task, progress),
             pull,
         ),
+        shortages=worker.shortages,
         holders=ImagePeerLookup(),
         spares=SpareImageKeeper(worker.images, partial(_layer_peers, membership)),
         proxy=NodeProxy(

@@ -190,6 +190,7 @@ class Worker:
         await self._forget_volumes()
         await self.networks.leave()
         self.images.managers = None
+        self.shortages.entries.clear()  # they are no incidents of the next cluster
         self.reclaimer.tasks = None
         self.task_needs, self.route_counters = ResourcesUsedByTasks, None
         await self.images.shared.clear()

@@ -133,6 +133,7 @@ class Problem(_Report):
     RemedyParts: NotRequired[list[RemedyPart]]
     Since: NotRequired[str | None]
     WaitsFor: NotRequired[list[str]]
+    ReasonCode: NotRequired[str]
     Also: NotRequired[str]  # added by `why`: other objects with the same problem
 
 

@@ -66,7 +66,7 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     # SAVE: volume -> why it has no new snapshot. Its companions in the task are saved all the same.
     refused: dict[str, str] = {}
     sent_bytes: int = 0  # what the repository has grown by
-    needed_bytes: int = 0
+    needed_bytes: int = 0  # on the node's disk. MEASURE: for the restore; SAVE: for the copy
     paused_s: float = 0.0
     repository_id: str = ""  # OPEN and CREATE: the id in restic's config
     notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN

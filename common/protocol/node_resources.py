@@ -2,10 +2,6 @@
 
 import msgspec
 
-from common.model.alert import Consumer as Consumer
-from common.model.alert import Shortage as Shortage
-from common.model.alert import ShortageKind as ShortageKind
-
 REPORTED_TASKS_MAX = 1000
 
 

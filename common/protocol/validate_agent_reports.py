@@ -10,12 +10,15 @@ import ipaddress
 import msgspec
 
 from common.errors import Invalid
+from common.ids import is_id
 from common.model.base import ZERO_TIME
 from common.model.task import TaskState, TaskStatus
 from common.protocol.dispatcher import Hello
 from common.protocol.node_resources import REPORTED_TASKS_MAX, ResourceReport
 from common.protocol.overlay_probes import SENDERS_MAX, PathReport
+from common.protocol.shortages import ENTRIES_MAX, ShortageReport
 
+SHORTAGE_BYTES_MAX = 8 * 1024  # enough for the longest path
 HELLO_BYTES_MAX = 256 * 1024
 STATUS_BYTES_MAX = 1024 * 1024  # maximum size of a task's status; enough for 10,000 published ports
 
@@ -57,6 +60,20 @@ def is_valid_resource_report(report: ResourceReport) -> bool:
         len(report.tasks) <= REPORTED_TASKS_MAX
         and all(0 <= size < 2**60 for size in sizes)
         and all(len(task.task_id) + len(task.service_id) <= 256 for task in report.tasks)
+    )
+
+
+def is_valid_shortage_report(report: ShortageReport) -> bool:
+    """Whether all times and numbers in `report` are possible, and it is not too large."""
+    times = [report.sent_at]
+    for entry in report.shortages:
+        times += entry.first_at, entry.latest.at
+    return (
+        max(len(report.shortages), len(report.growth)) <= ENTRIES_MAX
+        and all(time.tzinfo is not None for time in times)
+        and all(is_id(entry.id) and 0 < entry.count < 2**60 for entry in report.shortages)
+        and all(len(_encoder.encode(entry)) <= SHORTAGE_BYTES_MAX for entry in report.shortages)
+        and all(0 <= growth.before < growth.now and growth.span_s > 0 for growth in report.growth)
     )
 
 

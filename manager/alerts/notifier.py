@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 
@@ -14,6 +14,7 @@ from common.errors import Conflict
 from common.model.alert import Alert, NotifiedError
 from common.model.caller_context import acting_as
 from common.model.node import Node
+from common.protocol.node_resources import ResourceReport
 from common.protocol.port_checks import PortFault
 from common.protocol.problem import Problem
 from manager.alerts import notifications
@@ -22,6 +23,7 @@ from manager.api.alerts import find_alert
 from manager.api.manager_status import Managers
 from manager.diagnosis.checks import diagnose
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
 from manager.routes.traffic_history import TrafficHistory
 from manager.store.store import Store, Tx
@@ -58,9 +60,13 @@ class Notifier:
         call: Call,
         traffic: TrafficHistory | None = None,
         port_faults: Callable[[], Sequence[PortFault]] = tuple,
+        resources: Callable[[], Mapping[str, ResourceReport]] = dict,
+        pressure: Callable[[], Mapping[str, NodePressure]] = dict,
     ) -> None:
         self._traffic = traffic
         self._port_faults = port_faults
+        self._resources = resources
+        self._pressure = pressure
         self._store = store
         self._clock = clock
         self._managers = managers
@@ -100,7 +106,15 @@ class Notifier:
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):
-                snapshot = ClusterSnapshot(view, now, managers, [*history()], self._port_faults())
+                snapshot = ClusterSnapshot(
+                    view,
+                    now,
+                    managers,
+                    [*history()],
+                    self._port_faults(),
+                    self._resources(),
+                    self._pressure(),
+                )
                 return await diagnose(snapshot, view, self._own_id(), traffic=self._traffic)
         except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")

@@ -26,6 +26,8 @@ def failure_remedies(service: Service, task: Task, node: str) -> tuple[Words, ..
         return (guess(_more_memory(service, task, node)),)
     if reason is Reason.UNHEALTHY:
         return logs, *map(guess, _health_remedies(service, task))
+    if reason is Reason.DISK_EVICTED:
+        return logs, f"give {node} a larger disk"
     if reason is Reason.CRASHED:
         return (logs,)
     return _not_started(service, task, node)

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import logging
 from functools import partial
 from typing import NamedTuple
 
@@ -15,10 +16,13 @@ from common.model.service import Service
 from common.model.task import stack_from_labels
 from common.protocol.node_resources import ResourceReport
 from common.protocol.shortages import CountedShortage, Growth, ShortageReport
+from common.protocol.validate_agent_reports import is_valid_shortage_report
 from common.release_versions import is_older
 from manager.history import incidents
 from manager.queries.nodes import hostname_or_id
 from manager.store.store import Store, Tx, View
+
+log = logging.getLogger(__name__)
 
 # Memory is low if less than this share of it, and less than so many bytes, is left for tasks.
 _LOW_SHARE, _LOW_BYTES = 0.03, 256 << 20
@@ -42,14 +46,15 @@ class ShortageRecorder:
         self._unwritten: dict[str, list[CountedShortage]] = {}  # by node id
         self._has_news = asyncio.Event()
 
-    def on_resources(self, node_id: str, report: ResourceReport) -> None:
+    def on_resources(self, node_id: str, report: ResourceReport | None) -> None:
         known = self.pressure.get(node_id, NodePressure())
-        is_low = report.memory_available < min(_LOW_SHARE * report.memory_total, _LOW_BYTES)
-        low_since = (known.low_since or self._clock.now()) if is_low else None
+        low_since = (known.low_since or self._clock.now()) if report and _is_low(report) else None
         self.pressure[node_id] = known._replace(low_since=low_since)
 
     def on_report(self, node_id: str, report: ShortageReport) -> None:
-        """Take a report that has passed `check_shortage_report`."""
+        if not is_valid_shortage_report(report):
+            log.warning("ignoring an invalid report of node %s about its shortages", node_id)
+            return
         known = self.pressure.get(node_id, NodePressure())
         self.pressure[node_id] = known._replace(growth=report.growth)
         now = self._clock.now()
@@ -67,7 +72,7 @@ class ShortageRecorder:
         ]
         self._has_news.set()
 
-    def on_disconnected(self, node_id: str) -> None:
+    def forget_node(self, node_id: str) -> None:
         self.pressure.pop(node_id, None)
 
     async def run(self) -> None:
@@ -81,6 +86,10 @@ class ShortageRecorder:
                 node_id, entries = self._unwritten.popitem()
                 if entries:
                     await self._store.update(partial(_write, node_id, entries, self._clock.now()))
+
+
+def _is_low(report: ResourceReport) -> bool:
+    return report.memory_available < min(_LOW_SHARE * report.memory_total, _LOW_BYTES)
 
 
 def _is_supported(view: View) -> bool:

@@ -115,6 +115,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         resource_usage=_no_usage,
         port_faults=[],
         resource_reports={},
+        node_pressure={},
         recent_traffic=TrafficHistory(),
         route_traffic=_no_usage,
         is_leader=True,

@@ -39,6 +39,7 @@ from common.protocol.network_attachments import AttachFailed, FromAgentAttach
 from common.protocol.node_resources import ResourceReport
 from common.protocol.overlay_probes import PathCheck, PathReport
 from common.protocol.port_checks import PortCheck, PortReport
+from common.protocol.shortages import ShortageReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.timeouts import CONNECT_S, WORK_S, retry_backoff
 from common.waiting import wait_for_event
@@ -57,6 +58,7 @@ from worker.agent.task_secrets import TaskSecrets
 from worker.images.spare_images import SpareImageKeeper
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.pressure.resource_reporter import ResourceReporter
+from worker.pressure.shortage_log import ShortageLog
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
@@ -155,6 +157,7 @@ class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
     proxy: NodeProxy
     sockets: TaskApiSockets
     resources: ResourceReporter | None = None
+    shortages: ShortageLog | None = None
 
 
 class _NewSessionNeeded(Exception):
@@ -183,6 +186,7 @@ class Agent:
         self.spares = handlers.spares
         self._proxy, self._sockets = handlers.proxy, handlers.sockets
         self._resources = handlers.resources
+        self._shortages = handlers.shortages
         self._remotes = ManagerPicker(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
         self._silent: set[str] = set()  # managers from which the last attempt got no answer
@@ -460,6 +464,10 @@ class Agent:
     ) -> None:
         if self._resources is not None:
             await self._resources.send_changes(hello.resources, send)
+
+    async def report_shortages(self, send: Callable[[ShortageReport], Awaitable[None]]) -> None:
+        if self._shortages is not None:
+            await self._shortages.report(self._host.clock, send)
 
     async def check_ports(self, check: PortCheck) -> PortReport:
         return await self._executor.check_ports(check)

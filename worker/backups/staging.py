@@ -46,6 +46,7 @@ class StagedVolumes:
         self._copy = copy
         self.directory = copy.tree
         self.paused_s = paused_s
+        self.needed_bytes = copy.needed_bytes
         self.has_links = copy.has_hard_links
         self.copied_ns = copy.copied_ns
         self.true_mtimes = copy.true_mtimes

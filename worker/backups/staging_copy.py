@@ -87,6 +87,7 @@ class StagingCopy:
         make_room: Callable[[Path, int], None] = lambda directory, size: None,
     ) -> None:
         self._make_room = make_room
+        self.needed_bytes = 0  # on the disk; `plan_hard_links` sets it
         # The volumes in which each file that has changed since the `last` backup has a newer mtime.
         self.true_mtimes = dict(last or {})
         self.inodes: dict[int, int] = {}  # see `LastBackup`
@@ -153,6 +154,7 @@ class StagingCopy:
         if small + large > self._budget:
             self._largest, large = _SMALL, 0
         needed += 0 if self._has_reflinks else min(small + large, self._budget)
+        self.needed_bytes = needed
         self._make_room(self._directory, needed + _ROOM_STEP)
         self._need(needed, f"needs {format_size(needed)}")
 

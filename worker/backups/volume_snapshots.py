@@ -84,6 +84,7 @@ async def back_up_volumes(
                 snapshots=tuple(saved),
                 refused=refused | empty,
                 sent_bytes=restic.sent_bytes,
+                needed_bytes=copy.needed_bytes,
                 paused_s=paused_s,
                 ages={one.name: await _age(engine.volumes, copy, one.name) for one in saved},
             )

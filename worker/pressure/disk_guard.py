@@ -17,7 +17,7 @@ from common.clock import Clock
 from common.disk.disk_space import DiskSpace, read_disk_space
 from common.disk.usage_breakdown import format_size
 from common.errors import Conflict, NotFound, ShoalError
-from common.protocol.node_resources import Consumer, Shortage, ShortageKind
+from common.model.alert import Consumer, Shortage, ShortageKind
 from worker.background_tasks import BackgroundTasks
 from worker.engine.engine import Engine
 from worker.engine.model.container import Container

@@ -19,7 +19,7 @@ from common.config import DaemonConfig
 from common.disk.disk_space import read_disk_space
 from common.disk.usage_breakdown import format_size
 from common.errors import Conflict, Invalid, NotFound, ShoalError
-from common.protocol.node_resources import Shortage, ShortageKind
+from common.model.alert import Shortage, ShortageKind
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import BuildService
 from worker.engine.engine import Engine

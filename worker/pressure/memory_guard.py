@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
-from common.protocol.node_resources import Consumer, Shortage, ShortageKind
+from common.model.alert import Consumer, Shortage, ShortageKind
 from worker.engine.engine import Engine
 from worker.engine.memory_fence import FIRST_TO_DIE, GROWER_SCORE, TASK_SCORE
 from worker.engine.model.container import BUILD, Container

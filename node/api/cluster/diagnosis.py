@@ -215,7 +215,8 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
         managers,
         _timeline(manager),
         manager.port_faults,
-        manager.api.resource_reports.by_node,
+        manager.resource_reports,
+        manager.node_pressure,
     )
 
 

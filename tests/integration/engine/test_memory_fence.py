@@ -12,8 +12,8 @@ import pytest
 
 from common.clock import SystemClock
 from common.ids import IdGenerator
+from common.model.alert import Shortage, ShortageKind
 from common.model.container import ContainerCreate, HostConfig
-from common.protocol.node_resources import Shortage, ShortageKind
 from lab import greedy
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from worker.engine.logs.container_logs import LogQuery

@@ -46,6 +46,7 @@ class Machine:
         self.local_volumes: Any = NoLocalVolumes()
         self.paths: Any = None  # see `AgentComponents.paths`
         self.resources: Any = None  # see `AgentComponents.resources`
+        self.shortages: Any = None  # see `AgentComponents.shortages`
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -67,7 +68,9 @@ class Machine:
             rng=self.world.rng,
         )
         handlers = handlers_of(self.engine, self.networks, self.local_volumes)
-        handlers = replace(handlers, paths=self.paths, resources=self.resources)
+        handlers = replace(
+            handlers, paths=self.paths, resources=self.resources, shortages=self.shortages
+        )
         self.agent = Agent(self, host, self.engine, handlers)
         self._running = asyncio.get_running_loop().create_task(self._run())
 
