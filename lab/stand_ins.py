@@ -2,7 +2,9 @@
 
 A stand-in has the real program from this computer's Debian package, whatever its version, on top
 of busybox. It has the paths, users, variables and stop signal of the public image, as far as the
-example uses them. The archives are cached in /var/cache/shoal-lab (or SHOAL_LAB_CACHE).
+example uses them. The entry points of databases behave like the public ones: they take their files
+over and drop root, and they set up only an empty directory, with a server that has only a socket.
+The archives are cached in /var/cache/shoal-lab (or SHOAL_LAB_CACHE).
 """
 
 import hashlib
@@ -43,6 +45,7 @@ clear_env = no
 """
 _REDIS_ENTRYPOINT = f"""#!/bin/sh
 set -e
+case $1 in -* | *.conf) set -- redis-server "$@" ;; esac
 if [ "$1" = redis-server ]; then
     if [ "$(id -u)" = 0 ]; then
         chown -R redis .
@@ -55,6 +58,7 @@ exec "$@"
 """
 _POSTGRES_ENTRYPOINT = f"""#!/bin/sh
 set -e
+case $1 in -*) set -- postgres "$@" ;; esac
 [ "$1" = postgres ] || exec "$@"
 if [ "$(id -u)" = 0 ]; then
     mkdir -p "$PGDATA"
@@ -80,6 +84,50 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
         esac
     done
     pg_ctl stop
+fi
+exec "$@"
+"""
+_MARIADB_CONF = """[client-server]
+socket = /run/mysqld/mysqld.sock
+[mariadbd]
+datadir = /var/lib/mysql
+skip-name-resolve
+"""
+_MARIADB_ENTRYPOINT = f"""#!/bin/sh
+set -e
+case $1 in -*) set -- mariadbd "$@" ;; esac
+[ "$1" = mariadbd ] || exec "$@"
+if [ "$(id -u)" = 0 ]; then
+    chown -R mysql /var/lib/mysql /run/mysqld
+    {_AS_USER}
+fi
+if [ ! -d /var/lib/mysql/mysql ]; then
+    : "${{MARIADB_ROOT_PASSWORD:?a new database needs it}}"
+    (shift; mariadb-install-db --auth-root-authentication-method=normal --skip-test-db "$@")
+    "$@" --skip-networking &
+    until mariadb -u root -e 'select 1' >/dev/null 2>&1; do kill -0 $!; sleep 0.2; done
+    mariadb -u root -e "
+        drop user if exists root@'127.0.0.1', root@'::1';
+        alter user root@localhost identified by '$MARIADB_ROOT_PASSWORD';
+        grant all on *.* to root@'%' identified by '$MARIADB_ROOT_PASSWORD' with grant option;
+        ${{MARIADB_DATABASE:+create database $MARIADB_DATABASE;}}"
+    for file in /docker-entrypoint-initdb.d/*; do
+        case $file in
+        *.sh) . "$file" ;;
+        *.sql) mariadb -u root -p"$MARIADB_ROOT_PASSWORD" $MARIADB_DATABASE <"$file" ;;
+        esac
+    done
+    kill $!
+    wait $!
+fi
+exec "$@"
+"""
+_RABBITMQ_ENTRYPOINT = f"""#!/bin/sh
+set -e
+case $1 in rabbitmq*) ;; *) exec "$@" ;; esac
+if [ "$(id -u)" = 0 ]; then
+    [ "$1" != rabbitmq-server ] || chown -R rabbitmq /var/lib/rabbitmq /var/log/rabbitmq
+    {_AS_USER}
 fi
 exec "$@"
 """
@@ -209,6 +257,63 @@ def redis() -> Recipe:
     )
 
 
+def mariadb() -> Recipe:
+    share = _installed("usr/share/m*/fill_help_tables.sql", "mariadb-server-core").parent
+    clients = ("mariadb", "my_print_defaults")
+    return Recipe(
+        name="mariadb:11",
+        programs=[
+            _SETPRIV,
+            _installed("usr/sbin/mariadbd", "mariadb-server-core"),
+            _installed("usr/bin/resolveip", "mariadb-server-core"),
+            *(_installed(f"usr/bin/{name}", "mariadb-client-core") for name in clients),
+        ],
+        data=[
+            _installed("usr/bin/mariadb-install-db", "mariadb-server-core"),
+            *_files([share]),
+        ],
+        written={
+            "etc/mysql/my.cnf": File(_MARIADB_CONF.encode()),
+            **_entrypoint(_MARIADB_ENTRYPOINT),
+            **user_files("mysql", 999),
+        },
+        directories=("var/lib/mysql", "run/mysqld", "docker-entrypoint-initdb.d"),
+        config={
+            "Entrypoint": [_ENTRYPOINT],
+            "Cmd": ["mariadbd"],
+            "ExposedPorts": {"3306/tcp": {}},
+            "Volumes": {"/var/lib/mysql": {}},
+        },
+    )
+
+
+def rabbitmq() -> Recipe:
+    """Like the public image, it names its data directory after the host."""
+    home = _installed("usr/lib/rabbitmq/lib/rabbitmq_server-*", "rabbitmq-server")
+    erlang = _installed("usr/lib/erlang", "rabbitmq-server")
+    files = list(_files([erlang, home / "sbin", home / "plugins", home / "escript"]))
+    data = "/var/lib/rabbitmq"
+    return Recipe(
+        name="rabbitmq:4",
+        programs=[_SETPRIV, *erlang.glob("erts-*/bin/*"), *erlang.glob("lib/*/priv/lib/*.so")],
+        data=files,
+        written=_entrypoint(_RABBITMQ_ENTRYPOINT) | user_files("rabbitmq", 999),
+        directories=(data[1:], "etc/rabbitmq", "var/log/rabbitmq"),
+        config={
+            "Env": [
+                f"{images.PATH}:{home}/sbin:{erlang}/bin",
+                f"HOME={data}",
+                "LANG=C.UTF-8",
+                "RABBITMQ_LOGS=-",
+            ],
+            "Entrypoint": [_ENTRYPOINT],
+            "Cmd": ["rabbitmq-server"],
+            "ExposedPorts": {"5672/tcp": {}},
+            "Volumes": {data: {}},
+        },
+    )
+
+
 def php() -> Recipe:
     cli = _installed("usr/bin/php", "php-fpm")
     fpm = _installed("usr/sbin/php-fpm[0-9]*", "php-fpm")
@@ -229,7 +334,7 @@ def _installed(pattern: str, package: str) -> Path:
     """Return the last file of this computer that matches `pattern`. Raises LabError."""
     found = max(Path("/").glob(pattern), default=None)
     if found is None:
-        raise LabError(f"the images of examples/shop need /{pattern}: apt-get install {package}")
+        raise LabError(f"the lab's images need /{pattern}: apt-get install {package}")
     return found
 
 

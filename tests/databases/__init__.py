@@ -1,0 +1,1 @@
+"""Real databases on lab machines: `make database-test`. Too slow for CI."""

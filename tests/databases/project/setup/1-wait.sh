@@ -1,0 +1,1 @@
+until test -e /tmp/go; do sleep 1; done
