@@ -53,7 +53,6 @@ from manager.deployments import (
     losses,
     replica_counts,
     service_order,
-    unfinished_starts,
     variable_losses,
     version_changes,
 )
@@ -95,10 +94,28 @@ class DeployResponse(Model, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
 
 
+class DryRun(NamedTuple):
+    """What a deployment or a rollback would change, and what it would lose."""
+
+    parts: StackChanges
+    losses: list[Loss]
+
+
+class _Rehearsal(NamedTuple):
+    """A deployment that was written to a copy of the store."""
+
+    spec: StackSpec  # with the present numbers of replicas of the services in `keep_scale`
+    wanted: Tx  # the copy
+    parts: StackChanges
+    stack: StackSpec  # all of the stack in `wanted`, as the history stores it
+    unnumbered: tuple[str, ...]  # services for which the file has no number of replicas
+    keep_scale: tuple[str, ...]
+
+
 class _StartResult(NamedTuple):
     deployment: Deployment
     parts: StackChanges
-    wanted: View | None  # the state after the deployment; None for a repeated request
+    wanted: View  # the state after the deployment
 
 
 class Deployments:
@@ -163,10 +180,10 @@ class Deployments:
         spec = await self._stacks.in_thread_if_large(request.stack, self.prepare_spec)
 
         def begin(tx: Tx) -> _StartResult:
-            review = self._review(tx, spec, request)
+            review = _review(tx, spec, request)
             started = self._begin(tx, review.spec, request, untrusted=_untrusted(spec))
             # Checked last: --accept-losses cannot fix a validation or permission error.
-            losses.check_accepted(review.losses, request.accepted_losses)
+            losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
             return started
 
         with stack_variables.impersonate_author(spec):
@@ -177,10 +194,11 @@ class Deployments:
 
         def write(tx: Tx) -> StackChanges:
             review = losses.review_deployment(tx, spec, prune=prune)
-            if review.losses:  # validate and authorize first: --accept-losses cannot fix those
-                self._stacks.write_objects(trial := _copy(tx), review.spec, prune=prune)
-                _judge(tx, trial)
-                losses.check_accepted(review.losses, accepted=())
+            if review.spec_losses or review.starting:
+                wanted = _copy(tx)
+                self._stacks.write_objects(wanted, review.spec, prune=prune)
+                _judge(tx, wanted)  # first, because --accept-losses cannot fix its errors
+                losses.check_accepted(review.losses(wanted), accepted=())
             return self._stacks.write_objects(tx, review.spec, prune=prune)
 
         return await self._stacks.commit(write, spec)
@@ -188,9 +206,13 @@ class Deployments:
     async def list_losses(self, request: DeploymentRequest) -> list[Loss]:
         """Return what a deployment would lose. Raises the errors of `prepare_spec`."""
         view = self._store.view()
-        return await self._stacks.in_thread_if_large(
-            request.stack, lambda spec: self._review(view, self.prepare_spec(spec), request).losses
-        )
+
+        def read(spec: StackSpec) -> list[Loss]:
+            review = _review(view, self.prepare_spec(spec), request)
+            rehearse = functools.partial(self._rehearse, spec=review.spec, prune=request.prune)
+            return self._list_losses(view, review, rehearse)
+
+        return await self._stacks.in_thread_if_large(request.stack, read)
 
     def images_by_deployment(self, stack: str) -> dict[int, set[str]]:
         """Return the images that a rollback to each number would need, and no service has now."""
@@ -215,10 +237,25 @@ class Deployments:
         """Return what a rollback would lose. Raises the errors of `roll_back`."""
         view = self._store.view()
         target = _rollback_target(view, stack, request)
-        return await self._stacks.in_thread_if_large(
-            contents.unpack(target).stack,
-            lambda _: self._review_rollback(view, target, request.stack).losses,
-        )
+
+        def read(_: StackSpec) -> list[Loss]:
+            review = self._review_rollback(view, target, request.stack)
+            return self._list_losses(view, review, lambda tx: self._restore(tx, target, review))
+
+        return await self._stacks.in_thread_if_large(contents.unpack(target).stack, read)
+
+    def _list_losses(
+        self, view: View, review: losses.Review, rehearse: Callable[[Tx], object]
+    ) -> list[Loss]:
+        """Return the losses of `review`. It is rehearsed only if that can show more of them."""
+        if not review.starting:
+            return review.spec_losses
+        wanted = Tx(view.fork(), view.version, self._clock.now(), PROVISIONAL)
+        try:
+            rehearse(wanted)
+        except ShoalError:  # the deployment's own rehearsal will refuse it
+            return review.spec_losses
+        return review.losses(wanted)
 
     async def roll_back(self, stack: str, request: RollbackRequest) -> DeployResponse:
         """Start a deployment with the specs of an earlier one. Raises the errors of `deploy`."""
@@ -235,43 +272,42 @@ class Deployments:
 
     def dry_run(
         self, tx: Tx, spec: StackSpec, *, prune: bool, overwrite_env: bool = False
-    ) -> StackChanges:
+    ) -> DryRun:
         """Make all changes of a deployment at once, for a dry run."""
-        spec = losses.review_deployment(tx, spec, prune=prune, overwrite_env=overwrite_env).spec
-        spec = replica_counts.with_current_replicas(
-            tx,
-            spec,
-            replica_counts.services_keeping_scale(
-                tx, spec.name, replica_counts.services_omitting_replicas(spec)
-            ),
-        )
+        review = losses.review_deployment(tx, spec, prune=prune, overwrite_env=overwrite_env)
+        unnumbered = replica_counts.services_omitting_replicas(review.spec)
+        keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
+        spec = replica_counts.with_current_replicas(tx, review.spec, keep_scale)
         parts = self._rehearse(tx, spec, prune=prune)
         if any(part.action != "keep" for part in parts):
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
                     deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
-        return parts
+        return DryRun(parts, review.losses(tx))
 
-    def dry_run_rollback(self, tx: Tx, stack: str, request: RollbackRequest) -> StackChanges:
+    def dry_run_rollback(self, tx: Tx, stack: str, request: RollbackRequest) -> DryRun:
         """Make all changes of a rollback at once, for a dry run."""
-        return self._restore(tx, _rollback_target(tx, stack, request), request.stack)
+        target = _rollback_target(self._store.visible_view(tx), stack, request)
+        review = self._review_rollback(tx, target, request.stack)
+        parts = self._restore(tx, target, review)
+        return DryRun(parts, review.losses(tx))
 
     async def _start(
         self, spec: StackSpec, request: DeploymentOptions, begin: Callable[[Tx], _StartResult]
     ) -> DeployResponse:
-        def write(tx: Tx) -> _StartResult:
+        def write(tx: Tx) -> tuple[Deployment, StackChanges, View | None]:
             check_manager_releases(tx, history.RELEASE, "deployments of stacks")
             earlier = history.list_deployments(tx, spec.name)
             for one in earlier if request.request_id else ():
                 if one.request_id == request.request_id:
-                    return _StartResult(one, contents.unpack(one).parts, None)
+                    return one, contents.unpack(one).parts, None
             _check_turn(earlier, spec.name, request.after)
             return begin(tx)
 
         deployment, parts, wanted = await self._stacks.commit(write, spec)
 
         def warnings() -> tuple[str, ...]:
-            if wanted is None:
+            if wanted is None:  # a repeated request
                 return self.absent_node_warnings([step.name for step in deployment.steps])
             view = self._store.visible_view(wanted)
             services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
@@ -291,32 +327,6 @@ class Deployments:
             warnings=await run_cpu_bound(50 * len(deployment.steps), warnings),
         )
 
-    def _review(self, view: View, spec: StackSpec, request: DeploymentRequest) -> losses.Review:
-        review = losses.review_deployment(
-            view, spec, prune=request.prune, overwrite_env=request.overwrite_env
-        )
-        return self._with_stopped_starts(view, review, prune=request.prune)
-
-    def _with_stopped_starts(
-        self, view: View, review: losses.Review, *, prune: bool
-    ) -> losses.Review:
-        """Add a loss for each stateful service that would be stopped before it was healthy."""
-        stopped = self._stopped_starts(view, review.spec, prune=prune)
-        added = map(unfinished_starts.to_loss, stopped)
-        return losses.Review(review.spec, [*review.losses, *dict.fromkeys(added)])
-
-    def _stopped_starts(self, view: View, spec: StackSpec, *, prune: bool) -> list[Task]:
-        """Return the tasks that a deployment of `spec` would stop while they set up their data."""
-        starting = unfinished_starts.find(view, spec.name)
-        if not starting:
-            return []
-        wanted = Tx(view.fork(), view.version, self._clock.now(), PROVISIONAL)
-        try:
-            self._rehearse(wanted, spec, prune=prune)
-        except ShoalError:  # the deployment's own rehearsal will refuse it
-            return []
-        return [task for task in starting if unfinished_starts.is_stopped_in(wanted, task)]
-
     def _review_rollback(
         self, view: View, target: Deployment, changed: StackSpec | None
     ) -> losses.Review:
@@ -327,21 +337,15 @@ class Deployments:
             spec, _ = variable_losses.review_deployment(view, spec, overwrite=True)
         spec = self.prepare_spec(spec)
         version_changes.check(view, spec, {})
-        review = losses.review_rollback(view, spec)
-        return self._with_stopped_starts(view, review, prune=True)
+        return losses.review_rollback(view, spec)
 
     def _roll_back(
         self, tx: Tx, stack: str, request: RollbackRequest, *, is_automatic: bool = False
     ) -> _StartResult:
         """An automatic rollback needs no yes: the sender of the failed deployment has given it."""
         target = _rollback_target(tx, stack, request)
-        spec, lost = self._review_rollback(tx, target, request.stack)
-        _free_proxy_ports(tx, spec)
-        if is_automatic and (stopped := self._stopped_starts(tx, spec, prune=True)):
-            raise Conflict(
-                f"that would stop {stopped[0].service_annotations.name}, which may be setting up "
-                f"its data; to go back anyway: shoal stack rollback {stack}"
-            )
+        review = self._review_rollback(tx, target, request.stack)
+        _free_proxy_ports(tx, review.spec)
         asked = DeploymentRequest(
             message=request.message or target.message,
             request_id=request.request_id,
@@ -349,15 +353,18 @@ class Deployments:
             notes=target.notes,
         )
         # The specs of `target` were authorized, but not with other variables.
-        started = self._begin(tx, spec, asked, target, untrusted=_untrusted(request.stack))
+        started = self._begin(tx, review.spec, asked, target, untrusted=_untrusted(request.stack))
         if not is_automatic:
-            losses.check_accepted(lost, request.accepted_losses)
+            losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
+        elif stopped := review.stopped_starts(started.wanted):
+            raise Conflict(
+                f"that would stop {stopped[0].service_annotations.name}, which may be setting up "
+                f"its data; to go back anyway: shoal stack rollback {stack}"
+            )
         return started
 
-    def _restore(
-        self, tx: Tx, target: Deployment, changed: StackSpec | None = None
-    ) -> StackChanges:
-        spec = self._review_rollback(tx, target, changed).spec
+    def _restore(self, tx: Tx, target: Deployment, review: losses.Review) -> StackChanges:
+        spec = review.spec
         _free_proxy_ports(tx, spec)
         keep = replica_counts.services_keeping_scale(
             tx, spec.name, replica_counts.stored_unset_replicas(contents.unpack(target))
@@ -388,43 +395,65 @@ class Deployments:
         `target` is the deployment to which a rollback goes. `untrusted` names the variables in
         `spec` that the role deploy has stored.
         """
-        rollback_to = target.number if target else 0
-        unnumbered = (
-            replica_counts.stored_unset_replicas(contents.unpack(target))
-            if target
-            else replica_counts.services_omitting_replicas(spec)
-        )
+        # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
+        earlier = history.list_deployments(tx, spec.name) or self._as_found(tx, spec.name)
+        rehearsal = self._rehearse_start(tx, spec, target, prune=request.prune)
+        _authorize(tx, rehearsal.wanted, spec.name, untrusted)
+        if request.rollback_on_failure:
+            self._check_way_back(rehearsal.wanted, earlier)
+        if earlier and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
+            return self._reuse(tx, earlier[0], rehearsal, request)
+        return self._store_new(tx, earlier, rehearsal, request, target.number if target else 0)
+
+    def _rehearse_start(
+        self, tx: Tx, spec: StackSpec, target: Deployment | None, *, prune: bool
+    ) -> _Rehearsal:
+        """Write `spec` to a copy of `tx`. Raises the errors of `Stacks.write_objects`."""
+        if target is None:
+            unnumbered = replica_counts.services_omitting_replicas(spec)
+        else:
+            unnumbered = replica_counts.stored_unset_replicas(contents.unpack(target))
         keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
         spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
-        now, name = self._clock.now(), spec.name
-        # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
-        earlier = history.list_deployments(tx, name) or self._as_found(tx, name, now)
         wanted = _copy(tx)
-        parts = self._rehearse(wanted, spec, prune=request.prune)
-        if (caller := non_admin_caller()) is not None:
-            quotas.enforce(tx, wanted, wanted.events, caller)
-        _judge(tx, wanted)
-        stack_variables.check_untrusted_variables(tx, wanted, name, untrusted)
-        if request.rollback_on_failure:
-            self._check_way_back(wanted, earlier)
-        stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, name), spec)
-        unpruned = {one.name for one in stack.services} - {one.name for one in spec.services}
-        unnumbered += replica_counts.services_keeping_scale(tx, name, sorted(unpruned))
+        parts = self._rehearse(wanted, spec, prune=prune)
+        stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, spec.name), spec)
+        named = {service.name for service in spec.services}
+        unpruned = {service.name for service in stack.services} - named
+        unnumbered += replica_counts.services_keeping_scale(tx, spec.name, sorted(unpruned))
+        return _Rehearsal(spec, wanted, parts, stack, unnumbered, keep_scale)
+
+    def _reuse(
+        self, tx: Tx, latest: Deployment, rehearsal: _Rehearsal, request: DeploymentRequest
+    ) -> _StartResult:
+        """Let `latest` stand for the request. Credentials and the compose file can still be new."""
+        if latest.state != SUCCEEDED:
+            latest = deployment_steps.apply_registry_auth(tx, latest, rehearsal.spec)
+            goes_back = latest.rollback_on_failure or request.rollback_on_failure
+            latest = tx.put(replace(latest, rollback_on_failure=goes_back))
+            return _StartResult(latest, rehearsal.parts, rehearsal.wanted)
+        parts = self._stacks.write_objects(tx, rehearsal.spec, prune=request.prune)
+        stored = contents.unpack(latest)
+        same = replace(stored, stack=rehearsal.stack, unnumbered=rehearsal.unnumbered)
+        if same != stored:  # for a rollback to it
+            latest = tx.put(replace(latest, packed=contents.pack(same)))
+        return _StartResult(latest, parts, rehearsal.wanted)
+
+    def _store_new(
+        self,
+        tx: Tx,
+        earlier: Sequence[Deployment],
+        rehearsal: _Rehearsal,
+        request: DeploymentRequest,
+        rollback_to: int,
+    ) -> _StartResult:
+        """Store the successor of the `earlier` deployments, and apply its first steps."""
+        spec, wanted, parts, stack, unnumbered, keep_scale = rehearsal
+        now = self._clock.now()
         latest = next(iter(earlier), None)
-        if latest is not None and (kept := _as_wanted(tx, latest, stack, parts, now)):
-            if kept.state == SUCCEEDED:  # credentials and the compose file can still be new
-                parts = self._stacks.write_objects(tx, spec, prune=request.prune)
-                same = replace(contents.unpack(kept), stack=stack, unnumbered=unnumbered)
-                if same != contents.unpack(kept):  # for a rollback to it
-                    kept = tx.put(replace(kept, packed=contents.pack(same)))
-            else:
-                kept = deployment_steps.apply_registry_auth(tx, kept, spec)
-                goes_back = kept.rollback_on_failure or request.rollback_on_failure
-                kept = tx.put(replace(kept, rollback_on_failure=goes_back))
-            return _StartResult(kept, parts, wanted)
         steps = deployment_steps.plan_steps(tx, spec, stack, parts, latest, runs=not rollback_to)
         deployment = replace(
-            self._new(name, 1 if latest is None else latest.number + 1, stack, steps),
+            self._new(spec.name, 1 if latest is None else latest.number + 1, stack, steps),
             message=sanitize_audit_text(request.message),
             request_id=request.request_id,
             notes=request.notes,
@@ -451,7 +480,7 @@ class Deployments:
         parts = deployment_steps.with_stored_ids(tx, parts)
         changes = tuple(part for part in parts if part.action != "keep")
         deployment = tx.put(_with_contents(tx, deployment, replace(desired, parts=changes)))
-        for old in history.expired_deployments(history.list_deployments(tx, name)):
+        for old in history.expired_deployments(history.list_deployments(tx, spec.name)):
             tx.delete(Deployment, old.id)
         return _StartResult(deployment, parts, wanted)
 
@@ -471,8 +500,9 @@ class Deployments:
             limited_to=None if caller is None or caller.is_admin else caller.stacks,
         )
 
-    def _as_found(self, tx: Tx, name: str, now: dt.datetime) -> list[Deployment]:
+    def _as_found(self, tx: Tx, name: str) -> list[Deployment]:
         """Store a working stack without deployments, so that its first one can be rolled back."""
+        now = self._clock.now()
         services = stack_objects(tx, name, Service)
         steps = [deployment_steps.no_op_step(service, now) for service in services]
         if not steps or not all(
@@ -489,7 +519,7 @@ class Deployments:
         for target in history.successful_deployments(earlier)[:1]:
             back = _copy(wanted)
             try:
-                self._restore(back, target)
+                self._restore(back, target, self._review_rollback(back, target, None))
                 _judge(wanted, back)
             except ShoalError as error:
                 error.args = (f"no rollback to deployment {target.number} is possible: {error}",)
@@ -529,6 +559,12 @@ def _check(request: DeploymentOptions) -> None:
             f"RequestID or Notes is too long: at most {NOTES_MAX} notes, and {ID_MAX} characters "
             "in each text"
         )
+
+
+def _review(view: View, spec: StackSpec, request: DeploymentRequest) -> losses.Review:
+    return losses.review_deployment(
+        view, spec, prune=request.prune, overwrite_env=request.overwrite_env
+    )
 
 
 def _rollback_target(view: View, stack: str, request: RollbackRequest) -> Deployment:
@@ -572,6 +608,14 @@ def _judge(before: Tx, after: Tx) -> None:
         authorize_changes(before, after, after.events, caller)
 
 
+def _authorize(before: Tx, wanted: Tx, stack: str, untrusted: Sequence[str]) -> None:
+    """Raise an error unless the sender, and who stored the `untrusted` variables, may do this."""
+    if (caller := non_admin_caller()) is not None:
+        quotas.enforce(before, wanted, wanted.events, caller)
+    _judge(before, wanted)
+    stack_variables.check_untrusted_variables(before, wanted, stack, untrusted)
+
+
 def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> None:
     """Make all changes of `write` or none, with the name and rights of the deployment's sender.
 
@@ -591,29 +635,23 @@ def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> N
     record_changes(tx, author)
 
 
-def _as_wanted(
-    view: View, latest: Deployment, stack: StackSpec, parts: StackChanges, now: dt.datetime
-) -> Deployment | None:
-    """Return `latest` if it has deployed `stack`, and all of it runs; or if it is deploying it."""
-    changed = [part for part in parts if part.action != "keep"]
+def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt.datetime) -> bool:
+    """Say whether `latest` is deploying the rehearsed stack, or has done so and all of it runs."""
+    changed = [part for part in rehearsal.parts if part.action != "keep"]
     if latest.state == RUNNING:  # a repeated command must not interrupt its own migration
         desired = contents.unpack(latest)
-        leaving = {
-            part.id for part in desired.parts if part.action == "remove"
-        }  # with the last step
-        is_same = _sorted(desired.stack) == _sorted(stack) and all(
+        # These go with the last step.
+        leaving = {part.id for part in desired.parts if part.action == "remove"}
+        is_same = _sorted(desired.stack) == _sorted(rehearsal.stack) and all(
             part.kind == "service" or part.id in leaving for part in changed
         )
-        return latest if is_same and not any(contents.drift_since(view, latest)) else None
-    if (
-        changed
-        or latest.verdict is not VerdictState.READY
-        or any(contents.drift_since(view, latest))
-    ):
-        return None
+        return is_same and not any(contents.drift_since(view, latest))
+    if changed or latest.verdict is not VerdictState.READY:
+        return False
+    if any(contents.drift_since(view, latest)):
+        return False
     services = stack_objects(view, latest.stack, Service)
-    is_running = all(deployment_steps.is_converged(view, service, now) for service in services)
-    return latest if is_running else None
+    return all(deployment_steps.is_converged(view, service, now) for service in services)
 
 
 def _sorted(stack: StackSpec) -> StackSpec:

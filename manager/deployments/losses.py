@@ -9,17 +9,34 @@ from typing import NamedTuple
 from common.errors import Conflict
 from common.model.deployment import Loss
 from common.model.stack import StackSpec
-from manager.deployments import data_losses, file_conflicts, project_files, variable_losses
+from common.model.task import Task
+from manager.deployments import (
+    data_losses,
+    file_conflicts,
+    project_files,
+    unfinished_starts,
+    variable_losses,
+)
 from manager.store.view import View
 
 _NAMED_MAX = 10
 
 
 class Review(NamedTuple):
-    """The final spec of a deployment, and the losses that the user has to confirm."""
+    """The final spec of a deployment, and what it puts at risk."""
 
     spec: StackSpec
-    losses: list[Loss]
+    spec_losses: list[Loss]  # those that show without a rehearsal
+    starting: list[Task]  # stateful tasks that may be setting up their data
+
+    def stopped_starts(self, wanted: View) -> list[Task]:
+        """Return those of `starting` that have to stop. `wanted` is the rehearsal's result."""
+        return [task for task in self.starting if unfinished_starts.is_stopped_in(wanted, task)]
+
+    def losses(self, wanted: View) -> list[Loss]:
+        """Return all that the user has to confirm. `wanted` is the rehearsal's result."""
+        stopped = map(unfinished_starts.to_loss, self.stopped_starts(wanted))
+        return [*self.spec_losses, *dict.fromkeys(stopped)]
 
 
 def review_deployment(
@@ -44,7 +61,7 @@ def _review(
     spec, files = project_files.complete(view, spec, is_rollback=is_rollback)
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=prune, is_rollback=is_rollback)
-    return Review(spec, [*data, *files, *variables])
+    return Review(spec, [*data, *files, *variables], unfinished_starts.find(view, spec.name))
 
 
 def check_accepted(losses: Sequence[Loss], accepted: Collection[str]) -> None:

@@ -43,6 +43,9 @@ def is_stopped_in(wanted: View, task: Task) -> bool:
     service = wanted.get(Service, task.service_id)
     if service is None or service.pending_delete:
         return True
+    replicated = service.spec.mode.replicated
+    if replicated is not None and replicated.replicas == 0:
+        return True
     return is_task_outdated(service, task, wanted.get(Node, task.node_id))
 
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.deployment import DeploymentRequest
+from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON, STACK, STATEFUL
 from common.model.mounts import Mount
 from common.model.service import UpdateConfig
@@ -24,10 +24,11 @@ from tests.support.fakes.memory_proposer import LoopClock
 __all__ = ["cluster"]
 
 
-def stack(version, stateful="on", failure_action="rollback"):
+def stack(version, stateful="on", failure_action="rollback", replicas=1):
     mount = Mount(source="s_data", target="/data")
     service = build.service(
         "s_db",
+        replicas=replicas,
         labels={STATEFUL: stateful},
         update=UpdateConfig(failure_action=failure_action),
         container_spec=ContainerSpec(image=f"db:{version}", mounts=(mount,)),
@@ -109,8 +110,18 @@ async def test_a_change_of_a_stateful_service_that_is_starting_needs_a_yes(clust
         await cluster.start(stack(3))
     with pytest.raises(Conflict, match="s_db has not been healthy yet"):
         await cluster.roll_back()
+    with pytest.raises(Conflict, match="s_db has not been healthy yet"):
+        await cluster.deployments.deploy_at_once(stack(3), prune=True)
+    with pytest.raises(Conflict, match="s_db has not been healthy yet"):
+        await cluster.start(stack(2, replicas=0))
     assert wanted_task(cluster).id == task_id
     [loss] = await cluster.deployments.list_losses(DeploymentRequest(stack=stack(3)))
+    assert await cluster.deployments.list_rollback_losses("s", RollbackRequest()) == [loss]
+    planned = []
+    await cluster.api.planner.plan(
+        lambda tx: planned.extend(cluster.deployments.dry_run(tx, stack(3), prune=True).losses)
+    )
+    assert planned == [loss]
     cluster.agents.starts_s = 0.1
     assert (await cluster.deploy(stack(3), accepted_losses=(loss.id,))).state == "succeeded"
 

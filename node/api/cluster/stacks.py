@@ -22,6 +22,7 @@ from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
 
 if TYPE_CHECKING:
+    from manager.api.deployments import DryRun
     from manager.store.store import Tx
 
 
@@ -104,6 +105,19 @@ class StackRoutes:
         shown = to_builtins(replace(plan, warnings=()))
         return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 
+    async def _plan_with_losses(
+        self, dry_run: Callable[["Tx"], "DryRun"], spec: StackSpec | None = None
+    ) -> dict[str, Any]:
+        losses: list[Loss] = []
+
+        def change(tx: "Tx") -> Sequence[StackObjectChange]:
+            result = dry_run(tx)
+            losses.extend(result.losses)
+            return result.parts
+
+        plan = await self._plan(change, spec)
+        return plan | {"Losses": _to_json(losses)}
+
     async def list_deployments(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
         name, api = request.match_info["name"], leading_manager(self._daemon).api
@@ -159,7 +173,7 @@ class StackRoutes:
         try:
             await _check(self._daemon, request, asked.stack)
             spec = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
-            plan = await self._plan(
+            plan = await self._plan_with_losses(
                 lambda tx: api.deployments.dry_run(
                     tx, spec, prune=asked.prune, overwrite_env=asked.overwrite_env
                 ),
@@ -176,7 +190,6 @@ class StackRoutes:
         return plan | {
             "Warnings": [*plan["Warnings"], *found.risks, *conflicts],
             "Problems": found.errors,
-            "Losses": _to_json(await api.deployments.list_losses(asked)),
         }
 
     async def roll_back(self, request: web.Request) -> web.StreamResponse:
@@ -188,11 +201,13 @@ class StackRoutes:
         deployments = leading_manager(self._daemon).api.deployments
         if not params.strict_flag(request, "dryRun"):
             return json_response(await deployments.roll_back(name, asked))
-        answer = {"Losses": _to_json(await deployments.list_rollback_losses(name, asked))}
         if params.strict_flag(request, "checkOnly"):
-            return json_response(answer)
-        plan = await self._plan(lambda tx: deployments.dry_run_rollback(tx, name, asked))
-        return json_response(plan | answer)
+            losses = await deployments.list_rollback_losses(name, asked)
+            return json_response({"Losses": _to_json(losses)})
+        plan = await self._plan_with_losses(
+            lambda tx: deployments.dry_run_rollback(tx, name, asked)
+        )
+        return json_response(plan)
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         removed = await leading_manager(self._daemon).api.stacks.remove(request.match_info["name"])
