@@ -42,6 +42,7 @@ class Shop:
         self.registry = registry
         self.orders = []
         self.variables = {"REGISTRY": registry.host, "RELEASE": 1, "APP_RELEASE": 1}
+        self.variables["START_PERIOD"] = "0s"
         shutil.copytree(Path(__file__).with_name("project"), shell.home / "shop")
 
     def push_databases(self, build):
@@ -131,6 +132,9 @@ def test_a_slow_first_start_is_left_running(shop):
     shop.deploy()
     assert shop.task_ids() == first
     shop.check_and_add("first-start")
+    shop.variables["START_PERIOD"] = f"{DEADLINE_S}s"  # as the error has advised
+    shop.deploy()
+    shop.check_and_add("start-period")
 
 
 def test_a_crash(shop):

@@ -1,5 +1,5 @@
 # Each first start waits for the test, longer than its health check allows.
-x-check: &check {interval: 3s, timeout: 30s, retries: 3}
+x-check: &check {interval: 3s, timeout: 30s, retries: 3, start_period: "${START_PERIOD}"}
 services:
   postgres:
     image: ${REGISTRY}/postgres:17
