@@ -13,6 +13,7 @@ from worker.backups.missing_data_check import (
     describe_missing_data,
     describe_missing_layer_data,
     has_volume_data,
+    running_database,
 )
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticRunner, remove_container
@@ -23,6 +24,7 @@ from worker.backups.restore_test_container import (
 )
 from worker.backups.snapshot_extraction import check_disk_space
 from worker.backups.volume_restores import restore_to_scratch
+from worker.engine import task_journals
 from worker.engine.engine import Engine
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
 from worker.engine.logs.container_logs import LogQuery
@@ -30,7 +32,7 @@ from worker.engine.model.container import BUILD, ContainerRecord
 from worker.volumes.cancellation_shield import run_uninterrupted
 
 RUNNING_S = 10.0  # how long a service without a health check must keep running
-HEALTHY_S = 900.0  # usually, the health check's own settings end the wait much earlier
+HEALTHY_S = 900.0  # except for a database, the check's own settings end the wait much earlier
 _LOG_LINES, _LOG_MAX = 10, 1000
 
 
@@ -104,6 +106,7 @@ async def _try(
         await run_in_thread_shielded(copy_permissions, record, engine.find(name).record, plain)
         if contents:
             await engine.write_tmpfs_files(name, contents)
+        await task_journals.place_kept(engine, engine.find(name))
         await engine.start(name)
 
     try:
@@ -111,18 +114,18 @@ async def _try(
             await run_uninterrupted(start())
         except (ShoalError, OSError) as error:
             raise Conflict(f"cannot start {service} on the backup: {error}") from error
-        return await _verdict(engine, name, service)
+        return await _verdict(engine, name, service, running_database(record) is not None)
     finally:
         await run_uninterrupted(remove_container(engine, name))
 
 
-async def _verdict(engine: Engine, name: str, service: str) -> str:
+async def _verdict(engine: Engine, name: str, service: str, is_database: bool) -> str:
     copy = engine.find(name)
     has_check = bool(copy.health)
+    # To a database, a backup is a crash, and its recovery may outlast the check's retries.
+    final = ("healthy",) if is_database else ("healthy", "unhealthy")
     async with at_most(HEALTHY_S if has_check else RUNNING_S):
-        await copy.wait_until(
-            lambda one: not one.has_process or one.health in ("healthy", "unhealthy")
-        )
+        await copy.wait_until(lambda trial: not trial.has_process or trial.health in final)
     if not copy.has_process:
         failure = "ran out of memory" if copy.oom_killed else f"exited with code {copy.exit_code}"
     elif not has_check:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from common.disk.disk_usage import disk_usage
 from common.model.task import ContainerSpec
 from common.volumes import db_detection
+from common.volumes.database_table import DatabaseKind
 from worker.engine.model.container import ContainerRecord, MountPoint
 
 
@@ -19,14 +20,25 @@ def has_volume_data(record: ContainerRecord, sizes: Mapping[str, int]) -> bool:
     return any(sizes.get(point.name) for point in record.mounts)
 
 
-def describe_missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> str:
-    """Return which data of the container the backups lack, with the remedy, or ""."""
+def running_database(record: ContainerRecord) -> DatabaseKind | None:
+    """Return the known database whose server the container runs."""
+    spec = _as_spec(record)
+    # With another entry point and no command, a database's image mostly runs a client.
+    return db_detection.detect_database(spec) if spec.args else None
+
+
+def _as_spec(record: ContainerRecord) -> ContainerSpec:
     config = record.config
     spec = ContainerSpec(image=config.image, args=(record.path, *record.args), env=config.env or ())
-    if not db_detection.is_db_server_command(spec):
-        spec = replace(spec, args=config.cmd or ())
-    # With another entry point and no command, a database's image mostly runs a client.
-    if spec.args and (database := db_detection.detect_database(spec)) is not None:
+    if db_detection.is_db_server_command(spec):
+        return spec
+    return replace(spec, args=config.cmd or ())
+
+
+def describe_missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> str:
+    """Return which data of the container the backups lack, with the remedy, or ""."""
+    spec = _as_spec(record)
+    if (database := running_database(record)) is not None:
         for directory in db_detection.data_directories(spec, database):
             point = _mount_with(record, directory)
             if point is None and directory == db_detection.configured_data_directory(spec):
@@ -39,7 +51,7 @@ def describe_missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> 
         if not has_volume_data(record, sizes):
             return _empty("its data")
     saved = [point.destination for point in record.mounts if point.name in sizes]
-    declared = {PurePosixPath(path) for path in config.volumes or ()}
+    declared = {PurePosixPath(path) for path in record.config.volumes or ()}
     for point in record.mounts:
         path = PurePosixPath(point.destination)
         is_meant = any(map(path.is_relative_to, saved))  # the user takes it for part of a volume

@@ -72,8 +72,16 @@ async def keep_from_predecessors(engine: "Engine", task: Task, container: Contai
 @contextlib.asynccontextmanager
 async def hand_over(engine: "Engine", task: Task, container: Container) -> AsyncIterator[None]:
     """Give `container` the kept journals. Start it within this context. Raises ShoalError."""
+    placed = await place_kept(engine, container) if applies_to(task) else []
+    yield
+    for point in placed:
+        await _drop(point, JOURNALS)
+
+
+async def place_kept(engine: "Engine", container: Container) -> list[MountPoint]:
+    """Copy the kept journals into a new `container`, and return their mounts. Raises ShoalError."""
     placed = []
-    for point in await _writable_files(container.record.mounts if applies_to(task) else ()):
+    for point in await _writable_files(container.record.mounts):
         try:
             if await read_in_thread(mounted_journals.has_kept_journals, point):
                 place = partial(mounted_journals.place_journals, point=point)
@@ -84,9 +92,7 @@ async def hand_over(engine: "Engine", task: Task, container: Container) -> Async
             raise ShoalError(
                 f"cannot restore the journal of {point.destination}: {reason}"
             ) from error
-    yield
-    for point in placed:
-        await _drop(point, JOURNALS)
+    return placed
 
 
 async def _drop(point: MountPoint, endings: Iterable[str]) -> None:

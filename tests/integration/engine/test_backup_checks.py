@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import Conflict
 from common.model.container import ContainerCreate, HostConfig
-from common.model.mounts import Mount
+from common.model.mounts import Mount, VolumeOptions
 from common.model.task import SECOND, HealthConfig
 from common.protocol.backups import CHECK, CREATE, BackupVolume
 from tests.support.backups.backup_node import backup_node, described
@@ -88,3 +88,31 @@ async def test_a_check_tries_a_copy_of_the_task(
                 await node.do(CHECK, volumes=wanted, task_ids=(bad,))
         assert [described(path) for path in (data, other, host)] == before
         assert [volume.name for volume in engine.volumes.records()] == ["db", "other"]
+
+
+async def test_a_database_gets_its_journal_and_the_time_to_recover(tmp_path: Path) -> None:
+    """The server's check fails until it has done so twice, which is more than its retries."""
+    server = "cat /app/app.db-wal >/tmp/rows && exec sleep 100"
+    test = "echo >>/tmp/tries; [ $(wc -l </tmp/tries) -gt 2 ] && grep -q committed /tmp/rows"
+    async with backup_node(tmp_path) as node:
+        files = {"app.db": b"old", "app.db-wal.kept": b"committed"}
+        data = await node.volume("db", **files)
+        for name in files:
+            os.utime(data / name, ns=(SECOND, SECOND))
+        (data / "postgres").write_text(f"#!/bin/sh\n{server}\n")
+        (data / "postgres").chmod(0o755)
+        await node.do(CREATE)
+        wanted = (BackupVolume(name="db", snapshot=(await node.save("db")).snapshots[0]),)
+        file = Mount(
+            source="db", target="/app/app.db", volume_options=VolumeOptions(subpath="app.db")
+        )
+        body = ContainerCreate(
+            image="busybox",
+            cmd=("/data/postgres",),
+            labels={SERVICE_NAME: "db"},
+            healthcheck=HealthConfig(test=("CMD-SHELL", test), interval=SECOND // 5, retries=1),
+            host_config=HostConfig(mounts=(Mount(source="db", target="/data"), file)),
+        )
+        await node.node.engine.create(body, owner="db")
+        done = await node.do(CHECK, volumes=wanted, task_ids=("db",))
+        assert done.notes == ("db became healthy on the backup",)
