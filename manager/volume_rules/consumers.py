@@ -17,6 +17,7 @@ from manager.specs.local_volumes import SHARED
 from manager.store.view import View
 
 _FOR_DATA = re.compile(r"data|db\b|^/var/lib/|^/bitnami/")  # usual targets for a server's data
+_FOR_SETTINGS = re.compile(r"^/(etc|run|var/run)/|/(certs|certificates|ssl|tls|secrets)(/|$)")
 
 
 def consumer_name(service: Service) -> str:
@@ -186,24 +187,35 @@ def classify_conflict(
                 return WriterConflict.TWINS
         elif _source(our_data.mount) != _source(their_data.mount):
             return WriterConflict.NONE  # like a primary and a standby that share an archive
-    is_data_unknown = database is not None and not our_data and not their_data
-    if is_data_unknown and all(map(_holds_settings, (*ours, *theirs))):
-        return WriterConflict.NONE  # like brokers that share certificates, and lack `:ro`
+    elif database is not None:
+        data = our_data or their_data
+        if data is None and all(map(_holds_settings, (*ours, *theirs))):
+            return WriterConflict.NONE  # like brokers that share certificates, and lack `:ro`
+        if data is not None and data.mount not in (*ours, *theirs):
+            return WriterConflict.NONE  # one of them is known to have its data elsewhere
     is_same_target = not set(map(_place, ours)).isdisjoint(map(_place, theirs))
     is_alike = is_same_image and is_same_target
-    if is_alike and not is_bind_record_name(volume):
+    own_targets = _own_targets(a, b)
+    shares_data = any(_FOR_DATA.search(mount.target) for mount in (*ours, *theirs))
+    # A setting that Shoal does not read may put each server's data into a volume of its own.
+    may_be_apart = database is not None and not (our_data or their_data or shares_data)
+    may_be_apart = may_be_apart and any(map(_may_hold_data, own_targets))
+    if is_alike and not is_bind_record_name(volume) and not may_be_apart:
         return WriterConflict.TWINS
-    if own := _own_targets(a, b):
+    if own_targets:
         # Servers with their own data often share a directory of settings that only lacks `:ro`.
-        shares_data = any(_FOR_DATA.search(mount.target) for mount in (*ours, *theirs))
-        has_own_data = any(map(_FOR_DATA.search, own))
+        has_own_data = any(map(_FOR_DATA.search, own_targets))
         return WriterConflict.NONE if has_own_data and not shares_data else WriterConflict.POSSIBLE
     # Only within a stack is it likely that one of them is the other by a new name.
     return WriterConflict.TWINS if is_alike and names[0] == names[1] else WriterConflict.POSSIBLE
 
 
 def _holds_settings(mount: Mount) -> bool:
-    return mount.target.startswith("/etc/") and not _FOR_DATA.search(mount.target)
+    return bool(_FOR_SETTINGS.search(mount.target)) and not _FOR_DATA.search(mount.target)
+
+
+def _may_hold_data(target: str) -> bool:
+    return not (_FOR_SETTINGS.search(target) or target.startswith("/var/log"))
 
 
 def _are_siblings(one: Service, other: Service) -> bool:
