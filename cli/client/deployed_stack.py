@@ -40,7 +40,8 @@ def fetch_deployed_stack(
         return cluster
     services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
     specs = {service["Spec"]["Name"]: service["Spec"] for service in services}
-    return _with_summary(cluster, stack)._replace(services=specs)
+    image_env = {service["Spec"]["Name"]: service.get("ImageEnv") or () for service in services}
+    return _with_summary(cluster, stack)._replace(services=specs, image_env=image_env)
 
 
 def fetch_earlier_release(

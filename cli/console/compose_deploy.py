@@ -82,7 +82,7 @@ def _send(
     **query: Any,
 ) -> dict[str, Any]:
     stack, notes = compose_to_stack(name, source, deployed, client)
-    images = pin_stack_images(client, stack.pulled, deployed.services, "auto", stack.pull_policies)
+    images = pin_stack_images(client, stack.pulled, deployed, "auto", stack.pull_policies)
     notes += [*images.notes, *images.warnings]
     if options["After"] is None:
         answer: dict[str, Any] = client.post(stack_path(name), stack.spec, **query)

@@ -12,9 +12,10 @@ from cli.client.parallel_requests import fetch_in_parallel
 from cli.deploy.pull_policies import PullPolicy
 from cli.flags import resolve_image
 from cli.flags.resolve_image import Pinned, Spec
-from common.compose.swarm_ignored_keys import container_spec
+from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.model.task import ContainerSpec
 from common.volumes import stateful
+from common.volumes.image_settings import ImageSettings, with_image_env
 
 
 class ImageReport(NamedTuple):
@@ -34,19 +35,16 @@ class _Action(enum.Enum):
 def pin_stack_images(
     client: Client,
     services: Sequence[Spec],
-    deployed: Mapping[str, Spec],
+    deployed: DeployedStack,
     when: str,
     policies: Mapping[str, PullPolicy],
 ) -> ImageReport:
     """Write the digests of images into the specs of a stack's services. Raises CliError.
 
-    `deployed` and `policies` are by the services' names. `when` is the value of --resolve-image.
+    `policies` are by the services' names. `when` is the value of --resolve-image.
     """
     actions = {
-        spec["Name"]: _choose(
-            spec, deployed.get(spec["Name"], {}), when, policies.get(spec["Name"])
-        )
-        for spec in services
+        spec["Name"]: _choose(spec, deployed, when, policies.get(spec["Name"])) for spec in services
     }
     asking = (_Action.TAKE, _Action.KEEP_AND_COMPARE)
     wanted = [_image(spec) for spec in services if actions[spec["Name"]] in asking]
@@ -55,7 +53,7 @@ def pin_stack_images(
     warnings = []
     for spec in services:
         action = actions[spec["Name"]]
-        before = deployed.get(spec["Name"], {})
+        before = deployed.services.get(spec["Name"], {})
         if action is _Action.TAKE:
             warnings += _take(spec, before, answers[_image(spec)], is_required=when == "require")
         if action is _Action.KEEP_AND_COMPARE:
@@ -65,19 +63,20 @@ def pin_stack_images(
     return ImageReport(notes, list(dict.fromkeys(warnings)))
 
 
-def stateful_reasons(services: Sequence[Spec]) -> dict[str, str]:
+def stateful_reasons(services: Sequence[Spec], deployed: DeployedStack) -> dict[str, str]:
     """Return what makes each stateful service so, by its name."""
-    reasons = {spec["Name"]: _stateful_reason(spec) for spec in services}
+    reasons = {spec["Name"]: _stateful_reason(spec, deployed) for spec in services}
     return {name: reason for name, reason in reasons.items() if reason}
 
 
-def _choose(spec: Spec, before: Spec, when: str, policy: PullPolicy | None) -> _Action:
+def _choose(spec: Spec, deployed: DeployedStack, when: str, policy: PullPolicy | None) -> _Action:
     """Decide for one service. As in Compose, a flag beats the file's `policy`."""
     if when == "always":
         return _Action.TAKE
+    before = deployed.services.get(spec["Name"], {})
     is_same = _names_same_image(spec, before)
     is_held = policy in (PullPolicy.MISSING, PullPolicy.NEVER)
-    if is_same and (is_held or (policy is None and _stateful_reason(spec))):
+    if is_same and (is_held or (policy is None and _stateful_reason(spec, deployed))):
         may_ask = when in ("auto", "require") and policy is not PullPolicy.NEVER
         return _Action.KEEP_AND_COMPARE if may_ask else _Action.KEEP
     if when == "never" or policy is PullPolicy.NEVER:
@@ -129,12 +128,14 @@ def _names_same_image(spec: Spec, before: Spec) -> bool:
     return resolve_image.familiar_name(tag) == resolve_image.familiar_name(image)
 
 
-def _stateful_reason(spec: Spec) -> str:
+def _stateful_reason(spec: Spec, deployed: DeployedStack) -> str:
     if {"ReplicatedJob", "GlobalJob"} & (spec.get("Mode") or {}).keys():
         return ""
     fields = ("Image", "Command", "Args", "Env", "Mounts")
     given = {name: value for name, value in container_spec(spec).items() if name in fields}
     container = msgspec.convert(msgspec.to_builtins(given, enc_hook=str), ContainerSpec)
+    image = ImageSettings(env=tuple(deployed.image_env.get(spec["Name"], ())))
+    container = with_image_env(container, image)
     return stateful.stateful_reason(spec.get("Labels") or {}, container)
 
 

@@ -56,7 +56,7 @@ def with_variables(
     images = pin_stack_images(
         client,
         with_other_image,
-        deployed.services,
+        deployed,
         resolve_image or "never",
         prepared.pull_policies,
     )

@@ -7,7 +7,7 @@ reading until the key is edited: an unchanged file must not replace tasks, or lo
 import copy
 import posixpath
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
@@ -38,6 +38,7 @@ class DeployedStack(NamedTuple):
     takes_project_files: bool = False  # and variables, and authors
     checks_losses: bool = False  # the leader knows the fields that requests have since 0.6.0
     release: str = ""  # as which the cluster works; "": before 0.6.0
+    image_env: Mapping[str, Sequence[str]] = {}  # `Service.image_env`, by the services' names
 
     @property
     def latest_specs(self) -> dict[str, Spec]:

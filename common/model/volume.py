@@ -192,6 +192,18 @@ class VolumeCopy(Model, frozen=True, kw_only=True):
     changed_at: float = 0.0  # in seconds since 1970; 0: unknown
 
 
+class DatabaseFiles(Model, frozen=True, kw_only=True):
+    """Where in a volume a database has its files, and which version has written them."""
+
+    service: str
+    program: str
+    version: str
+    subpath: str  # of the service's mount
+    directory: str  # within the volume
+    is_configured: bool = False  # an option or a variable of the service names the directory
+    generation: int = 0  # of the volume; a restore brings other files
+
+
 class VolumeRecord(Object, frozen=True, kw_only=True):
     """All that the cluster knows of a local volume, whose name is `id`.
 
@@ -214,6 +226,7 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     # The stack whose file defines it, for `stack rm --volumes`, also after the stack's removal. "":
     # the file has since called it external, which changes no label. None: only the labels can say.
     owner: str | None = None
+    databases: tuple[DatabaseFiles, ...] = ()  # as the last removal of a stack has left them
 
     def find_copy(self, node_id: str) -> VolumeCopy | None:
         return next((copy for copy in self.copies if copy.node_id == node_id), None)

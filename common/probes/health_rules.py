@@ -8,6 +8,7 @@ import datetime as dt
 
 from common.model.task import ContainerSpec, HealthConfig, Task
 from common.volumes import db_detection, stateful
+from common.volumes.image_settings import reported_settings, with_image_env
 
 # The values of `Task.health_rule`. "" is Swarm's rule.
 COMPOSE = "compose"
@@ -18,7 +19,12 @@ DISABLE = "healthcheck: {disable: true}"
 
 
 def is_stateful(task: Task) -> bool:
-    return stateful.is_stateful(task.service_annotations.labels, task.spec.container_spec)
+    """Say whether `task` is stateful, also by what its node has reported of its image."""
+    container = task.spec.container_spec
+    if container is None:
+        return False
+    container = with_image_env(container, reported_settings(task))
+    return stateful.is_stateful(task.service_annotations.labels, container)
 
 
 def has_data(task: Task) -> bool:

@@ -141,7 +141,8 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     service.Service: FieldPermissions(
         f"{_OBJECT} spec spec_version previous_spec_version endpoint update_status job_status"
         " pending_delete run_skipped",
-        "previous_spec autoscale revision revisions credentials volume_move prepared_run hostname",
+        "previous_spec autoscale revision revisions credentials volume_move prepared_run hostname"
+        " image_env",
     ),
     service.ServiceSpec: WRITTEN[service.ServiceSpec],
     service.Endpoint: FieldPermissions("spec ports virtual_ips"),

@@ -35,6 +35,7 @@ from manager.access.authorization import authorize_new_names
 from manager.api import admission, ingress_network, service_warnings
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
+from manager.deployments import version_changes
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update
 from manager.orchestrator.cron_jobs import start_next_run
@@ -352,6 +353,8 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     """
     spec = _spec_before(service) if to is None else revisions.spec_at_revision(service, to)
     full = admission.resolve_spec(tx, revisions.rollback_spec(service, spec), service.id)
+    if (stack := version_changes.as_stack(tx, full)) is not None:
+        version_changes.check(tx, stack, {})
     cause = "rollback" if to is None else f"rollback to {to}"
     changed = revisions.with_new_revision(service, full, cause, now, current_author(tx))
     changed = replace(changed, previous_spec=service.spec)

@@ -37,7 +37,7 @@ from manager.api import admission, networks, services, stack_variables, validate
 from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
-from manager.deployments import contents, history
+from manager.deployments import contents, history, version_changes
 from manager.orchestrator import secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
 from manager.queries.backup_job_template import find_backup_template
@@ -250,7 +250,8 @@ class Stacks:
         """
 
         def write(tx: Tx) -> StackChanges:
-            # First, or its secrets and configs would be kept for rollbacks.
+            version_changes.record_versions(tx, name)
+            # Before its other objects, or its secrets and configs would be kept for rollbacks.
             for deployment in tx.find(Deployment, stack=name):
                 tx.delete(Deployment, deployment.id)
             specs = [service.spec for service in stack_objects(tx, name, Service)]

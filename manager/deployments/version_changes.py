@@ -1,20 +1,27 @@
 """Refuses to give a database's files to a major version that cannot read them. Does no I/O.
 
 Managers do not see the files. Their version is that of the server that is known to have run on
-them. If either version is unknown, nothing is refused.
+them; after a stack's removal, the volume's record has it. If either version is unknown, nothing is
+refused.
 """
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from common.errors import Conflict
-from common.model.deployment import SUCCEEDED
-from common.model.extension_labels import DATA_VERSION
+from common.model.cluster import Cluster
+from common.model.deployment import SUCCEEDED, Deployment
+from common.model.extension_labels import DATA_VERSION, STACK
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState
+from common.model.volume import DatabaseFiles, VolumeRecord
+from common.reason_codes import Reason
+from common.release_versions import is_older
 from common.volumes import db_detection, major_versions, stateful
 from common.volumes.image_settings import ImageSettings, with_image_env
 from common.volumes.major_versions import MajorVersion
@@ -23,8 +30,11 @@ from manager.deployments.data_losses import holds_data
 from manager.deployments.data_mounts import DataMount, locate_database
 from manager.queries import ephemeral_data
 from manager.queries.stacks import stack_objects
-from manager.store.view import View
+from manager.specs import local_volumes
+from manager.store.view import Tx, View
+from manager.volume_rules import records
 
+_RELEASE = "0.6.0"  # earlier managers would drop `VolumeRecord.databases`
 _GUIDE = "docs/guides/stateful-services.md"
 _DUMPS = {
     major_versions.POSTGRESQL: "pg_dumpall",
@@ -38,6 +48,17 @@ class _Server(NamedTuple):
     version: MajorVersion
     mount: DataMount
     directory: PurePosixPath  # within the volume of `mount`
+
+    @property
+    def files(self) -> DatabaseFiles:
+        return DatabaseFiles(
+            service=self.spec.name,
+            program=self.version.program,
+            version=self.version.number,
+            subpath=str(self.mount.subpath),
+            directory=str(self.directory),
+            is_configured=bool(db_detection.configured_data_directory(_container(self.spec))),
+        )
 
 
 def check(view: View, stack: StackSpec, images: Mapping[str, ImageSettings]) -> None:
@@ -59,6 +80,27 @@ def unknown_images(view: View, stack: StackSpec) -> list[ServiceSpec]:
     return _Comparison(view, stack, {}).unknown_images()
 
 
+def as_stack(view: View, spec: ServiceSpec) -> StackSpec | None:
+    """Return a stack with only `spec`, to check one service; None if that is never checked."""
+    name = spec.labels.get(STACK, "")
+    # Docker's clients make stacks, too, but no deployments. Theirs keep Swarm's meaning.
+    if name and view.find(Deployment, stack=name):
+        return StackSpec(name=name, services=(spec,))
+    return None
+
+
+def record_versions(tx: Tx, stack: str) -> None:
+    """Store the versions of its databases with the volumes of `stack`, before that is removed."""
+    if any(is_older(cluster.release, _RELEASE) for cluster in tx.all(Cluster)):
+        return
+    comparison = _Comparison(tx, StackSpec(name=stack), {})
+    for name, databases in comparison.databases_by_volume().items():
+        record = tx.get(VolumeRecord, name)
+        if record is not None:
+            stamped = (replace(files, generation=record.generation) for files in databases)
+            tx.put(replace(record, databases=tuple(stamped)))
+
+
 class _Comparison:
     """The database servers of a stack before and after a deployment."""
 
@@ -70,25 +112,34 @@ class _Comparison:
         self._deployed = {service.spec.name: service for service in services}
 
     def refusals(self) -> Iterator[str]:
-        for spec in self._changed():
-            new = self._server(spec)
-            image = _container(spec).image
-            if new is None or major_versions.upgrades_by_itself(image, self._settings(image)):
-                continue
-            old = self._last_server(new)
-            if old is None or not major_versions.cannot_read(new.version, old.version):
-                continue
-            label = spec.labels.get(DATA_VERSION, "").strip()
-            stated = major_versions.parse_version(new.version.program, label)
-            if stated is None or major_versions.cannot_read(new.version, stated):
+        for new in filter(None, map(self._server, self._changed())):
+            old = self._find_files(new, self._earlier_servers())
+            if old is not None and self._refuses(new, old):
                 yield _refusal(self._stack.name, old, new)
 
     def unknown_images(self) -> list[ServiceSpec]:
         unknown = [s for s in self._changed() if self._settings(_container(s).image) is None]
         if not unknown:
             return []
-        sources = {old.mount.source for old in self._earlier_servers()}
-        return [s for s in unknown if any(m.source in sources for m in _container(s).mounts)]
+        used = {old.mount.record for old in self._earlier_servers()}
+        return [
+            spec
+            for spec in unknown
+            if any(
+                name in used or self._recorded(name)
+                for name in local_volumes.volume_record_names(Service(id="", spec=spec))
+            )
+        ]
+
+    def databases_by_volume(self) -> dict[str, list[DatabaseFiles]]:
+        """Return all that is known of the volumes in which the stack has had a database."""
+        candidates: dict[str, list[DatabaseFiles]] = {}
+        for server in self._earlier_servers():
+            candidates.setdefault(server.mount.record, []).append(server.files)
+        return {
+            name: _newest_of_each_directory([*files, *self._recorded(name)])
+            for name, files in candidates.items()
+        }
 
     def _changed(self) -> Iterator[ServiceSpec]:
         """Yield the services with files that get another image, or other files."""
@@ -97,30 +148,65 @@ class _Comparison:
             if service is None or _image_and_mounts(service.spec) != _image_and_mounts(spec):
                 yield spec
 
-    def _last_server(self, new: _Server) -> _Server | None:
-        for old in self._earlier_servers():
-            if _gets_files(new, old):
-                return old if holds_data(self._view, old.mount) else None
+    def _refuses(self, new: _Server, old: DatabaseFiles) -> bool:
+        """Say whether `new` cannot read `old`, and nothing shows that the files are others now."""
+        image = _container(new.spec).image
+        if major_versions.upgrades_by_itself(image, self._settings(image)):
+            return False
+        if not major_versions.cannot_read(new.version, _version(old)):
+            return False
+        label = new.spec.labels.get(DATA_VERSION, "").strip()
+        stated = major_versions.parse_version(new.version.program, label)
+        return stated is None or major_versions.cannot_read(new.version, stated)
+
+    def _find_files(self, new: _Server, earlier: Iterable[_Server]) -> DatabaseFiles | None:
+        """Return the files that `new` would get. `earlier` are newest first."""
+        wanted = new.files
+        for old in earlier:
+            if old.mount.record == new.mount.record and _gets_files(wanted, old.files):
+                return old.files if holds_data(self._view, old.mount) else None
+        for files in self._recorded(new.mount.record):
+            if _gets_files(wanted, files):
+                return files if holds_data(self._view, new.mount) else None
         return None
 
-    def _earlier_servers(self) -> Iterator[_Server]:
-        return filter(None, map(self._server, filter(_may_have_data, self._working_specs())))
+    def _recorded(self, volume: str) -> list[DatabaseFiles]:
+        record = records.get(self._view, volume)
+        return [files for files in record.databases if files.generation == record.generation]
 
-    def _working_specs(self) -> Iterator[ServiceSpec]:
-        """Yield the specs that are known to have run, newest first."""
+    def _earlier_servers(self) -> Iterator[_Server]:
+        """Yield the servers that are known to have run on their files, newest first."""
         for service in self._deployed.values():
-            tasks = self._view.find(Task, service_id=service.id)
-            # Without a health check, a server also counts as running while it refuses its files.
-            failed = {_image(task) for task in tasks if task.status.state is TaskState.FAILED}
-            for task in tasks:
-                if task.status.is_up and _image(task) not in failed:
-                    spec = service.spec
-                    yield ServiceSpec(name=spec.name, labels=spec.labels, task_template=task.spec)
+            yield from self._running_servers(service)
+        yield from self._past_servers()
+
+    def _running_servers(self, service: Service) -> Iterator[_Server]:
+        tasks = self._view.find(Task, service_id=service.id)
+        # Without a health check, a server also counts as running while it refuses its files.
+        failed = {_image(task) for task in tasks if task.status.state is TaskState.FAILED}
+        for task in tasks:
+            if not task.status.is_up or _image(task) in failed:
+                continue
+            server = self._server(replace(service.spec, task_template=task.spec))
+            if server is None:
+                continue
+            if task.status.reason is Reason.HEALTHY or not self._is_about_to_fail(server):
+                yield server
+
+    def _is_about_to_fail(self, server: _Server) -> bool:
+        """Say whether `server` would have been refused, had its version been known in time."""
+        old = self._find_files(server, self._past_servers())
+        return old is not None and self._refuses(server, old)
+
+    def _past_servers(self) -> Iterator[_Server]:
         for deployment in history.list_deployments(self._view, self._stack.name):
             if deployment.state == SUCCEEDED:
-                yield from contents.unpack(deployment).stack.services
+                specs = contents.unpack(deployment).stack.services
+                yield from filter(None, map(self._server, specs))
 
     def _server(self, spec: ServiceSpec) -> _Server | None:
+        if not _may_have_data(spec):
+            return None
         container = _container(spec)
         settings = self._settings(container.image)
         version = major_versions.image_version(container.image, settings)
@@ -155,25 +241,35 @@ def _may_have_data(spec: ServiceSpec) -> bool:
     return bool(db_detection.writable_directories(_container(spec)))
 
 
-def _gets_files(new: _Server, old: _Server) -> bool:
-    """Say whether `new` would look for its data where `old` has written it."""
-    if (new.mount.record, new.directory) == (old.mount.record, old.directory):
+def _gets_files(new: DatabaseFiles, old: DatabaseFiles) -> bool:
+    """Say whether `new` would look for its data where `old` is. Both are in one volume."""
+    if new.directory == old.directory:
         return True
     # PostgreSQL's images have a directory for each version from 18 on, and stop at older ones.
-    is_chosen = any(db_detection.configured_data_directory(_container(s.spec)) for s in (new, old))
-    return not is_chosen and new.mount.place == old.mount.place
+    return not (new.is_configured or old.is_configured) and new.subpath == old.subpath
 
 
-def _refusal(stack: str, old: _Server, new: _Server) -> str:
+def _newest_of_each_directory(newest_first: Iterable[DatabaseFiles]) -> list[DatabaseFiles]:
+    by_directory: dict[str, DatabaseFiles] = {}
+    for files in newest_first:
+        by_directory.setdefault(files.directory, files)
+    return list(by_directory.values())
+
+
+def _version(files: DatabaseFiles) -> MajorVersion:
+    return MajorVersion(files.program, tuple(map(int, files.version.split("."))))
+
+
+def _refusal(stack: str, old: DatabaseFiles, new: _Server) -> str:
     program = new.version.program
-    service = old.spec.name.removeprefix(f"{stack}_")
-    volume = old.mount.path or old.mount.source
+    service = old.service.removeprefix(f"{stack}_")
+    volume = new.mount.path or new.mount.source
     dump = _DUMPS[program]
     lines = [
         f"{new.spec.name}: {program} {new.version.number} cannot read the files that version "
-        f"{old.version.number} has written to {volume}, so nothing was changed."
+        f"{old.version} has written to {volume}, so nothing was changed."
     ]
-    if stop := major_versions.next_stop(new.version, old.version):
+    if stop := major_versions.next_stop(new.version, _version(old)):
         lines.append(f"Deploy version {stop} first, and complete that upgrade as {program} says.")
     else:
         lines += [

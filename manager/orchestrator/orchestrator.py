@@ -39,6 +39,7 @@ from manager.orchestrator import (
 )
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.global_services import GlobalMode
+from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.orchestrator.jobs import GlobalJobMode, ReplicatedJobMode
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
@@ -260,9 +261,10 @@ class Orchestrator:
         self._trackers.pop(id, None)
         tasks = tx.find(Task, service_id=id)
         self._looked_at += len(tasks)
-        named = lasting_hostname.with_lasting_hostname(tx, context.service, tasks)
-        if named is not context.service:
-            context = self._context(tx, tx.put(named), context.now)
+        service = lasting_hostname.with_lasting_hostname(tx, context.service, tasks)
+        service = with_image_data_directory(tx, service, tasks)
+        if service is not context.service:
+            context = self._context(tx, tx.put(service), context.now)
         task_plan = TaskPlan(tasks)
         context = context_with_service(
             context, tx.put(plan_service(context, task_plan, tx, tx.put))
@@ -365,6 +367,8 @@ class Orchestrator:
             if is_overdue or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
+            if task.status.image_env != old.status.image_env:
+                self._dirty[task.service_id] = None
             frees = _lets_old_stop(old, task)
             if state is before and task.desired_state is old.desired_state and not frees:
                 return

@@ -62,7 +62,10 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("backup_lineage", "0.5.0", "origins of backups"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
-    VolumeRecord: (NewField("id", "0.4.0", "records of volumes"),),
+    VolumeRecord: (
+        NewField("id", "0.4.0", "records of volumes"),
+        NewField("databases", "0.6.0", "versions of databases in volumes"),
+    ),
     Access: (NewField("id", "0.3.0", "access rights"),),
     AccessRoot: (NewField("id", "0.3.0", "access rights"),),
     AuditPage: (NewField("id", "0.3.0", "audit records"),),
@@ -92,6 +95,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (
         NewField("hostname", "0.6.0", "lasting host names"),
+        NewField("image_env", "0.6.0", "data directories of images"),
         NewField("run_skipped", "0.4.0", "rollbacks of stacks"),
         NewField("volume_move", "0.2.0", "moves of volumes"),
         NewField("volume_move.swaps.path", "0.5.0", "restores of single paths"),

@@ -11,7 +11,14 @@ from common.model.extension_labels import DEPENDS_ON, STACK, STATEFUL
 from common.model.mounts import Mount
 from common.model.service import UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import ContainerSpec, HealthConfig, PortConfig, Task, TaskState
+from common.model.task import (
+    ContainerSpec,
+    ContainerStatus,
+    HealthConfig,
+    PortConfig,
+    Task,
+    TaskState,
+)
 from common.probes.health_rules import COMPOSE, WORKER
 from common.reason_codes import Cause, Reason
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -130,6 +137,16 @@ async def test_a_broken_app_with_a_volume_is_corrected_without_a_question(cluste
     await start_slowly(cluster, stack(2, "off", "pause"), Reason.NEVER_HEALTHY)
     cluster.agents.starts_s = 0.1
     assert (await cluster.deploy(stack(3, "off"))).state == "succeeded"
+
+
+async def test_the_service_learns_the_data_directory_of_its_image(cluster):
+    await cluster.deploy(stack(1))
+    task = wanted_task(cluster)
+    reported = {"container_status": ContainerStatus(), "image_env": ("PGDATA=/data", "PG_MAJOR=17")}
+    await cluster.put(replace(task, status=replace(task.status, **reported)))
+    await asyncio.sleep(5)
+    assert cluster.api.services.get("s_db").image_env == ("PGDATA=/data",)
+    assert wanted_task(cluster).id == task.id
 
 
 async def test_why_reports_a_stateful_task_that_is_no_longer_healthy(cluster):

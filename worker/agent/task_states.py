@@ -14,6 +14,7 @@ import datetime as dt
 import enum
 
 import msgspec
+from msgspec.structs import replace
 
 from common.model.task import PortStatus, Task, TaskState, TaskStatus
 from common.probes import health_rules
@@ -177,7 +178,7 @@ def _never_healthy(task: Task, said: TaskStatus) -> TaskStep:
 
 
 def _no_longer_healthy(task: Task, said: TaskStatus, now: dt.datetime) -> TaskStep:
-    if not health_rules.is_stateful(task):
+    if not health_rules.is_stateful(replace(task, status=said)):
         return TaskStep.STOP_UNHEALTHY
     if said.reason is not Reason.FAILING_CHECK:
         return TaskStep.REPORT_FAILING_CHECK

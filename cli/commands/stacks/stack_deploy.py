@@ -228,7 +228,7 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
         answer = _planned(client, loaded)
     losses = [*consent.losses_in(answer), *loaded.losses]
     fmt.show_warnings({"Warnings": [doubt.text for doubt in loaded.doubts]})
-    stateful = stack_images.stateful_reasons(stack.spec["Services"])
+    stateful = stack_images.stateful_reasons(stack.spec["Services"], loaded.checkout.deployed)
     if as_json:
         paths = [path.to_json() for path in stack.paths]
         rows = [loss.to_json() for loss in losses]

@@ -98,7 +98,7 @@ def load_stack(
             click.echo(fmt.replace_control_chars(line))
     show_mount_decisions(stack.paths, every=is_plan or verbose, quiet=quiet)
     images = pin_stack_images(
-        client, stack.pulled, deployed.services, options.resolve_image, stack.pull_policies
+        client, stack.pulled, deployed, options.resolve_image, stack.pull_policies
     )
     fmt.show_warnings({"Warnings": images.warnings})
     for note in images.notes:

@@ -3,9 +3,9 @@
 Import it on first use: only managers need what it imports.
 """
 
+from msgspec.structs import replace
+
 from common.errors import Conflict
-from common.model.deployment import Deployment
-from common.model.extension_labels import STACK
 from common.model.image import RegistryAuth
 from common.model.service import ServiceSpec
 from common.model.stack import StackSpec
@@ -34,9 +34,7 @@ async def check_service_version(
     daemon: Backend, manager: Manager, spec: ServiceSpec, auth: RegistryAuth | None
 ) -> None:
     """Like `check_versions`, for the update of one service of a stack."""
-    name = spec.labels.get(STACK, "")
-    # Docker's clients make stacks, too, but no deployments. Theirs keep Swarm's meaning.
-    if name and manager.store.view().find(Deployment, stack=name):
+    stack = version_changes.as_stack(manager.store.view(), spec)
+    if stack is not None:
         logins = {spec.name: auth} if auth else {}
-        stack = StackSpec(name=name, services=(spec,), credentials=logins)
-        await check_versions(daemon, manager, stack)
+        await check_versions(daemon, manager, replace(stack, credentials=logins))

@@ -9,6 +9,7 @@ from cli.client.errors import ApiError, CliError
 from cli.deploy.pull_policies import PullPolicy
 from cli.deploy.stack_images import pin_stack_images
 from cli.flags.resolve_image import pin_image_digest, short_image_name
+from common.compose.swarm_ignored_keys import DeployedStack
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "ab")
 PLATFORMS = [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux"}]
@@ -28,6 +29,10 @@ class Daemon(Client):
         if "gone" in path:
             raise ApiError(503, "cannot reach the registry")
         return {"Descriptor": {"digest": NEW}, "Platforms": PLATFORMS}
+
+
+def pin(daemon, specs, deployed, when, policies):
+    return pin_stack_images(daemon, specs, DeployedStack(deployed), when, policies)
 
 
 def spec(image: str, name: str = "s_web", **placement: Any) -> dict[str, Any]:
@@ -82,7 +87,7 @@ def test_resolve_image_option_chooses_which_images_are_looked_up(
     when: str, now: str, expect: str, asked: int
 ) -> None:
     daemon, made = Daemon(), spec(now)
-    pin_stack_images(daemon, [made], {"s_web": spec(f"web:1@{OLD}")}, when, {})
+    pin(daemon, [made], {"s_web": spec(f"web:1@{OLD}")}, when, {})
     assert (image(made), len(daemon.asked)) == (expect, asked)
 
 
@@ -90,7 +95,7 @@ def test_a_stack_keeps_its_digests_if_the_registry_does_not_answer() -> None:
     """Otherwise, the deployment would replace all tasks of the service."""
     before = spec(f"gone:1@{OLD}", Platforms=AS_SPECS)
     made = spec("gone:1")
-    report = pin_stack_images(Daemon(), [made], {"s_web": before}, "always", {})
+    report = pin(Daemon(), [made], {"s_web": before}, "always", {})
     assert made == before
     assert "s_web keeps its deployed image: cannot look up gone:1" in report.warnings[0]
 
@@ -98,7 +103,7 @@ def test_a_stack_keeps_its_digests_if_the_registry_does_not_answer() -> None:
 def test_an_image_of_several_services_is_looked_up_once() -> None:
     daemon = Daemon()
     specs = [spec(image, f"{image}{name}") for image in ("gone:1", "web:1") for name in "ab"]
-    report = pin_stack_images(daemon, specs, {}, "always", {})
+    report = pin(daemon, specs, {}, "always", {})
     assert sorted(daemon.asked) == ["/distribution/gone:1/json", "/distribution/web:1/json"]
     assert len(report.warnings) == 1
 
@@ -126,19 +131,19 @@ def test_warning_contains_the_registry_s_own_error(
 @pytest.mark.parametrize("name", ["none:1", "gone:1"])
 def test_a_required_lookup_fails_even_if_an_earlier_digest_is_known(name: str) -> None:
     with pytest.raises(CliError, match=f"cannot look up {name}, so nothing was changed"):
-        pin_stack_images(Daemon(), [spec(name)], {"s_web": spec(f"{name}@{OLD}")}, "require", {})
+        pin(Daemon(), [spec(name)], {"s_web": spec(f"{name}@{OLD}")}, "require", {})
 
 
 def test_a_stack_warns_if_it_keeps_a_digest_because_the_registry_refuses() -> None:
     made = spec("none:1")
-    _, warnings = pin_stack_images(Daemon(), [made], {"s_web": spec(f"none:1@{OLD}")}, "always", {})
+    _, warnings = pin(Daemon(), [made], {"s_web": spec(f"none:1@{OLD}")}, "always", {})
     assert image(made) == f"none:1@{OLD}"
     assert warnings == ["s_web keeps its deployed image: cannot look up none:1: manifest unknown"]
 
 
 def test_an_image_with_tag_and_digest_keeps_its_platforms_without_the_registry() -> None:
     before, made = spec(f"gone:1@{OLD}", Platforms=AS_SPECS), spec(f"gone:1@{OLD}")
-    pin_stack_images(Daemon(), [made], {"s_web": before}, "always", {})
+    pin(Daemon(), [made], {"s_web": before}, "always", {})
     assert made == before
 
 
@@ -164,7 +169,7 @@ def test_a_moved_tag_is_taken_as_the_service_its_policy_and_the_flag_say(
     daemon = Daemon()
     made = spec(name)
     deployed = {"s_web": spec(f"{name}:latest@{OLD}", Platforms=AS_SPECS)}
-    report = pin_stack_images(daemon, [made], deployed, when, {"s_web": policy} if policy else {})
+    report = pin(daemon, [made], deployed, when, {"s_web": policy} if policy else {})
     assert made == spec(f"{name}:latest@{digest}", Platforms=AS_SPECS)
     assert (len(daemon.asked), len(report.notes), report.warnings) == (asked, notes, [])
 
@@ -172,7 +177,7 @@ def test_a_moved_tag_is_taken_as_the_service_its_policy_and_the_flag_say(
 @pytest.mark.parametrize(("name", "label", "digest"), [("web", "on", OLD), ("redis", "off", NEW)])
 def test_the_label_decides_whether_the_image_stays(name: str, label: str, digest: str) -> None:
     made = spec(f"{name}:1") | {"Labels": {"shoal.stateful": label}}
-    pin_stack_images(Daemon(), [made], {"s_web": spec(f"{name}:1@{OLD}")}, "auto", {})
+    pin(Daemon(), [made], {"s_web": spec(f"{name}:1@{OLD}")}, "auto", {})
     assert image(made) == f"{name}:1@{digest}"
 
 
@@ -189,12 +194,12 @@ def test_a_database_keeps_its_image_only_under_the_same_name(
     given: str, before: str, expect: str
 ) -> None:
     made = spec(given)
-    pin_stack_images(Daemon(), [made], {"s_web": spec(before)}, "auto", {})
+    pin(Daemon(), [made], {"s_web": spec(before)}, "auto", {})
     assert image(made) == expect
 
 
 def test_the_policy_never_asks_no_registry_for_a_new_service() -> None:
     daemon = Daemon()
     made = spec("web:1")
-    pin_stack_images(daemon, [made], {}, "require", {"s_web": PullPolicy.NEVER})
+    pin(daemon, [made], {}, "require", {"s_web": PullPolicy.NEVER})
     assert (image(made), daemon.asked) == ("web:1", [])

@@ -9,12 +9,16 @@ from msgspec.structs import replace
 from cli.client.errors import ApiError
 from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
+from common.model.network import Network
 from common.model.service import Service
 from common.model.task import ContainerSpec, ContainerStatus, Task, TaskState, TaskStatus
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.probes import health_rules
+from common.reason_codes import Cause, Reason
 from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings
 from common.volumes.stateful import stateful_reason
+from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.specs.update_order import is_start_first
 from tests.support import build
@@ -170,6 +174,79 @@ def test_a_rollback_does_not_give_upgraded_files_to_the_old_version(team):
     stop_tasks(team)
     deploy(team, "mysql:8.4")
     assert "MySQL 8.0 cannot read" in team.run("stack rollback s", fails=True)
+
+
+@pytest.mark.parametrize("reason", [Reason.NONE, Reason.HEALTHY])
+def test_only_a_health_check_shows_that_a_refused_version_runs_after_all(team, reason):
+    """The image is looked up in vain, so only its task shows the version."""
+    deploy(team, "postgres:15")
+    stop_tasks(team)
+    deploy(team, "postgres:latest", env=("PG_MAJOR=18",))
+    team.change(Task, lambda task: replace(task, status=task.status.with_cause(Cause(reason))))
+    team.change(Deployment, lambda d: replace(d, state=FAILED) if d.number == 2 else d)
+    said = team.run("stack rollback s", fails=reason is Reason.HEALTHY)
+    assert ("cannot read the files" in said) == (reason is Reason.HEALTHY)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("mysql:8.0", "mysql:8.4"), ("postgres:15", "pgautoupgrade/pgautoupgrade:17")]
+)
+def test_a_rollback_of_the_service_alone_is_checked_too(team, old, new):
+    mounts = ["data:" + PATHS.get(old.partition(":")[0], DATA)]
+    deploy(team, old)
+    stop_tasks(team)
+    deploy(team, new, volumes=mounts, env=("PG_MAJOR=17",) if "pg" in new else ())
+    for flags in ("", "--to 1"):
+        assert "cannot read" in team.run(f"service rollback --detach {flags} s_db", fails=True)
+    team.update(lambda tx: [tx.delete(Deployment, past.id) for past in tx.all(Deployment)])
+    team.run("service rollback --detach s_db")  # like a stack of Docker's clients
+
+
+def remove_stack(team):
+    team.call("DELETE", "/shoal/stacks/s")
+    team.update(lambda tx: [tx.delete(Task, task.id) for task in tx.all(Task)])
+    team.update(lambda tx: [tx.delete(Service, service.id) for service in tx.all(Service)])
+    team.update(lambda tx: [tx.delete(Network, network.id) for network in tx.all(Network)])
+
+
+def test_the_version_of_the_files_outlasts_the_stack(team):
+    deploy(team, "postgres:15")
+    remove_stack(team)
+    write(team, "postgres:17")
+    assert "version 15 has written to s_data" in team.run("stack deploy", fails=True)
+    deploy(team, "postgres:17", labels={"shoal.data_version": "17"})
+    remove_stack(team)
+    write(team, "postgres:15")
+    assert "version 17 has written to s_data" in team.run("stack deploy", fails=True)
+
+
+@pytest.mark.parametrize("change", [{"generation": 9}, {"copies": ()}])
+def test_the_version_of_a_removed_stack_says_nothing_of_other_files(team, change):
+    deploy(team, "postgres:15")
+    remove_stack(team)
+    team.change(VolumeRecord, lambda record: replace(record, **change))
+    write(team, "postgres:17")
+    team.run("stack deploy")
+
+
+def test_an_unknown_image_is_stateful_by_its_own_pgdata(team, monkeypatch):
+    digests = iter("abc")
+
+    def resolve(_client, image):
+        return f"{image}@sha256:{next(digests) * 64}", None
+
+    monkeypatch.setattr("cli.flags.resolve_image.resolve_digest", resolve)
+    order = {"update_config": {"order": "start-first"}}
+    write(team, "team/store:1", volumes=["data:/files"], deploy=order)
+    team.run("stack deploy", resolves=True)
+    assert is_start_first(database(team))
+    task = start_task(team, env=("PGDATA=/files/pg",))
+    assert health_rules.is_stateful(task)
+    team.update(lambda tx: tx.put(with_image_data_directory(tx, database(team), [task])))
+    assert not is_start_first(database(team))
+    plan = team.run("stack plan", resolves=True)
+    assert "s_db is stateful, by its mount at /files" in plan
+    assert "s_db keeps its image" in plan
 
 
 def test_an_update_of_the_service_alone_is_checked_too(team):

@@ -181,6 +181,14 @@ async def test_an_admins_service_in_the_stack_can_be_scaled_but_not_taken_over(a
     assert (await api.update("deploy", "shop_agent", len, "&rollback=previous"))[0] == 403
 
 
+@pytest.mark.parametrize("query", ["dryRun=1", "dryRun=1&checkOnly=1"])
+async def test_the_plan_of_a_rollback_does_not_show_that_another_stack_exists(api, query):
+    status, text = await api.call("deploy", "POST", f"/shoal/stacks/rival/rollback?{query}", {})
+    unknown = await api.call("deploy", "POST", f"/shoal/stacks/other/rollback?{query}", {})
+    assert status >= 400
+    assert (status, text.replace("rival", "other")) == unknown
+
+
 async def test_exec_needs_a_container_that_the_caller_could_have_deployed(api):
     path, command = "/services/shop_web/exec", {"Cmd": ["sh"]}
     assert (await api.call("deploy", "POST", path, command))[0] == 201
