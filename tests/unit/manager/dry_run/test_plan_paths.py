@@ -49,7 +49,8 @@ async def test_dry_runs_by_http_return_a_plan_and_change_nothing() -> None:
         nodes=Nodes(store, clock, list),
         planner=Planner(store, clock),
     )
-    daemon: Any = SimpleNamespace(config=DaemonConfig(), manager=SimpleNamespace(api=api))
+    manager = SimpleNamespace(api=api, store=store)
+    daemon: Any = SimpleNamespace(config=DaemonConfig(), manager=manager)
     await store.update(lambda tx: tx.put(build.node("n1")))
 
     async def answer(handler: Any, path: str, id: str, body: object) -> Any:
