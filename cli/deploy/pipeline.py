@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cli.client.client import Client
 from cli.client.deployed_stack import translate_compose_keys
 from cli.deploy import deployed_files, preflight
-from cli.deploy.pull_policies import PullPolicy, read_pull_policies
+from cli.deploy.pull_policies import Policy, read_pull_policies
 from cli.flags.resolve_image import reuse_deployed_image
 from cli.output import format as fmt
 from cli.project_paths.conflict_choices import apply_conflict_choices
@@ -50,7 +50,7 @@ class PreparedStack(NamedTuple):
     builds: dict[str, BuildConfig]
     paths: list["ResolvedPath"]
     lines: list[str]  # what it takes over from the deployed stack
-    pull_policies: dict[str, PullPolicy]
+    pull_policies: dict[str, Policy]
 
     @property
     def pulled(self) -> list[Spec]:

@@ -1,5 +1,6 @@
 """Decides which image each service of a stack runs: the deployed one, or its tag's present one."""
 
+import datetime as dt
 import enum
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -9,7 +10,13 @@ import msgspec
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.client.parallel_requests import fetch_in_parallel
-from cli.deploy.pull_policies import PullPolicy
+from cli.deploy.pull_policies import (
+    Policy,
+    PullPolicy,
+    Refresh,
+    record_pull_time,
+    set_pulls_allowed,
+)
 from cli.flags import resolve_image
 from cli.flags.resolve_image import Pinned, Spec
 from common.compose.swarm_ignored_keys import DeployedStack, container_spec
@@ -37,14 +44,16 @@ def pin_stack_images(
     services: Sequence[Spec],
     deployed: DeployedStack,
     when: str,
-    policies: Mapping[str, PullPolicy],
+    policies: Mapping[str, Policy],
 ) -> ImageReport:
     """Write the digests of images into the specs of a stack's services. Raises CliError.
 
     `policies` are by the services' names. `when` is the value of --resolve-image.
     """
+    now = dt.datetime.now(dt.UTC)
     actions = {
-        spec["Name"]: _choose(spec, deployed, when, policies.get(spec["Name"])) for spec in services
+        spec["Name"]: _choose(spec, deployed, when, policies.get(spec["Name"]), now)
+        for spec in services
     }
     asking = (_Action.TAKE, _Action.KEEP_AND_COMPARE)
     wanted = [_image(spec) for spec in services if actions[spec["Name"]] in asking]
@@ -60,6 +69,11 @@ def pin_stack_images(
             notes += _newer_image_notes(spec, before, answers[_image(spec)])
         if action in (_Action.KEEP, _Action.KEEP_AND_COMPARE):
             _keep(spec, before)
+        policy = policies.get(spec["Name"])
+        if policy is PullPolicy.NEVER:
+            set_pulls_allowed(spec, is_allowed=when == "always")
+        if isinstance(policy, Refresh) and _digest(_image(spec)):
+            record_pull_time(spec, before, now, is_new_image=_image(spec) != _image(before))
     return ImageReport(notes, list(dict.fromkeys(warnings)))
 
 
@@ -69,7 +83,9 @@ def stateful_reasons(services: Sequence[Spec], deployed: DeployedStack) -> dict[
     return {name: reason for name, reason in reasons.items() if reason}
 
 
-def _choose(spec: Spec, deployed: DeployedStack, when: str, policy: PullPolicy | None) -> _Action:
+def _choose(
+    spec: Spec, deployed: DeployedStack, when: str, policy: Policy | None, now: dt.datetime
+) -> _Action:
     """Decide for one service. As in Compose, a flag beats the file's `policy`."""
     if when == "always":
         return _Action.TAKE
@@ -81,7 +97,8 @@ def _choose(spec: Spec, deployed: DeployedStack, when: str, policy: PullPolicy |
         return _Action.KEEP_AND_COMPARE if may_ask else _Action.KEEP
     if when == "never" or policy is PullPolicy.NEVER:
         return _Action.LEAVE
-    if when == "changed" and is_same and "@" in _image(before):
+    is_fresh = isinstance(policy, Refresh) and not policy.is_due(before, now)
+    if (when == "changed" or is_fresh) and is_same and "@" in _image(before):
         return _Action.KEEP
     return _Action.TAKE
 

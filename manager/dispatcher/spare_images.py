@@ -23,10 +23,11 @@ from manager.scheduler.filters import FilterKind, filters_for_task, passes_filte
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.task_resources import required_resources
+from manager.specs.local_volumes import ANYWHERE
 from manager.store.node_version_checks import SPARE_IMAGES
 from manager.store.store import Store
 from manager.store.view import View
-from manager.volume_rules import homes
+from manager.volume_rules import homes, sharing
 
 CHECK_S = 5.0
 RETRY_S = 300.0  # a node that could not keep an image is not asked for it again for this long
@@ -172,7 +173,9 @@ class SpareImages:
         for node_id, images in lists.items():
             request = KeepImages(images=tuple(images))
             connection = self._nodes.connection(node_id)
-            if connection and self._sent.get(node_id) != (connection.session_id, request):
+            if connection is None:
+                self._sent.pop(node_id, None)
+            elif self._sent.get(node_id) != (connection.session_id, request):
                 self._nodes.queue_message(node_id, request)
                 self._sent[node_id] = (connection.session_id, request)
 
@@ -218,6 +221,8 @@ def _needs(view: View, service: Service, index: TaskIndex) -> list[_Need]:
 
 
 def _can_move(view: View, service: Service, task: Task) -> bool:
+    if sharing.service_policy(view, service) == ANYWHERE:
+        return True
     return not any(home.node_id for home in homes.locate_all(view, service, task.slot, task.spec))
 
 

@@ -75,6 +75,9 @@ class SpareImageKeeper:
                 extra={"image": image.name, "why": describe_error(error)},
             )
             return False
+        except Exception:  # the agent also works without the copy
+            log.exception("cannot keep a spare copy of image %s", image.name)
+            return False
         return True
 
     async def _keep(self, image: SpareImage) -> None:

@@ -10,9 +10,12 @@ from msgspec.structs import replace
 
 from common.disk.disk_space import DiskSpace
 from common.errors import NotFound
+from common.model.extension_labels import VOLUMES
+from common.model.mounts import Mount
 from common.model.node import EngineDescription, NodeDescription
 from common.model.service import Service, UpdateStatus
-from common.model.task import TaskState
+from common.model.task import ContainerSpec, TaskState
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol.layer_peers import ImageOffer, ImagePeer
 from common.version import VERSION
 from manager.dispatcher.spare_images import RETRY_S
@@ -168,3 +171,20 @@ async def test_a_node_that_has_the_image_for_another_service_is_preferred(world:
         await world.deploy(build.service("worker", image=IMAGE), second)
         await asyncio.sleep(60)
         assert world.keepers() == [first, second]
+
+
+@pytest.mark.parametrize(("policy", "copies"), [("home", 0), ("anywhere", 1)])
+async def test_a_service_that_waits_for_its_volume_gets_no_copy(
+    world: World, policy: str, copies: int
+) -> None:
+    mount = Mount(type="volume", source="data", target="/data")
+    container = ContainerSpec(image=IMAGE, mounts=(mount,))
+    service = build.service(container_spec=container, labels={VOLUMES: policy})
+    home = world.machines[0]
+    files = VolumeCopy(node_id=home.id, state=CopyState.USED, users=("web",))
+    async with world.running():
+        record = VolumeRecord(id="data", home=home.id, copies=(files,))
+        await world.store.update(lambda tx: tx.put(record))
+        await world.deploy(service, home)
+        await asyncio.sleep(60)
+        assert len(world.keepers()) == copies

@@ -1,15 +1,17 @@
 """Checks that the digest of an image's tag is stored when a service is created, as with docker."""
 
+import datetime as dt
 from typing import Any
 
 import pytest
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.deploy.pull_policies import PullPolicy
+from cli.deploy.pull_policies import PullPolicy, Refresh
 from cli.deploy.stack_images import pin_stack_images
 from cli.flags.resolve_image import pin_image_digest, short_image_name
 from common.compose.swarm_ignored_keys import DeployedStack
+from common.model.extension_labels import PULL_POLICY, PULLED_AT
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "ab")
 PLATFORMS = [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux"}]
@@ -170,6 +172,7 @@ def test_a_moved_tag_is_taken_as_the_service_its_policy_and_the_flag_say(
     made = spec(name)
     deployed = {"s_web": spec(f"{name}:latest@{OLD}", Platforms=AS_SPECS)}
     report = pin(daemon, [made], deployed, when, {"s_web": policy} if policy else {})
+    assert made.pop("Labels", {}) == ({PULL_POLICY: "never"} if policy is PullPolicy.NEVER else {})
     assert made == spec(f"{name}:latest@{digest}", Platforms=AS_SPECS)
     assert (len(daemon.asked), len(report.notes), report.warnings) == (asked, notes, [])
 
@@ -203,3 +206,32 @@ def test_the_policy_never_asks_no_registry_for_a_new_service() -> None:
     made = spec("web:1")
     pin(daemon, [made], {}, "require", {"s_web": PullPolicy.NEVER})
     assert (image(made), daemon.asked) == ("web:1", [])
+
+
+def test_the_flag_lets_nodes_pull_in_spite_of_the_policy_never() -> None:
+    made = spec("web:1") | {"Labels": {PULL_POLICY: "never"}}
+    pin(Daemon(), [made], {}, "always", {"s_web": PullPolicy.NEVER})
+    assert (image(made), made["Labels"]) == (f"web:1@{NEW}", {})
+
+
+@pytest.mark.parametrize(
+    ("deployed", "age_h", "when", "digest", "asked"),
+    [
+        (f"postgres:1@{OLD}", 23, "auto", OLD, 0),
+        (f"postgres:1@{OLD}", 25, "auto", NEW, 1),
+        (f"postgres:1@{OLD}", 25, "changed", OLD, 0),
+        (f"postgres:1@{OLD}", 1, "always", NEW, 1),
+        (f"postgres:0@{OLD}", 1, "auto", NEW, 1),
+        (f"postgres:1@{NEW}", 25, "auto", NEW, 1),
+    ],
+)
+def test_a_daily_policy_keeps_an_image_for_a_day(
+    deployed: str, age_h: int, when: str, digest: str, asked: int
+) -> None:
+    daemon = Daemon()
+    pulled_at = (dt.datetime.now(dt.UTC) - dt.timedelta(hours=age_h)).isoformat()
+    before = spec(deployed) | {"Labels": {PULLED_AT: pulled_at}}
+    made = spec("postgres:1")
+    pin(daemon, [made], {"s_web": before}, when, {"s_web": Refresh(24 * 3600)})
+    assert (image(made), len(daemon.asked)) == (f"postgres:1@{digest}", asked)
+    assert (made["Labels"][PULLED_AT] == pulled_at) is (image(made) == deployed)

@@ -327,6 +327,31 @@ def test_a_service_keeps_its_restart_policy_when_the_table_learns_its_image(team
     assert "Nothing differs" in team.run("stack deploy")
 
 
+@pytest.mark.parametrize(
+    ("keys", "is_kept"),
+    [
+        ({"pull_policy": "weekly"}, True),
+        ({"pull_policy": "every_1d12h"}, True),
+        ({"pull_policy": "refresh", "pull_refresh_after": "2h"}, True),
+        ({"pull_policy": "every_0s"}, False),
+        ({"pull_policy": "never"}, True),
+        ({"pull_policy": "build"}, True),
+    ],
+)
+def test_a_second_deployment_follows_a_moved_tag_only_when_the_policy_says(
+    team, monkeypatch, keys, is_kept
+):
+    digests = iter("abc")
+
+    def resolve(_client, image):
+        return f"{image}@sha256:{next(digests) * 64}", None
+
+    monkeypatch.setattr("cli.flags.resolve_image.resolve_digest", resolve)
+    write(team, "web:1", **keys)
+    assert "pull_" not in team.run("stack deploy", resolves=True)
+    assert ("Nothing differs" in team.run("stack deploy", resolves=True)) is is_kept
+
+
 def test_pull_policy_is_read_from_the_file(team, monkeypatch):
     digests = iter("abc")
 
