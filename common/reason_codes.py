@@ -26,6 +26,8 @@ class Reason(enum.StrEnum):
     # The scheduler has found no node.
     NO_ROOM = enum.auto()  # stopping the task that this one replaces may help
     CROWDED_OUT = enum.auto()  # no room even without the task that this one replaces
+    NODES_FULL = enum.auto()  # they have too little free memory or disk space, as measured
+    NO_ROOM_FOR_TWO = enum.auto()  # it has memory only if the task that it replaces stops first
     NODES_UNFIT = enum.auto()  # each node lacks something, whatever runs on it
     NO_NEIGHBOR = enum.auto()  # the nodes are unfit, or not near a required other service
     VOLUME_HOME = enum.auto()  # the node with its volumes is unavailable, or has to be chosen
@@ -109,7 +111,14 @@ START_OVERDUE = (Reason.NOT_LISTENING, Reason.BAD_RESPONSE)
 START_FAILED = (*START_OVERDUE, Reason.NEVER_HEALTHY)  # though the task has not ended
 STARTING_WITH_DATA = (Reason.AWAITING_HEALTH, Reason.NEVER_HEALTHY)
 RUN_STOPPED = (Reason.TIME_LIMIT, Reason.INTERRUPTED)
-NO_SUITABLE_NODE = (Reason.NO_ROOM, Reason.CROWDED_OUT, Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)
+WAITS_FOR_ROOM = (Reason.NODES_FULL, Reason.NO_ROOM_FOR_TWO)
+NO_SUITABLE_NODE = (
+    *WAITS_FOR_ROOM,
+    Reason.NO_ROOM,
+    Reason.CROWDED_OUT,
+    Reason.NODES_UNFIT,
+    Reason.NO_NEIGHBOR,
+)
 # The API sends only these. Another code could tell a hidden object from a missing one.
 API_ERRORS = (
     Reason.NO_LEADER,

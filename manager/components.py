@@ -106,7 +106,7 @@ class ManagerComponents:
             first_leader=self._raft.is_first_leader,
             resources=self.api.resource_reports,
         )
-        scheduler = Scheduler()
+        scheduler = Scheduler(dispatcher.resources)
         own = (one.node_id for one in list_managers(self._raft.status) if one.leader)
         own_id = next(own, "")
         route_checks = RouteChecks(self._store, own_id)

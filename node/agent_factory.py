@@ -20,6 +20,7 @@ from node.host.node_description import describe_node
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
 from node.membership.peer_api import layer_transfer, volume_transfer
+from node.resource_measurement import measure_resources
 from node.worker import Worker
 from worker.agent.agent import Agent, AgentComponents, AgentEnvironment
 from worker.agent.container_config import oom_score
@@ -34,6 +35,7 @@ from worker.engine.ended_task_cleanup import remove_ended_tasks_on_volume
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
+from worker.pressure.resource_reporter import ResourceReporter
 from worker.proxy.node_proxy import NodeProxy
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -204,6 +206,7 @@ def _handlers(
         sockets=TaskApiSockets(
             config.run_dir / "api", membership.open_task_api_stream, config.api_hosts
         ),
+        resources=ResourceReporter(partial(measure_resources, worker, config, clock)),
     )
 
 

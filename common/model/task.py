@@ -405,6 +405,7 @@ class Task(Object, frozen=True, kw_only=True):
     start_after: dt.datetime | None = None  # a READY task waits until this time (restart delay)
     new_directories: tuple[str, ...] = ()  # sources of bind mounts that its node may create
     health_rule: str = ""  # see common/probes/health_rules.py
+    stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
 
     @property
     def stack(self) -> str:

@@ -56,8 +56,10 @@ class Api:
         self.volumes = ClusterVolumes(store, ids)
         self.homes = VolumeHomes(store)
         self.resource_reports = ResourceReports()  # filled while this manager leads
-        self.rebalancing = RebalanceApi(store)
-        self.planner = Planner(store, clock, service_warnings.collect_warnings)
+        self.rebalancing = RebalanceApi(store, self.resource_reports)
+        self.planner = Planner(
+            store, clock, service_warnings.collect_warnings, self.resource_reports
+        )
         self.cluster = ClusterApi(
             store=store,
             clock=clock,

@@ -1,6 +1,6 @@
 """Moves tasks when a user asks for it, so that services are spread evenly over the nodes again."""
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -13,12 +13,14 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import ClusterVolume
+from common.protocol.node_resources import ResourceReport
 from manager.api.nodes import find_node
 from manager.api.services import find_service
 from manager.orchestrator import rebalance
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import TaskMove as Move
 from manager.scheduler.rebalance import plan_moves
+from manager.scheduler.resource_reports import ResourceReports
 from manager.specs import extensions
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
@@ -40,8 +42,9 @@ class TaskMove(Model, frozen=True, kw_only=True):
 class RebalanceApi:
     """Marks tasks that should move. An update of each service then replaces these tasks."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, reports: ResourceReports | None = None) -> None:
         self._store = store
+        self._reports = reports or ResourceReports()
 
     async def rebalance_service(
         self, ref: str, *, force: bool = False, dry: bool = False
@@ -107,20 +110,26 @@ class RebalanceApi:
         self, services: Sequence[Service], targets: Container[str] | None, *, dry: bool
     ) -> Sequence[TaskMove]:
         view = self._store.view()
-        found = await read_in_thread(_find, view, services, targets)
+        found = await read_in_thread(_find, view, self._reports.by_node, services, targets)
         if not dry:
             while await self._store.update(lambda tx: _mark(tx, found)):
                 pass
         return [_describe_move(view, move) for move in found]
 
 
-def _find(view: View, services: Iterable[Service], targets: Container[str] | None) -> list[Move]:
+def _find(
+    view: View,
+    reports: Mapping[str, ResourceReport],
+    services: Iterable[Service],
+    targets: Container[str] | None,
+) -> list[Move]:
     """Return the tasks to move. This reads all tasks of the cluster, so call it in a thread."""
     nodes = NodeSet()
     for service in view.all(Service):
         nodes.put_service(service)
     for node in view.all(Node):
         nodes.put_node(node)
+    nodes.put_measurements(view, reports)
     for volume in view.all(ClusterVolume):
         nodes.volumes.put(volume)
     for task in view.all(Task):

@@ -160,7 +160,7 @@ class ConsoleOverview:
         for node_id in (down ^ self._down) | (ready ^ self._ready):
             changed[Service] |= {task.service_id for task in view.find(Task, node_id=node_id)}
         self._down, self._ready = down, ready
-        survey = PlacementAnalyzer(view)
+        survey = PlacementAnalyzer(view, snapshot.resources)
         leader = next((one.node_id for one in snapshot.managers if one.leader), "")
         services: list[ServiceRow] = []
         failing = {

@@ -1,7 +1,7 @@
 """Asks the scheduler's filters which needs of a task each node does not meet."""
 
 import functools
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -10,13 +10,16 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import ClusterVolume
+from common.protocol.node_resources import ResourceReport
 from manager.diagnosis.advice import format_names
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.queries.nodes import hostname_or_id
 from manager.scheduler.filters import FilterKind, NodeFilter, filters_for_task
+from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.rebalance import plan_moves
+from manager.scheduler.room_need import estimate_room
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 
@@ -58,6 +61,7 @@ class PlacementFailure(NamedTuple):
     refusals: Sequence[NodeRejection]
     filter: NodeFilter
     may_move: bool  # False: the tasks have files that another node would lack
+    room: RoomNeed
 
     @property
     def task(self) -> Task:
@@ -85,8 +89,9 @@ class PlacementAnalyzer:
     Managers that do not lead have no scheduler, so its own records cannot be used.
     """
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, reports: Mapping[str, ResourceReport] | None = None) -> None:
         self.view = view
+        self._reports = reports or {}
         self._read: set[str] = set()  # ids of the nodes and services whose tasks are recorded
         self._checks = 0
 
@@ -95,6 +100,10 @@ class PlacementAnalyzer:
         """Whether so many nodes were checked that no further service should be examined."""
         return self._checks >= CHECKS_MAX
 
+    @property
+    def has_reports(self) -> bool:
+        return bool(self._reports)
+
     @functools.cached_property
     def _nodes(self) -> NodeSet:
         nodes = NodeSet()
@@ -102,6 +111,7 @@ class PlacementAnalyzer:
             nodes.put_service(service)
         for node in self.view.find(Node):
             nodes.put_node(node)
+        nodes.put_measurements(self.view, self._reports)
         for volume in self.view.find(ClusterVolume):
             nodes.volumes.put(volume)
         return nodes
@@ -121,13 +131,18 @@ class PlacementAnalyzer:
             for rule in rules
             if rule.apart or rule.service_id != task.service_id or nodes.tasks_by_zone(rule)
         )
-        asked = filters_for_task(task, nodes.required_resources(task), nodes, rules)
+        room = self.room_need(task)
+        asked = filters_for_task(task, nodes.required_resources(task), nodes, rules, room)
         infos = [info for id in among if (info := nodes.get(id))] if among else nodes.all()
         self._checks += len(infos)
         closest = _apply_filters(asked, infos)[:NODES_MAX]
         for refusal in closest:
             self._record("node_id", refusal.node.id)
         return _apply_filters(asked, (refusal.info for refusal in closest))
+
+    def room_need(self, task: Task) -> RoomNeed:
+        self._record("service_id", task.service_id)
+        return estimate_room(self.view, self._nodes, task)
 
     def fits_in_place_of(self, task: Task, old: Task) -> bool:
         """Whether the node of `old` would take `task` if `old` had stopped."""

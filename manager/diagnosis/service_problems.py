@@ -45,7 +45,11 @@ MAX_CLOCK_SKEW = dt.timedelta(
 
 
 def service_problems(snapshot: ClusterSnapshot) -> list[Problem]:
-    view, survey, found = snapshot.view, PlacementAnalyzer(snapshot.view), list[Problem]()
+    view, survey, found = (
+        snapshot.view,
+        PlacementAnalyzer(snapshot.view, snapshot.resources),
+        list[Problem](),
+    )
     down = {node.id for node in snapshot.nodes if node.status.state is NodeState.DOWN}
     for service in snapshot.focus or view.find(Service):
         tasks = view.find(Task, service_id=service.id)

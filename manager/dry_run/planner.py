@@ -23,8 +23,9 @@ from common.model.task import Task, TaskState
 from common.model.volume import CopyState
 from manager.control.chunked_iteration import by_age
 from manager.dry_run.simulation import Simulation
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, tight_updates
 from manager.orchestrator.reconcile_state import SlotKey, should_run, slot_key
+from manager.scheduler.resource_reports import ResourceReports
 from manager.specs import defaults
 from manager.specs.local_volumes import has_local_data, task_volumes
 from manager.specs.long_running_services import must_keep_running
@@ -67,9 +68,16 @@ class DryRunPlan(Model, frozen=True, kw_only=True):
 class Planner:
     """Calculates dry runs, one at a time."""
 
-    def __init__(self, store: Store, clock: Clock, warnings: Warnings = lambda *_: ()) -> None:
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        warnings: Warnings = lambda *_: (),
+        reports: ResourceReports | None = None,
+    ) -> None:
         """`warnings` returns what a real change says of a service."""
         self._warnings = warnings
+        self._reports = reports or ResourceReports()
         self._store = store
         self._clock = clock
         self._alone = asyncio.Lock()
@@ -88,7 +96,10 @@ class Planner:
                 view = self._store.view()
             loop, run = asyncio.get_running_loop(), contextvars.copy_context().run
             warn = warnings or self._warnings
-            work = loop.run_in_executor(None, run, self._calculate, view, change, stop, warn)
+            reports = self._reports.copy()
+            work = loop.run_in_executor(
+                None, run, self._calculate, view, reports, change, stop, warn
+            )
             try:
                 return await asyncio.shield(work)
             finally:
@@ -98,10 +109,17 @@ class Planner:
                 await asyncio.wait([work])
 
     def _calculate(
-        self, view: View, change: Callable[[Tx], object], stop: threading.Event, warn: Warnings
+        self,
+        view: View,
+        reports: ResourceReports,
+        change: Callable[[Tx], object],
+        stop: threading.Event,
+        warn: Warnings,
     ) -> DryRunPlan:
         ids = IdGenerator(random.Random(view.version))
-        simulation = Simulation(view=view, ids=ids, now=self._clock.now(), stop=stop)
+        simulation = Simulation(
+            view=view, ids=ids, now=self._clock.now(), stop=stop, reports=reports
+        )
         written = simulation.preview_change(lambda tx: self._store.run_authorized(change, tx))
         # First start the tasks that already wait for a node: `change` does not cause their start.
         simulation.run()
@@ -226,6 +244,8 @@ def _step(before: View, after: View, old: Task | None, new: Task | None) -> Slot
     if old is None or not runs:
         return _with_volumes(before, after, None, new, _made("create", new, "", there))
     action = "replace" if old.node_id == new.node_id else "move"
+    if new.stops_first and action == "replace":
+        return _made(action, new, here, there, tight_updates.STOPS_FIRST)
     return _with_volumes(before, after, old, new, _made(action, new, here, there))
 
 

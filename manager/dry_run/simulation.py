@@ -26,6 +26,7 @@ from manager.orchestrator.dependencies import runs_to_completion
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import should_run
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
+from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.scheduler import Scheduler
 from manager.specs import defaults
 from manager.store.change import PROVISIONAL, Event
@@ -46,7 +47,13 @@ class Simulation:
     """
 
     def __init__(
-        self, *, view: View, ids: IdGenerator, now: dt.datetime, stop: threading.Event
+        self,
+        *,
+        view: View,
+        ids: IdGenerator,
+        now: dt.datetime,
+        stop: threading.Event,
+        reports: ResourceReports,
     ) -> None:
         self._stop = stop
         self._tables = view.fork()
@@ -61,7 +68,7 @@ class Simulation:
             ConstraintEnforcer(),
             VolumeHomeReconciler(),
             allocator := Allocator(),
-            scheduler := Scheduler(),
+            scheduler := Scheduler(reports, polls=False),
         )
         self._tasks: dict[str, None] = {}  # ids of tasks for which a node may have work to do
         self.services: dict[str, None] = {}  # ids of services whose tasks have changed

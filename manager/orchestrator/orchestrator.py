@@ -25,7 +25,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.reason_codes import START_FAILED, Cause
+from common.reason_codes import START_FAILED, Cause, Reason
 from manager.control.chunked_iteration import STEP, for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, skip_placement
 from manager.orchestrator import (
@@ -396,6 +396,8 @@ def _lets_old_stop(old: Task, task: Task) -> bool:
     `old` and `task` are the new task before and after the change. In a stop-first update, the
     previous task runs until a node has prepared the new task, or until no node is found for it.
     """
+    if task.status.reason_code == Reason.NO_ROOM_FOR_TWO and old.status != task.status:
+        return True
     if task.desired_state is not TaskState.READY:
         return False
     if not task.status.state.has_node:

@@ -151,12 +151,14 @@ def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_f
     """Start tasks whose restart delay has passed, and whose predecessor has stopped.
 
     The predecessor is the old task in the same slot. If it has not stopped within `stop_timeout`,
-    the new task starts anyway. Without `start_first`, the new task also waits while the old task
-    should still run.
+    the new task starts anyway. Without `start_first`, or with `Task.stops_first`, the new task also
+    waits while the old task should still run.
     """
     for slot in task_plan.slots().values():
         for task in slot.active if start_first else slot.active[:1]:
             if task.desired_state is not TaskState.READY or task.status.state.has_ended:
+                continue
+            if task.stops_first and task is not slot.active[0]:
                 continue
             due = _due(context, task_plan, slot, task)
             if due is None:

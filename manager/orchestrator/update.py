@@ -43,7 +43,7 @@ from common.reason_codes import (
     Cause,
     Reason,
 )
-from manager.orchestrator import restart
+from manager.orchestrator import restart, tight_updates
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -171,12 +171,18 @@ def apply_failure_action(
     slots = task_plan.slots()
     failures = [task for slot in slots.values() if (task := _failure(context, slot)) is not None]
     rules = _rules(service)
-    if not failures or len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
+    if not failures:
         return service
     reason = _reason(failures[-1])
+    action = rules.failure_action
+    if _state(service) == "updating" and tight_updates.has_stopped_old_task(context, slots):
+        action = "rollback"
+        reason = f"{reason}; {tight_updates.STOPPED_FIRST}"
+    elif len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
+        return service
     if service.update_status is not None and service.update_status.rebalancing:
         return _end_rebalancing(context, task_plan, reason)
-    match rules.failure_action:
+    match action:
         case "continue":
             return service
         case "rollback" if _state(service) == "updating" and (before := service.previous_spec):
@@ -239,6 +245,7 @@ def advance(
         context = dataclasses.replace(context, service=service)
     if not is_in_progress(service):
         return service
+    tight_updates.let_one_stop_first(context, task_plan)
     since = _started(service)
     # A node that a new leader has not heard from gets no task yet, but is not done either.
     unheard = [slot for key, slot in task_plan.slots().items() if _is_unheard(context, key)]
@@ -277,7 +284,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
-        yields = stop_first or _must_make_room(context, task_plan, best)
+        is_tight = best.stops_first and not is_paused(context.service)
+        yields = stop_first or is_tight or _must_make_room(context, task_plan, best)
         replaces = best.status.state is TaskState.RUNNING or (
             yields and _is_prepared(context, best)
         )
@@ -492,7 +500,8 @@ def _may_finish_setup(service: Service, task: Task) -> bool:
     """
     if task.status.reason not in STARTING_WITH_DATA:
         return False
-    return health_rules.is_stateful(task) or _rules(service).failure_action != "rollback"
+    goes_back = task.stops_first or _rules(service).failure_action == "rollback"
+    return health_rules.is_stateful(task) or not goes_back
 
 
 def _overdue_at(task: Task, since: dt.datetime) -> dt.datetime:

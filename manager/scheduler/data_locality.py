@@ -13,6 +13,7 @@ from manager.queries.nodes import constraints_allow, placement_blocker, was_ever
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_replacement_unplaceable, place_tasks
+from manager.scheduler.room_need import estimate_room
 from manager.specs import local_volumes, update_order
 from manager.specs.local_volumes import HOME, VolumeScope
 from manager.store.view import Tx, View
@@ -119,13 +120,13 @@ def _place_at_home(
         preferences += _with_sharers(view, nodes, service) if found else ()
     for preferred in preferences:
         among = [info for info in preferred if info.id not in unfit]
-        if among and (placed := place_tasks(nodes, [task], now, among=among)[0]):
+        if among and (placed := _place(view, nodes, task, now, among)[0]):
             return placed[task.id], NO_CAUSE
     allowed = None
     if known or unfit:
         infos = _infos(nodes, {known[0].node_id}) if known else nodes.all()
         allowed = [info for info in infos if info.id not in unfit]
-    placed, cause = place_tasks(nodes, [task], now, among=allowed)
+    placed, cause = _place(view, nodes, task, now, allowed)
     if placed:
         return placed[task.id], NO_CAUSE
     if known:
@@ -163,6 +164,8 @@ def _may_leave(
     # `cause` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
     if not any(info.node is not None and is_ready(info.node) for info in _infos(nodes, ids)):
         return False
+    if cause.reason is Reason.NODES_FULL:
+        return False  # an estimate is no reason to start without the files
     if cause.reason is Reason.NODES_UNFIT or is_replacement_unplaceable(view, nodes, task):
         return True
     # What the home lacks may be held by the task before this one, which stops first.
@@ -189,9 +192,7 @@ def _place_elsewhere(
     copies = {copy.node_id for record in wanted for copy in records.existing_copies(record)}
     copies = set() if _is_rebalanced(view, task) else copies
     for among in (_last_node(view, nodes, task, now), _infos(nodes, copies), nodes.all()):
-        placed, cause = place_tasks(
-            nodes, [task], now, among=[i for i in among if i.id not in unfit]
-        )
+        placed, cause = _place(view, nodes, task, now, [i for i in among if i.id not in unfit])
         if placed:
             return placed[task.id], NO_CAUSE
     cause = _add_note(cause, unfit.values())
@@ -201,6 +202,12 @@ def _place_elsewhere(
         if not is_bind_record_name(at.volume) or constraints_allow(view, at.node_id, task.spec)
     ]
     return "", _waits_for_home(view, homes_, task.spec) or cause
+
+
+def _place(
+    view: View, nodes: NodeSet, task: Task, now: dt.datetime, among: list[NodeInfo] | None
+) -> tuple[dict[str, str], Cause]:
+    return place_tasks(nodes, [task], now, among=among, room=estimate_room(view, nodes, task))
 
 
 def _before(view: View, task: Task) -> Task | None:
@@ -225,9 +232,11 @@ def _place_as_before(
     """Place `task` on its `last` node, or let it wait for that. Return None if it may leave."""
     if not last or (before := _before(view, task)) is None:
         return None
-    placed, cause = place_tasks(nodes, [task], now, among=last)
+    placed, cause = _place(view, nodes, task, now, last)
     if placed:
         return placed[task.id], NO_CAUSE
+    if cause.reason is Reason.NODES_FULL and _has_files(view, service, before):
+        return "", cause  # an estimate is no reason to start without the files
     is_there = before.status.state.on_node or nodes.has_task(before.id)
     if not is_there or placement_blocker(view, before.node_id, task.spec):
         return None

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from manager.scheduler.affinity import AffinityRule
+from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.ranked_set import RankedSet
@@ -17,8 +18,8 @@ from manager.scheduler.spread import Fits, Rank
 # Maximum number of stored orders. Each one needs about 200 bytes per ready node.
 CACHED_MAX = 64
 
-# Service and spec version, placement rules to meet, and whether nodes are filled one by one.
-OrderKey = tuple[SpecKey, tuple[AffinityRule, ...], bool]
+# Service and spec version, placement rules to meet, whether nodes are filled one by one, and room.
+OrderKey = tuple[SpecKey, tuple[AffinityRule, ...], bool, RoomNeed]
 RankAt = Callable[[NodeInfo, dt.datetime], Rank]
 
 

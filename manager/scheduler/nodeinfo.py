@@ -9,6 +9,7 @@ from typing import TypeVar
 from common import generic_resources
 from common.model.node import Node
 from common.model.task import Task
+from manager.scheduler.node_room import NodeRoom
 from manager.scheduler.task_resources import (
     HostPort,
     ResourceAmount,
@@ -47,7 +48,10 @@ class NodeInfo:
         self.active_of: dict[str, int] = {}
         # Tasks that `NodeSet.ignore_replaced_tasks` has taken out of these two counts.
         self.replaced = 0
-        self.held = 0  # number of tasks on the node, including those that should stop
+        # The tasks on the node by id, including those that should stop
+        self.tasks: dict[str, TaskResources] = {}
+        self.room: NodeRoom | None = None  # None: the node does not report what it has left
+        self.is_unheard = False  # it has not connected to this leader, so it may still report
         self._failures: dict[SpecKey, deque[dt.datetime]] = {}
 
     def has_capacity(self, need: ResourceAmount) -> bool:
@@ -107,7 +111,6 @@ class NodeInfo:
 
     def adjust_reserved(self, need: TaskResources, sign: int) -> None:
         """Add the resources of a task to the used ones (`sign` is 1), or remove them (-1)."""
-        self.held += sign
         wanted = need.amount
         if wanted.nano_cpus or wanted.memory_bytes:
             self.nano_cpus += sign * wanted.nano_cpus

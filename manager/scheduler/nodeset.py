@@ -16,12 +16,15 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.model.node import Availability, Node, NodeState
-from common.model.service import Service
+from common.model.service import Service, ServiceSize
 from common.model.task import Task, TaskState
+from common.protocol.node_resources import ResourceReport
 from common.reason_codes import Reason
 from manager.scheduler.affinity import Affinities, AffinityRule, PlacementRules, ZoneTaskCounts
+from manager.scheduler.node_room import NodeRoom
 from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, service_version_key
 from manager.scheduler.ranked_set import RankedSet
+from manager.scheduler.resource_reports import are_reports_used
 from manager.scheduler.task_resources import (
     HostPort,
     TaskResources,
@@ -30,6 +33,7 @@ from manager.scheduler.task_resources import (
     resource_amount,
 )
 from manager.scheduler.volume_set import VolumeSet
+from manager.store.view import View
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
 _READY, _UNKNOWN, _ACTIVE = NodeState.READY, NodeState.UNKNOWN, Availability.ACTIVE
@@ -91,6 +95,8 @@ class NodeSet:
         # The cluster volumes, with the tasks that use them. `Scheduler` updates this object;
         # `NodeSet` does not.
         self.volumes = VolumeSet()
+        self.sizes: dict[str, ServiceSize] = {}  # by service id
+        self.has_reports = False  # whether a node has ever reported its room
 
     def put_service(self, service: Service) -> bool:
         """Store the placement rules of `service`.
@@ -155,6 +161,37 @@ class NodeSet:
             self._unknown.pop(node.id, None)
         info.set_capacity(resource_amount(node.description.resources))
         self._touch(node.id)
+
+    def put_report(
+        self, node_id: str, report: ResourceReport | None, *, is_unheard: bool = False
+    ) -> None:
+        """Replace the measured room of a known node."""
+        if (info := self._infos.get(node_id)) is None:
+            return
+        info.is_unheard = is_unheard
+        info.room = None
+        if report is not None and report.is_guarded:
+            self.has_reports = True
+            info.room = NodeRoom(report)
+            for task_id, need in info.tasks.items():
+                info.room.charge(task_id, need, self.sizes.get(need.service_id))
+        self._touch(node_id)
+
+    def put_size(self, service_id: str, size: ServiceSize | None) -> None:
+        """Replace the size to which the service's new tasks are expected to grow."""
+        if size is None:
+            self.sizes.pop(service_id, None)
+        else:
+            self.sizes[service_id] = size
+        for info in self._infos.values():
+            if info.room is not None and service_id in info.active_of:
+                self.put_report(info.id, info.room.report)
+
+    def put_measurements(self, view: View, reports: Mapping[str, ResourceReport]) -> None:
+        """Add the sizes of all services and the reports of all nodes, after the nodes."""
+        self.sizes = {size.id: size for size in view.all(ServiceSize)}
+        for node_id, report in reports.items() if are_reports_used(view) else ():
+            self.put_report(node_id, report)
 
     def remove_node(self, node_id: str) -> None:
         info = self._infos.get(node_id)
@@ -339,6 +376,9 @@ class NodeSet:
             return False
         info = self._infos[entry.node_id]
         info.adjust_reserved(entry.need, -1)
+        del info.tasks[task_id]
+        if info.room is not None:
+            info.room.release(task_id)
         if entry.active:
             self._count_active(info, entry.need.service_id, -1)
         self._touch(info.id)
@@ -396,6 +436,9 @@ class NodeSet:
         info = self._info(entry.node_id)
         self._entries[task_id] = entry
         info.adjust_reserved(entry.need, 1)
+        info.tasks[task_id] = entry.need
+        if info.room is not None:
+            info.room.charge(task_id, entry.need, self.sizes.get(entry.need.service_id))
         if entry.active:
             self._count_active(info, entry.need.service_id, 1)
         self._touch(info.id)
@@ -411,7 +454,7 @@ class NodeSet:
         return self._infos[node_id]
 
     def _tidy(self, info: NodeInfo) -> None:
-        if info.node is None and not info.held:
+        if info.node is None and not info.tasks:
             del self._infos[info.id]
 
     def _sort_ready(self) -> None:

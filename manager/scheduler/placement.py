@@ -5,7 +5,9 @@ import functools
 from collections.abc import Sequence
 from typing import Protocol
 
-from common.model.task import Task
+from msgspec.structs import replace
+
+from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule
@@ -17,8 +19,10 @@ from manager.scheduler.filters import (
     passes_filters,
 )
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
+from manager.scheduler.node_room import NO_NEED, NodeRoom, RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
+from manager.scheduler.room_need import estimate_room, is_room_coming, predecessor
 from manager.scheduler.spread import (
     BestNodeQueue,
     PreferenceBranch,
@@ -26,6 +30,7 @@ from manager.scheduler.spread import (
     build_preference_tree,
     spread_descriptors,
 )
+from manager.scheduler.task_resources import ResourceAmount
 from manager.store.view import View
 
 # For a task that must be near a service: if at most this many nodes are near the service, only
@@ -43,6 +48,7 @@ def place_tasks(
     choices: NodeOrderCache | None = None,
     *,
     among: list[NodeInfo] | None = None,
+    room: RoomNeed = NO_NEED,
 ) -> tuple[dict[str, str], Cause]:
     """Choose nodes for `tasks`.
 
@@ -51,7 +57,7 @@ def place_tasks(
     All tasks must belong to one service and one version of its spec. Tasks that get a node are
     added to the records of `nodes`. `choices` keeps sorted nodes for later calls with the same
     `nodes`. Preferred placement rules are met as far as possible, the most important first. With
-    `among`, only these nodes are considered.
+    `among`, only these nodes are considered. `room` is what each task needs of their measured room.
     """
     first = tasks[0]
     placing = nodes.placement_rules(first.service_id)
@@ -64,22 +70,36 @@ def place_tasks(
     if len(tasks) > 1 and len(must) + len(should) < len(placing.must) + len(placing.should):
         # All tasks of the service should be in one zone. The node of the first task determines this
         # zone, so the first task is placed alone.
-        placed, reason = place_tasks(nodes, tasks[:1], now, choices, among=among)
+        placed, reason = place_tasks(nodes, tasks[:1], now, choices, among=among, room=room)
         if placed:
-            more, reason = place_tasks(nodes, tasks[1:], now, choices, among=among)
+            more, reason = place_tasks(nodes, tasks[1:], now, choices, among=among, room=room)
             placed |= more
         return placed, reason
     # If the task has volumes, `tasks` contains no other task.
     if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
         placed = _Group(
-            nodes=nodes, first=first, rules=must, now=now, choices=None, pack=False, among=homes
+            nodes=nodes,
+            first=first,
+            rules=must,
+            now=now,
+            choices=None,
+            pack=False,
+            room=room,
+            among=homes,
         ).place(tasks[:1])
         if placed:
             return placed, NO_CAUSE
     placed = {}
     left = list(tasks)
     group = functools.partial(
-        _Group, nodes=nodes, first=first, now=now, choices=choices, pack=placing.pack, among=among
+        _Group,
+        nodes=nodes,
+        first=first,
+        now=now,
+        choices=choices,
+        pack=placing.pack,
+        room=room,
+        among=among,
     )
     while left:
         rules = must
@@ -88,7 +108,7 @@ def place_tasks(
                 rules = (*rules, rule)
         found = group(rules=rules).place(left)
         if not found:
-            asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
+            asked = filters_for_task(first, nodes.required_resources(first), nodes, must, room)
             return placed, explain_no_suitable_node(asked, nodes.all() if among is None else among)
         placed |= found
         left = left[len(found) :]
@@ -123,16 +143,26 @@ class _Ranking(Protocol):
     def __call__(self, info: NodeInfo, now: dt.datetime = ...) -> Rank: ...
 
 
-def _ranking(spec: SpecKey, now: dt.datetime, *, pack: bool) -> _Ranking:
+def _ranking(spec: SpecKey, now: dt.datetime, need: RoomNeed, *, pack: bool) -> _Ranking:
     """Return the function that ranks nodes for one version of a service."""
     service_id, _ = spec
 
+    def is_short(info: NodeInfo, room: NodeRoom) -> bool:
+        takes_its_place = info.id == need.home and need.at_home == 0 and need.is_peak
+        return not (takes_its_place or room.is_preferred(need, service_id))
+
     def packing(info: NodeInfo, now: dt.datetime = now) -> Rank:
-        return info.recent_failure_count(spec, now), 0, -info.active, -info.load
+        risk = info.recent_failure_count(spec, now)
+        if info.room is not None:
+            risk += is_short(info, info.room)
+        return risk, 0, 0, -info.active, -info.load
 
     def spreading(info: NodeInfo, now: dt.datetime = now) -> Rank:
+        risk = info.recent_failure_count(spec, now)
         of_service = info.active_of.get(service_id, 0)
-        return info.recent_failure_count(spec, now), of_service, info.active, info.load
+        if (room := info.room) is None:
+            return risk, of_service, 0, info.active, info.load
+        return risk + is_short(info, room), of_service, room.tightness, info.active, info.load
 
     return packing if pack else spreading
 
@@ -152,18 +182,19 @@ class _Group:
         now: dt.datetime,
         choices: NodeOrderCache | None,
         pack: bool,
+        room: RoomNeed,
         among: list[NodeInfo] | None = None,
     ) -> None:
         self._nodes, self._now, self._choices, self._pack = nodes, now, choices, pack
         self._need = nodes.required_resources(first)
-        self._filters = filters_for_task(first, self._need, nodes, rules)
+        self._filters = filters_for_task(first, self._need, nodes, rules, room)
         self._service_id, self._spec = first.service_id, service_version_key(first)
-        self._order: OrderKey = (self._spec, rules, pack)
+        self._order: OrderKey = (self._spec, rules, pack, room)
         self._keys = spread_descriptors(first.spec.placement)
         self._rules = rules
         self._is_one_of_many = bool(first.service_id and first.spec_version is not None)
         self._among = among
-        self._rank = _ranking(self._spec, now, pack=pack)
+        self._rank = _ranking(self._spec, now, room, pack=pack)
         self._fits = functools.partial(passes_filters, self._filters)
 
     def _chooser(self) -> BestNodeQueue | PreferenceBranch | SortedNodes:
@@ -240,13 +271,13 @@ def _few(nodes: NodeSet, rules: Sequence[AffinityRule]) -> list[NodeInfo] | None
     return None
 
 
-def check_preassigned_task(nodes: NodeSet, task: Task) -> Cause:
+def check_preassigned_task(view: View, nodes: NodeSet, task: Task) -> Cause:
     """Check whether `task`, which is bound to a node, can run there.
 
     If it can, record the task there and return NO_CAUSE. Otherwise, return why not.
     """
     need = nodes.required_resources(task)
-    asked = filters_for_task(task, need, nodes)
+    asked = filters_for_task(task, need, nodes, room=estimate_room(view, nodes, task))
     info = nodes.get(task.node_id)
     if info is None or info.node is None:
         return Cause(Reason.NODES_UNFIT, f"no suitable node (node {task.node_id} does not exist)")
@@ -269,7 +300,10 @@ def is_replacement_unplaceable(view: View, nodes: NodeSet, task: Task) -> bool:
     need = nodes.required_resources(task)
     rules = () if task.node_id else nodes.placement_rules(task.service_id).must
     own = [rule for rule in rules if rule.service_id == task.service_id]
-    asked = filters_for_task(task, need, nodes, (rule for rule in rules if rule not in own))
+    room = estimate_room(
+        view, nodes, replace(task, desired_state=TaskState.READY, stops_first=True)
+    )
+    asked = filters_for_task(task, need, nodes, (rule for rule in rules if rule not in own), room)
     asked = [each for each in asked if each.need is not FilterKind.VOLUMES]
     asked.append(
         NodeFilter(
@@ -288,3 +322,20 @@ def is_replacement_unplaceable(view: View, nodes: NodeSet, task: Task) -> bool:
     # With a cluster volume or a zone, the old task may also keep the new one from other nodes.
     blocks_others = cluster_mounts(task.spec) or any(rule.label or not rule.apart for rule in own)
     return not (blocks_others and any(passes_filters(asked, info) for info in nodes.ready_nodes()))
+
+
+def fits_only_after_predecessor(view: View, nodes: NodeSet, task: Task) -> bool:
+    """Whether `task` should start beside the old task, but has memory only in its place."""
+    need = estimate_room(view, nodes, task)
+    info = nodes.get(need.home)
+    old = predecessor(view, task) if need.runs_beside else None
+    if info is None or info.room is None or old is None:
+        return False
+    if old.leaving or not old.desired_state.to_run:
+        return False
+    reserved = ResourceAmount(memory_bytes=nodes.required_resources(task).amount.memory_bytes)
+    if info.room.has_memory(need, info.id) and info.has_capacity(reserved):
+        return False
+    if is_room_coming(view, info.room, info.id, need):
+        return False
+    return not is_replacement_unplaceable(view, nodes, task)

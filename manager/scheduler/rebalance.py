@@ -18,6 +18,7 @@ from manager.control.chunked_iteration import by_age
 from manager.scheduler.filters import NodeFilter, filters_for_task, passes_filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
+from manager.scheduler.room_need import room_for_copy
 from manager.scheduler.spread import spread_descriptors
 from manager.scheduler.task_resources import TaskResources, required_resources
 from manager.specs.constraint import node_label
@@ -84,7 +85,9 @@ class _Search:
         self._need: TaskResources = required_resources(first)
         placing = nodes.placement_rules(first.service_id)
         rules = (*placing.must, *placing.should)
-        self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules)
+        room = room_for_copy(nodes, first)
+        self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules, room)
+        self._room = room
         self._targets = targets
         self._keys = spread_descriptors(first.spec.placement)
         # Node id -> tasks on it that may be moved, the newest last
@@ -141,6 +144,9 @@ class _Search:
 
     def _takes(self, info: NodeInfo) -> bool:
         wanted = self._targets is None or info.id in self._targets
+        if (room := info.room) is not None:
+            # The scheduler would prefer other nodes, perhaps the one that the task has left.
+            wanted &= not room.tightness and room.is_preferred(self._room, self._service_id)
         return wanted and passes_filters(self._filters, info)
 
     def _own(self, info: NodeInfo) -> int:

@@ -2,7 +2,17 @@
 
 from collections.abc import Mapping
 
+from common.model.cluster import Cluster
 from common.protocol.node_resources import ResourceReport
+from common.release_versions import is_older
+from manager.store.view import View
+
+_RELEASE = "0.6.0"
+
+
+def are_reports_used(view: View) -> bool:
+    """Whether tasks are placed by measured room, which needs fields that older managers drop."""
+    return not any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster))
 
 
 class ResourceReports:
@@ -18,6 +28,12 @@ class ResourceReports:
     def by_node(self) -> Mapping[str, ResourceReport]:
         """Return a copy of the table, which another thread may read."""
         return {id: report for id, report in self._reports.items() if report is not None}
+
+    def copy(self) -> "ResourceReports":
+        """Return the table as it is now, for a dry run."""
+        table = ResourceReports()
+        table._reports = dict(self._reports)
+        return table
 
     def get(self, node_id: str) -> ResourceReport | None:
         return self._reports.get(node_id)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from common.model.base import ZERO_TIME, Object
 from common.model.cluster import Cluster
 from common.model.node import Node
-from common.model.service import Service
+from common.model.service import Service, ServiceSize
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from common.reason_codes import NO_CAUSE, Cause, Reason
@@ -27,13 +27,17 @@ from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
 from manager.scheduler.health_rule import choose_health_rule
 from manager.scheduler.node_order_cache import NodeOrderCache
+from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import (
     check_preassigned_task,
+    fits_only_after_predecessor,
     is_replacement_unplaceable,
     place_tasks,
 )
+from manager.scheduler.resource_reports import ResourceReports, are_reports_used
+from manager.scheduler.room_need import estimate_room, estimate_rooms, largest
 from manager.scheduler.vacant_slots import VacantSlots, task_slot_key
 from manager.specs.local_volumes import has_data_binds, has_local_data, volume_mounts
 from manager.store.change import Event
@@ -46,6 +50,9 @@ TASKS_PER_TX = 500
 # For so long after a task has stopped, its successor goes before tasks that are bound to a node.
 # This outlasts the waits for nodes and for the replacements of crashed tasks.
 SUCCESSOR_FIRST = dt.timedelta(seconds=10)
+# Reports of nodes cause no events. While tasks wait for room, they are read this often.
+REPORTS_POLL = dt.timedelta(seconds=1)
+NO_ROOM_FOR_TWO = "no node has the memory to start it beside the old task"
 ASSIGNED_MESSAGE = "scheduler assigned task to node"
 CROWDED_OUT = "; stopping the old task would not make enough room"
 CLOSED_MESSAGE = "no longer wanted before it had a node"
@@ -65,7 +72,13 @@ class Scheduler:
     It knows the tasks on each node from committed events and from its own decisions.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reports: ResourceReports | None = None, *, polls: bool = True) -> None:
+        """Without `polls`, `reports` never change, as in a dry run."""
+        self._reports = reports
+        self._polls = polls
+        self._poll_at: dt.datetime | None = None
+        self._uses_reports = False
+        self._short_of_room: set[str] = set()  # ids of those in `_stuck` that a report may help
         self._nodes = NodeSet()
         self._choices = NodeOrderCache()
         self._dirty: dict[str, None] = {}  # ids of tasks that have to be checked
@@ -86,6 +99,7 @@ class Scheduler:
         )
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Node))), nodes.put_node)
         yield from for_each_in_chunks(view.find(ClusterVolume), nodes.volumes.put)
+        nodes.put_measurements(view, {})
         self._dirty, self._stuck, self._placed = {}, {}, set()
         self._vacancies = VacantSlots()
 
@@ -100,6 +114,25 @@ class Scheduler:
 
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Task))), learn)
         self._nodes, self._choices, self._knows = nodes, NodeOrderCache(), True
+        self._uses_reports = False
+        self._read_reports(view)
+
+    def _read_reports(self, view: View) -> None:
+        """Bring the measured room of the nodes up to date."""
+        reports = self._reports
+        if reports is None:
+            return
+        changed = reports.take_changed()
+        if not self._uses_reports:
+            if not are_reports_used(view):
+                return
+            self._uses_reports = True
+            changed = [info.id for info in self._nodes.all()]
+        for id in changed:
+            self._nodes.put_report(id, reports.get(id), is_unheard=not reports.has_heard(id))
+        if changed:
+            for id in sorted(self._short_of_room & self._stuck.keys()):
+                self._dirty[id] = self._stuck.pop(id)
 
     def on_event(self, event: Event) -> None:
         match event.object:
@@ -120,6 +153,9 @@ class Scheduler:
                 has_data = has_local_data(service.spec.task_template)
                 if self._nodes.put_service(service) or has_data:
                     self._retry()
+            case ServiceSize() as size:
+                self._nodes.put_size(size.id, None if event.action == "remove" else size)
+                self._retry()
             case ClusterVolume() as volume:
                 self._observe_volume(volume, event)
             case VolumeRecord() | VolumeHome() | Cluster():
@@ -138,6 +174,8 @@ class Scheduler:
             self._nodes.volumes.on_node_removed(node.id)
         else:
             self._nodes.put_node(node)
+            if self._reports is not None and self._uses_reports and event.action == "create":
+                self._nodes.put_report(node.id, self._reports.get(node.id))
         self._retry()
 
     def _observe_task(self, task: Task, event: Event) -> None:
@@ -163,7 +201,7 @@ class Scheduler:
 
     def _note(self, task: Task) -> None:
         if _is_to_do(task):
-            if task.id not in self._stuck or _wants_end(task):
+            if task.id not in self._stuck or _wants_end(task) or task.stops_first:
                 self._dirty[task.id] = None
         else:
             self._dirty.pop(task.id, None)
@@ -196,10 +234,16 @@ class Scheduler:
 
         At this time, an unused volume has to leave its node, or a wait of tasks ends.
         """
-        moments = (self._nodes.volumes.wake_at, self._resume_at, self._vacancies.until)
+        moments = (
+            self._nodes.volumes.wake_at,
+            self._resume_at,
+            self._vacancies.until,
+            self._poll_at,
+        )
         return min((moment for moment in moments if moment is not None), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
+        self._read_reports(tx)
         if self._vacancies.drop_settled(tx, now):
             self._retry()
         waited, self._resume_at = self._resume_at, self._nodes.node_wait_deadline(now)
@@ -209,6 +253,8 @@ class Scheduler:
         elif waited is not None:
             self._retry()
         self._place_all(tx, now)
+        self._short_of_room = {id for id in self._short_of_room if id in self._stuck}
+        self._poll_at = now + REPORTS_POLL if self._short_of_room and self._polls else None
         self._nodes.volumes.write_publish_status(tx, now, self._node)
 
     def _place_all(self, tx: Tx, now: dt.datetime) -> None:
@@ -268,6 +314,7 @@ class Scheduler:
         found: dict[str, Task] = {}
         if not self._knows or self._nodes.node_wait_deadline(now) is not None:
             return found
+        self._read_reports(tx)
         arrivals = self._nodes.zone_arrival_count
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:
@@ -291,7 +338,7 @@ class Scheduler:
             placed = {
                 task.id: task.node_id
                 for task in tasks
-                if not check_preassigned_task(self._nodes, task)
+                if not check_preassigned_task(tx, self._nodes, task)
             }
         else:
             placed, _ = self._choose(tx, tasks, now, self._choices)
@@ -329,9 +376,37 @@ class Scheduler:
             if old.node_id and old.desired_state <= TaskState.RUNNING and not old.leaving
         }
         if not successors:
-            return place_tasks(self._nodes, tasks, now, choices)
+            return self._place_by_room(view, tasks, now, choices)
         with self._nodes.ignore_replaced_tasks(tasks[0].service_id, successors):
-            return place_tasks(self._nodes, tasks, now, choices)
+            return self._place_by_room(view, tasks, now, choices)
+
+    def _place_by_room(
+        self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
+    ) -> tuple[dict[str, str], Cause]:
+        """Place `tasks` together, but singly if what their predecessors give back matters."""
+        nodes = self._nodes
+        if not nodes.has_reports:
+            room = estimate_room(view, nodes, tasks[0])
+            return place_tasks(nodes, tasks, now, choices, room=room)
+        needs = estimate_rooms(view, nodes, tasks)
+        placed: dict[str, str] = {}
+        cause = NO_CAUSE
+        if not any(map(self._is_home_tight, needs)):
+            placed, cause = place_tasks(nodes, tasks, now, choices, room=largest(needs))
+        refused: dict[RoomNeed, Cause] = {}
+        for task, need in zip(tasks, needs, strict=True):
+            if task.id not in placed and need not in refused:
+                more, why = place_tasks(nodes, [task], now, room=need)
+                placed |= more
+                if why:
+                    refused[need] = cause = why
+        return placed, cause if len(placed) < len(tasks) else NO_CAUSE
+
+    def _is_home_tight(self, need: RoomNeed) -> bool:
+        info = self._nodes.get(need.home)
+        if info is None or info.room is None:
+            return False
+        return info.room.free_at_peak <= need.peak or info.room.is_disk_full
 
     def _node(self, id: str) -> Node | None:
         info = self._nodes.get(id)
@@ -350,7 +425,7 @@ class Scheduler:
     def _check(self, tx: Tx, task: Task, now: dt.datetime) -> None:
         # `check_preassigned_task` comes last, because it reserves resources for a task that passes.
         reason = volume_writer_conflict(tx, task, task.node_id) or check_preassigned_task(
-            self._nodes, task
+            tx, self._nodes, task
         )
         if reason:
             self._retry_later(tx, task, reason, now)
@@ -413,8 +488,13 @@ class Scheduler:
         If the reason has changed, write it to the task's status.
         """
         self._stuck[task.id] = None
+        self._short_of_room.discard(task.id)
         lacks_room = cause.reason in (Reason.NO_ROOM, Reason.NO_NEIGHBOR)
-        if lacks_room and is_replacement_unplaceable(tx, self._nodes, task):
+        if cause.reason in (Reason.NO_ROOM, Reason.NODES_FULL) and self._uses_reports:
+            self._short_of_room.add(task.id)
+        if task.id in self._short_of_room and fits_only_after_predecessor(tx, self._nodes, task):
+            cause = Cause(Reason.NO_ROOM_FOR_TWO, NO_ROOM_FOR_TWO)
+        elif lacks_room and is_replacement_unplaceable(tx, self._nodes, task):
             cause = Cause(Reason.CROWDED_OUT, cause.text + CROWDED_OUT, cause.subject)
         if (task.status.err, task.status.reason) != (cause.text, cause.reason):
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))

@@ -1,9 +1,10 @@
 """Chooses a node for each task of a group, always the best one that is left.
 
 The best node has the fewest recent failures of the service (`NodeInfo.recent_failure_count`). If
-several are equal, the number of tasks of the service decides, then the number of all tasks, then
-the reserved resources. If the service should fill one node after the other, the fullest of them is
-the best.
+several are equal, the number of tasks of the service decides, then how tight the node's memory is,
+then the number of all tasks, then the reserved resources. A lack of room for the task's peak or
+image counts like a failure. If the service should fill one node after the other, the fullest of
+them is the best.
 
 Placement preferences have priority over all of this. They form a tree with one level for each
 label. A branch is one value of the label. At each level, the branch with the fewest tasks of the
@@ -24,9 +25,9 @@ from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL, node_label
 SCAN_THRESHOLD = 32
 
 # The rank of a node; the lowest is the best.
-# To spread tasks: recent failures, tasks of the service, all tasks, load.
-# To pack them onto few nodes: recent failures, 0, -all tasks, -load.
-Rank = tuple[int, int, int, int]
+# To spread tasks: recent failures, tasks of the service, tightness, all tasks, load.
+# To pack them onto few nodes: recent failures, 0, 0, -all tasks, -load.
+Rank = tuple[int, int, int, int, int]
 RankOf = Callable[[NodeInfo], Rank]
 Fits = Callable[[NodeInfo], bool]
 
@@ -55,7 +56,7 @@ class BestNodeQueue:
         self._unread: Iterator[NodeInfo] | None = iter(nodes)
         self._fewest = fewest
         # If a node that was read has this rank or a lower one, no unread node is better.
-        self._bound: Rank = (0, 0, 0, 0)
+        self._bound: Rank = (0, 0, 0, 0, 0)
         self.was_long = False  # True: the search had to read many nodes until the result was clear
 
     def pop_best(self) -> NodeInfo | None:
@@ -91,7 +92,7 @@ class BestNodeQueue:
             # `fewest` checks all nodes, but is fast
             if count == SCAN_THRESHOLD and self._fewest is not None:
                 least, self.was_long = self._fewest(), True
-            self._bound = (0, least, rank[2], rank[3])
+            self._bound = (0, least, 0, rank[3], rank[4])
             if heap[0][0] <= self._bound:
                 return
         self._unread = None

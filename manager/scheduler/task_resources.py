@@ -26,6 +26,10 @@ class TaskResources(msgspec.Struct, frozen=True, gc=False):
     ports: tuple[HostPort, ...]
     # (Kind, name) of each named generic resource that the task uses.
     names: tuple[tuple[str, str], ...] = ()
+    memory_limit: int = 0
+
+    def within_limit(self, memory: int) -> int:
+        return min(memory, self.memory_limit or memory)
 
 
 def resource_amount(resources: Resources | None) -> ResourceAmount:
@@ -41,11 +45,10 @@ def required_resources(task: Task) -> TaskResources:
     wanted = task.spec.resources
     ports = tuple(_host_ports(task.ports)) if task.ports else ()
     need = resource_amount(wanted.reservations if wanted else None)
-    if not task.assigned_generic_resources:
-        return TaskResources(task.service_id, need, ports)
-    return TaskResources(
-        task.service_id, need, ports, named_generic_resources(task.assigned_generic_resources)
-    )
+    limit = wanted.limits.memory_bytes if wanted and wanted.limits else 0
+    generic = task.assigned_generic_resources
+    names = named_generic_resources(generic) if generic else ()
+    return TaskResources(task.service_id, need, ports, names, limit)
 
 
 def named_generic_resources(resources: Iterable[GenericResource]) -> tuple[tuple[str, str], ...]:

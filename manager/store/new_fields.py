@@ -22,7 +22,7 @@ from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
-from common.model.service import Service
+from common.model.service import Service, ServiceSize
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
@@ -111,7 +111,9 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField(f"spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
         NewField(f"previous_spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
+    ServiceSize: (NewField("id", "0.6.0", "measured sizes of services"),),
     Task: (
+        NewField("stops_first", "0.6.0", "updates without room for two copies"),
         NewField("health_rule", "0.6.0", "health checks as in Compose"),
         NewField("new_directories", "0.5.0", "paths of projects"),
         NewField("status.kept_files", "0.5.0", "paths of projects"),

@@ -19,7 +19,13 @@ from common.probes import health_rules
 from common.readiness_verdict import VerdictState
 from common.reason_codes import UPDATE_HELD, Reason
 from manager.control.chunked_iteration import by_age
-from manager.orchestrator import dependencies, job_time_limit, unavailable_nodes, update
+from manager.orchestrator import (
+    dependencies,
+    job_time_limit,
+    tight_updates,
+    unavailable_nodes,
+    update,
+)
 from manager.orchestrator.global_services import accepts_new_task
 from manager.orchestrator.reconcile_state import (
     has_completed,
@@ -137,6 +143,9 @@ def evaluate_rollback(view: View, service: Service, since: dt.datetime) -> Servi
         [t for t in tasks if t.created_at >= since and _is_old(view, service, t)]
     )
     why = f": {task_status_reason(task)}" if task is not None else ""
+    tight = (t for t in tasks if t.stops_first and t.status.state is not TaskState.REJECTED)
+    if any(t.created_at >= since and _is_old(view, service, t) for t in tight):
+        why += f"; {tight_updates.STOPPED_FIRST}"
     return ServiceProgress(
         "rolled back", failure=f"its update has failed, and ends with a rollback{why}", task=task
     )
@@ -193,6 +202,8 @@ def evaluate_service(
         found = (
             ServiceProgress(text, is_ready=True, doubt=text) if is_slow else ServiceProgress(text)
         )
+    if since is not None and any(task.stops_first and task.created_at >= since for task in tasks):
+        found = dataclasses.replace(found, text=f"{found.text} ({tight_updates.STOPS_FIRST})")
     return dataclasses.replace(found, service=service, tasks=tasks, since=since)
 
 
@@ -302,7 +313,7 @@ def _is_making_room(tasks: Sequence[Task], everything: Sequence[Task]) -> bool:
     """Whether a new task lacks a node only until the old one of its slot has stopped."""
     old = {slot_key(task): task for task in everything if task.status.state is TaskState.RUNNING}
     return any(
-        task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
+        task.status.reason in (Reason.NO_ROOM, Reason.NO_ROOM_FOR_TWO, Reason.PREDECESSOR_STOPPING)
         and (task.desired_state is TaskState.READY or not should_run(old[slot_key(task)]))
         for task in filter(should_run, tasks)
         if task.status.state is TaskState.PENDING and slot_key(task) in old

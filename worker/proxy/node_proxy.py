@@ -123,6 +123,8 @@ class NodeProxy:
             raise HAProxyNotRunning("HAProxy does not run") from error
         if not await wait_for_event(self._is_known, SETTLE_S):
             raise Unavailable("no manager has sent the routes")
+        # If the old task had to stop first, there may be no good response to compare with.
+        has_failed |= task.stops_first
         entries, labels = (
             self._table.service_routes(task.service_id),
             task.service_annotations.labels,

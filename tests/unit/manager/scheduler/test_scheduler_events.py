@@ -29,7 +29,14 @@ STEPS = 100
 
 def records_of(nodes: NodeSet) -> dict[str, tuple[object, ...]]:
     return {
-        info.id: (info.held, info.active, info.active_of, info.memory_bytes, info.load, info.ports)
+        info.id: (
+            len(info.tasks),
+            info.active,
+            info.active_of,
+            info.memory_bytes,
+            info.load,
+            info.ports,
+        )
         for info in nodes.all()
     }
 
@@ -115,7 +122,7 @@ async def test_no_task_is_assigned_to_a_node_with_unread_changes() -> None:
     await store.update(lambda tx: tx.put(build.node("n1", state=NodeState.DOWN)))
     new, now = build.task(build.service("web"), state=S.PENDING), LoopClock().now()
     assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) == {}
-    assert scheduler.nodes.all()[0].held == 0
+    assert scheduler.nodes.all()[0].tasks == {}
     await loops.settle()
     await store.update(lambda tx: tx.put(build.node("n1")))
     await loops.settle()

@@ -48,7 +48,7 @@ steps = st.lists(
 
 def records_of(info: NodeInfo) -> tuple[object, ...]:
     ports, services = dict(info.ports), dict(info.active_of)
-    return info.held, info.memory_bytes, info.active, ports, services
+    return len(info.tasks), info.memory_bytes, info.active, ports, services
 
 
 @given(steps)

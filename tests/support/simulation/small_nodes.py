@@ -1,0 +1,188 @@
+"""Nodes with little memory under the leader's real loops, one simulated second at a time.
+
+An image says how its tasks behave: "app:400" grows to 400 MiB, "leak:5" grows by 5 MiB each second,
+and "broken:400" exits at its start. A node that runs out of memory kills its largest task.
+"""
+
+import asyncio
+import random
+import threading
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from common.ids import IdGenerator
+from common.model.node import Node, NodeState
+from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
+from common.model.task import Task, TaskState
+from common.protocol.node_resources import ResourceReport, TaskMemory
+from manager.api.services import Services
+from manager.dispatcher.size_recorder import record_sizes
+from manager.dry_run.planner import DryRunPlan, Planner
+from manager.leader_loops import service_loops
+from manager.scheduler.resource_reports import ResourceReports
+from manager.scheduler.scheduler import Scheduler
+from manager.store.store import Tx
+from tests.support import build
+from tests.support.fakes.fake_agents import image_of
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
+from tests.support.simulation.loops import Loops
+from worker.pressure.resource_reporter import Measurement, ResourceReporter
+
+MIB = 1 << 20
+START_FIRST = UpdateConfig(order="start-first")
+_GROWTH_MIB = 100  # of an app in each second
+
+
+class SmallNodes:
+    """`memory` has the MiB that each node has for tasks."""
+
+    def __init__(self, **memory: int) -> None:
+        self.memory = memory
+        self.disk = dict.fromkeys(memory, 4000)
+        self.is_guarded = True
+        self.store = memory_store()
+        self.kills: list[Task] = []
+        self._ids = IdGenerator(random.Random(1))
+        self.services = Services(self.store, self._ids, LoopClock())
+        self._ages: dict[str, int] = {}  # of the tasks that have a process
+        self._reporters = {id: ResourceReporter(partial(self._measure, id)) for id in memory}
+        self._recorder: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> "SmallNodes":
+        sizes = enumerate(self.memory.items(), 1)
+        nodes = [build.node(id, index=n, memory=(size + 320) * MIB) for n, (id, size) in sizes]
+        await self.store.update(lambda tx: [tx.put(each) for each in (build.cluster(), *nodes)])
+        self.new_leader()
+        await self.wait(1)
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        assert self._recorder is not None
+        assert self._recorder.cancel(), self._recorder.exception()
+
+    def new_leader(self) -> None:
+        if self._recorder is not None:
+            assert self._recorder.cancel(), self._recorder.exception()
+        self.reports = ResourceReports()
+        self.loops = Loops(self.store, *service_loops(self._ids, Scheduler(self.reports)))
+        recording = record_sizes(self.store, LoopClock(), self.reports)
+        self._recorder = asyncio.get_running_loop().create_task(recording)
+
+    async def create(self, name: str, image: str, **settings: Any) -> None:
+        await self.services.create(build.service(name, image=image, **settings).spec)
+
+    def service(self, name: str) -> Service:
+        return self.services.get(name)
+
+    def _released(self, name: str, image: str) -> Any:
+        spec = self.service(name).spec
+        template = spec.task_template
+        assert template.container_spec is not None
+        container = replace(template.container_spec, image=image)
+        return replace(spec, task_template=replace(template, container_spec=container))
+
+    async def release(self, name: str, image: str) -> None:
+        version = self.service(name).version.index
+        await self.services.update(name, version, self._released(name, image))
+
+    async def scale(self, name: str, replicas: int) -> None:
+        service = self.service(name)
+        mode = ServiceMode(replicated=ReplicatedService(replicas=replicas))
+        await self.services.update(name, service.version.index, replace(service.spec, mode=mode))
+
+    async def add_node(self, id: str, memory: int) -> None:
+        self.memory[id] = memory
+        self.disk[id] = 4000
+        self._reporters[id] = ResourceReporter(partial(self._measure, id))
+        await self.store.update(lambda tx: tx.put(build.node(id, index=len(self.memory))))
+        await self.wait(1)
+
+    async def plan(self, name: str, image: str) -> DryRunPlan:
+        service = self.service(name)
+        changed = replace(service, spec=self._released(name, image), spec_version=None)
+        planner = Planner(self.store, LoopClock(), reports=self.reports)
+        view = self.store.view()
+        return planner._calculate(
+            view, self.reports.copy(), lambda tx: tx.put(changed), threading.Event(), lambda *_: ()
+        )
+
+    async def power(self, node_id: str, *, on: bool) -> None:
+        node = self.store.view().get(Node, node_id)
+        assert node is not None
+        state = NodeState.READY if on else NodeState.DOWN
+        status = replace(node.status, state=state, down_since=None if on else self.loops.now)
+        await self.store.update(lambda tx: tx.put(replace(node, status=status)))
+        self.reports.forget(node_id)
+        for task in self.store.view().find(Task, node_id=node_id):
+            self._ages.pop(task.id, None)
+
+    def tasks(self, name: str) -> list[Task]:
+        return self.store.view().find(Task, service_id=self.service(name).id)
+
+    def serving(self, name: str) -> list[Task]:
+        running = (task for task in self.tasks(name) if task.status.state is TaskState.RUNNING)
+        return [task for task in running if task.id in self._ages]
+
+    def waiting(self, name: str) -> list[Task]:
+        pending = (task for task in self.tasks(name) if task.status.state is TaskState.PENDING)
+        return [task for task in pending if task.desired_state.to_run]
+
+    async def wait(self, seconds: int) -> None:
+        for _ in range(seconds):
+            await self.loops.settle()
+            await asyncio.sleep(1)
+            for node in self.store.view().find(Node):
+                if node.status.state is NodeState.READY:
+                    await self.store.update(partial(self._run_node, node.id))
+                    self._reporters[node.id].sample()
+                    self.reports.put(node.id, self._reporters[node.id].latest)
+        await self.loops.settle()
+
+    def _run_node(self, node_id: str, tx: Tx) -> None:
+        for task in tx.find(Task, node_id=node_id):
+            if task.status.state.on_node:
+                self._set_state(tx, task, self._next_state(task))
+        running = [task for task in tx.find(Task, node_id=node_id) if task.id in self._ages]
+        if sum(map(self._used, running)) > self.memory[node_id] * MIB:
+            self.kills.append(max(running, key=self._used))
+            self._set_state(tx, self.kills[-1], TaskState.FAILED)
+
+    def _next_state(self, task: Task) -> TaskState:
+        if not task.desired_state.to_run:
+            return TaskState.SHUTDOWN
+        if task.desired_state is TaskState.READY or task.status.state < TaskState.READY:
+            return TaskState.READY
+        self._ages[task.id] = self._ages.get(task.id, 0) + 1
+        if self._ages[task.id] < 3:
+            return TaskState.STARTING
+        return TaskState.FAILED if image_of(task).startswith("broken") else TaskState.RUNNING
+
+    def _set_state(self, tx: Tx, task: Task, state: TaskState) -> None:
+        if state.has_ended:
+            self._ages.pop(task.id, None)
+        if state is not task.status.state:
+            status = replace(task.status, state=state, timestamp=self.loops.now)
+            tx.put(replace(task, status=status))
+
+    def _used(self, task: Task) -> int:
+        kind, _, size = image_of(task).partition(":")
+        age = self._ages[task.id]
+        return MIB * (age * int(size) if kind == "leak" else min(age * _GROWTH_MIB, int(size)))
+
+    def _measure(self, node_id: str) -> Measurement:
+        tasks = tuple(
+            TaskMemory(task_id=task.id, service_id=task.service_id, used=self._used(task))
+            for task in self.store.view().find(Task, node_id=node_id)
+            if task.id in self._ages
+        )
+        report = ResourceReport(
+            memory_total=self.memory[node_id] * MIB,
+            memory_available=max(self.memory[node_id] * MIB - sum(t.used for t in tasks), 0),
+            disk_total=4000 * MIB,
+            disk_available=self.disk[node_id] * MIB,
+            tasks=tasks,
+            is_guarded=self.is_guarded,
+        )
+        return Measurement(report, {task.task_id: self._ages[task.task_id] for task in tasks})
