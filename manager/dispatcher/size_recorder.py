@@ -24,6 +24,7 @@ async def record_sizes(store: Store, clock: Clock, reports: ResourceReports) -> 
         idle += 1
         if reports.version == version and idle < IDLE_LOOKS:
             continue
+        reports.forget_removed(store.view())
         version = reports.version
         idle = 0
         if not are_reports_used(store.view()):

@@ -140,13 +140,15 @@ class _Search:
 
     def _emptiest(self, leaf: Iterable[NodeInfo]) -> NodeInfo | None:
         fitting = (info for info in leaf if self._takes(info))
-        return min(fitting, key=lambda info: (self._own(info), info.active), default=None)
+        return min(fitting, key=self._rank, default=None)
+
+    def _rank(self, info: NodeInfo) -> tuple[int, int, int]:
+        return self._own(info), info.room.tightness if info.room else 0, info.active
 
     def _takes(self, info: NodeInfo) -> bool:
         wanted = self._targets is None or info.id in self._targets
-        if (room := info.room) is not None:
-            # The scheduler would prefer other nodes, perhaps the one that the task has left.
-            wanted &= not room.tightness and room.is_preferred(self._room, self._service_id)
+        if info.room is not None:  # or the scheduler would prefer other nodes
+            wanted &= info.room.is_preferred(self._room, self._service_id)
         return wanted and passes_filters(self._filters, info)
 
     def _own(self, info: NodeInfo) -> int:

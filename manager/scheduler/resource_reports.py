@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from common.model.cluster import Cluster
+from common.model.node import Node
 from common.protocol.node_resources import ResourceReport
 from common.release_versions import is_older
 from manager.store.view import View
@@ -49,6 +50,10 @@ class ResourceReports:
     def forget(self, node_id: str) -> None:
         self._reports.pop(node_id, None)
         self._mark(node_id)
+
+    def forget_removed(self, view: View) -> None:
+        for node_id in [id for id in self._reports if view.get(Node, id) is None]:
+            self.forget(node_id)
 
     def clear(self) -> None:
         for node_id in list(self._reports):

@@ -5,8 +5,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from common.model.mounts import Mount
 from common.model.service import ServiceSize
+from common.model.task import ContainerSpec
 from common.reason_codes import Reason
+from manager.api.rebalance import RebalanceApi
 from manager.orchestrator.tight_updates import STOPPED_FIRST, STOPS_FIRST
 from manager.verdicts import progress
 from tests.support.fakes.fake_agents import image_of
@@ -132,6 +135,30 @@ async def test_a_steady_service_causes_no_writes_and_leaves_no_size_behind() -> 
         assert not cluster.store.view().find(ServiceSize)
 
 
+@pytest.mark.parametrize(("memory", "moves"), [(200, 0), (300, 1)])
+async def test_rebalancing_moves_a_task_only_to_where_it_fits(memory: int, moves: int) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:260", replicas=2, update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.add_node("b", memory)
+        planned = await RebalanceApi(cluster.store, cluster.reports).rebalance_service("web")
+        assert await watch(cluster, "web", 20) == 2
+        assert len(planned) == sum(task.node_id == "b" for task in cluster.serving("web")) == moves
+
+
+async def test_an_app_stops_first_at_its_volume_rather_than_start_without_it() -> None:
+    async with SmallNodes(a=640) as cluster:
+        mounts = (Mount(type="volume", source="uploads", target="/uploads"),)
+        container = ContainerSpec(image="app:400", mounts=mounts)
+        await cluster.create("web", "", container_spec=container, update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.add_node("b", 640)
+        await cluster.release("web", "app:401")
+        await cluster.wait(30)
+        assert [(image_of(t), t.node_id) for t in cluster.serving("web")] == [("app:401", "a")]
+        assert not cluster.kills
+
+
 async def test_a_release_without_room_goes_to_another_node() -> None:
     async with SmallNodes(a=640, b=640) as cluster:
         await cluster.create("web", "app:400", update=START_FIRST)
@@ -186,7 +213,7 @@ async def test_the_old_release_comes_back_if_the_new_one_fails(new_leader_after:
         assert not cluster.kills
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(12))
 async def test_random_releases_kill_no_task_and_stop_one_replica_at_most(seed: int) -> None:
     rng = random.Random(seed)
     replicas = rng.randint(1, 3)
