@@ -8,7 +8,7 @@ from tests.support.finders.compare.life_cycles import cases, living, sites
 from tests.support.finders.compare.life_cycles.cases import Case
 from tests.support.finders.compare.life_cycles.differences import Seen, Verdict, compare
 
-_SIZE = 40
+_SIZE = 35
 
 
 def observe(batch: list[Case], *, is_oracle: bool, machines: int = 1) -> list[list[Seen]]:

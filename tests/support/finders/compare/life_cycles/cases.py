@@ -1,8 +1,8 @@
 """Generates a project with a database, and what happens to it. Does no I/O.
 
 The times of health checks are those of public compose files: an interval of 1 to 60 s, a timeout of
-3 to 30 s, 3 to 120 retries, and a start period of up to 120 s. Intervals and start periods are
-multiplied by `TIME_SCALE`. Timeouts are not, because a check takes no less time here.
+3 to 30 s, 3 to 120 retries, and a start period of up to 120 s. They are not scaled: waiting
+costs nothing in a batch, whereas more frequent checks take most of its CPU time.
 """
 
 import random
@@ -11,13 +11,12 @@ from typing import Any, Literal
 import msgspec
 import yaml
 
-TIME_SCALE = 0.5
 # Each value has its weight. 0 leaves the key out.
-_INTERVALS = {0: 4, 1: 1, 2: 1, 3: 1, 5: 5, 10: 5, 15: 1, 30: 4, 60: 1}
+_INTERVALS = {0: 8, 1: 1, 2: 1, 3: 2, 5: 10, 10: 12, 15: 2, 30: 8, 60: 1}
 _TIMEOUTS = {0: 6, 3: 3, 5: 7, 10: 3, 30: 1}
 _RETRIES = {0: 8, 3: 5, 5: 9, 10: 3, 30: 1, 120: 1}
 _START_PERIODS = {0: 19, 2: 2, 5: 4, 10: 2, 20: 2, 30: 7, 60: 2, 120: 1}
-_SLOW_MAX_S = 45  # what has to outlast its check gets one that gives up within this time
+_SLOW_MAX_S = 50  # what has to outlast its check gets one that gives up within this time
 
 # An image's name -> its data directory. Shoal knows all but the last one.
 DIRECTORIES = {
@@ -31,7 +30,7 @@ Action = Literal["start", "crash", "restart", "variable", "moved tag", "reboot"]
 
 
 class Check(msgspec.Struct, frozen=True):
-    """The times of a health check, in seconds and scaled. 0 means Docker's default."""
+    """The times of a health check, in seconds. 0 means Docker's default."""
 
     interval: float
     timeout: float
@@ -144,10 +143,10 @@ def _check(dice: random.Random, *, is_slow: bool) -> Check:
 
     while True:
         check = Check(
-            interval=(draw(_INTERVALS) or 30) * TIME_SCALE,
+            interval=draw(_INTERVALS) or 30,
             timeout=draw(_TIMEOUTS),
             retries=draw(_RETRIES),
-            start_period=draw(_START_PERIODS) * TIME_SCALE,
+            start_period=draw(_START_PERIODS),
         )
         if not is_slow or check.unhealthy_s <= _SLOW_MAX_S:
             return check

@@ -15,7 +15,8 @@ from lab.namespaces import LabError
 from tests.support.finders.compare.life_cycles import cases, images
 from tests.support.finders.compare.life_cycles.cases import Case, Step
 from tests.support.finders.compare.life_cycles.differences import Seen
-from tests.support.finders.compare.life_cycles.sites import REGISTRY, Site
+from tests.support.finders.compare.life_cycles.sites import Site
+from tests.support.finders.compare.life_cycles.switch_registry import REGISTRY
 from tests.support.finders.compare.witness import Witness
 from tests.support.lab.docker_cli import NEWEST_PLUGINS
 from tests.support.lab.hidden_files import laptop_directory

@@ -1,20 +1,14 @@
 """A lab with Docker or Shoal and a registry, which a batch of projects shares."""
 
 import contextlib
-import json
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 from bench.docker_swarm import DockerMachine
-from lab.api import wait_until
-from lab.cluster import SUBNET, Cluster
+from lab.cluster import Cluster
 from lab.machine import Machine
-from lab.namespaces import LabError
-from tests.support import registry
+from tests.support.finders.compare.life_cycles.switch_registry import REGISTRY, SwitchRegistry
 from tests.support.lab.hidden_files import hide_from_machines
-
-REGISTRY = f"{SUBNET[-2]}:5000"  # on the lab's switch
 
 
 class _ComposeMachine(DockerMachine):
@@ -31,7 +25,7 @@ class Site:
     """
 
     def __init__(
-        self, cluster: Cluster, images: registry.Registry, projects: int, *, is_power_cut: bool
+        self, cluster: Cluster, images: SwitchRegistry, projects: int, *, is_power_cut: bool
     ) -> None:
         self.cluster = cluster
         self.images = images
@@ -88,22 +82,6 @@ def running(
             cluster.machines[0].start_daemon(120)
         else:
             hide_from_machines(cluster).up(machines)
-        directory = cluster.directory / "registry"
-        directory.mkdir()
-        images = stack.enter_context(registry.running(directory))
-        _serve_on_switch(cluster, directory)
+        images = SwitchRegistry(cluster)
+        images.start()
         yield Site(cluster, images, projects, is_power_cut=is_power_cut)
-
-
-def _serve_on_switch(cluster: Cluster, directory: Path) -> None:
-    """Let the machines read the registry in `directory`. This server ends with the switch."""
-    if registry.BINARY is None:
-        raise LabError("the life cycles need a registry: apt-get install docker-registry")
-    config = json.loads((directory / "config.yml").read_text())
-    config["http"]["addr"] = REGISTRY
-    file = directory / "switch.yml"
-    file.write_text(json.dumps(config))
-    start = 'setsid --fork "$0" serve "$1" >"$1.log" 2>&1'
-    cluster.switch.run(["sh", "-c", start, registry.BINARY, str(file)])
-    ask = ["busybox", "wget", "-qO-", f"http://{REGISTRY}/v2/"]
-    wait_until(lambda: bool(cluster.switch.run(ask)), "the registry answers", 60, 0.2)
