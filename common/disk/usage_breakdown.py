@@ -118,6 +118,11 @@ def cleanup_advice(found: list[DiskConsumer]) -> str:
     if not kind:
         return ""
     one = max((one for one in found if one.kind == kind), key=lambda one: one.size)
+    # A node removes the images that it can spare by itself, so a runaway file is the better hint.
+    named = [other for other in found if other.name and 2 * other.size > one.size]
+    if kind == "images" and named:
+        one = max(named, key=lambda other: other.size)
+        kind = one.kind
     size, name = format_size(one.size), shlex.quote(one.name)
     match kind:
         case "logs":

@@ -67,7 +67,7 @@ def store_statuses(
             and is_newer_status(task.status, status)
         ):
             old = task.status
-            has_error = old.err and old.reason is not Reason.VOLUME_IN_USE
+            has_error = old.err and old.reason not in (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK)
             if status.state is TaskState.SHUTDOWN and not status.err and has_error:
                 # Only a manager knows why the task had to stop, so keep the reason that the manager
                 # stored.

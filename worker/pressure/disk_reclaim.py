@@ -172,6 +172,7 @@ class DiskReclaimer:
                 yield
 
     async def _spare_images(self, missing: int) -> Deletions:
+        # Those that are left. A copy comes back only if the disk then is not nearly full.
         for image_id in self._unused_images(shared=False):
             if await self._remove_image(image_id):
                 yield

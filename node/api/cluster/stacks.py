@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.docker.image_reference import is_shared_image
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
 from common.model.caller_context import non_admin_caller
@@ -123,7 +124,19 @@ class StackRoutes:
         name, api = request.match_info["name"], leading_manager(self._daemon).api
         if (caller := non_admin_caller()) and not caller.can_access_stack(name):
             raise NotFound(f"stack {name[:80]} not found")
-        return json_response(await api.deployments.history(name))
+        history = await api.deployments.history(name)
+        if params.strict_flag(request, "checkImages"):
+            lost = await self._without_images(api.deployments.images_by_deployment(name))
+            history = replace(history, without_images=lost)
+        return json_response(history)
+
+    async def _without_images(self, images: dict[int, set[str]]) -> tuple[int, ...]:
+        """Return the numbers of the deployments with a built image that no node has any more."""
+        wanted = set(filter(is_shared_image, set[str]().union(*images.values())))
+        if not wanted or (member := self._daemon.swarm.member) is None:
+            return ()
+        lost = await member.images.lost_images(leading_manager(self._daemon), wanted)
+        return tuple(number for number, needed in images.items() if needed & lost)
 
     async def inspect_deployment(self, request: web.Request) -> web.StreamResponse:
         number = _number(request.match_info["number"])
@@ -199,6 +212,13 @@ class StackRoutes:
         if asked.stack is not None:
             await _check(self._daemon, request, asked.stack)
         deployments = leading_manager(self._daemon).api.deployments
+        number = deployments.rollback_number(name, asked)
+        images = deployments.images_by_deployment(name).get(number, set())
+        if await self._without_images({number: images}):
+            raise Invalid(
+                f"no rollback to deployment {number} is possible, because no node has its built "
+                "images any more; nothing was changed. Deploy that version's files again instead"
+            )
         if not params.strict_flag(request, "dryRun"):
             return json_response(await deployments.roll_back(name, asked))
         if params.strict_flag(request, "checkOnly"):

@@ -480,22 +480,20 @@ async def test_a_pull_on_a_full_disk_fails_and_leaves_no_files(
     faulty: FaultyRegistry, small_disk: Path
 ) -> None:
     """The pull fails before the download, or during it if other programs fill the disk."""
-    big = TestImage(
-        layer({"f": os.urandom(1_500_000)}), architecture=manifests.parse_platform().architecture
-    )
-    faulty.image = big
+    architecture = manifests.parse_platform().architecture
+    faulty.image = TestImage(layer({"f": os.urandom(1_500_000)}), architecture=architecture)
     images = ImageService(DaemonConfig(state_dir=small_disk))
     await images.open()
     try:
-        await refused(images, faulty, Unavailable, "no space left on the disk of .*: remove images")
-        assert len(faulty.blob_requests()) == 1, "it fits packed, but not unpacked"
-        (small_disk / "others").write_bytes(bytes(1_000_000))
-        await refused(images, faulty, Unavailable, r"no space left .* needs 1\.. MB")
-        assert len(faulty.blob_requests()) == 1
-        (small_disk / "others").unlink()
+        await refused(images, faulty, Unavailable, "no space left .* needs 3 MB of 2 MB free")
+        assert not faulty.blob_requests(), "it fits packed, but not unpacked"
+        for content in (bytes(5_000_000), bytes(2_000_000)):  # too large, and into the reserve
+            faulty.image = TestImage(layer({"f": content}), architecture=architecture)
+            await refused(images, faulty, Unavailable, "no space left")
+        faulty.image = TestImage(layer({"f": os.urandom(700_000)}), architecture=architecture)
 
         def crowd(_: web.Request) -> None:
-            (small_disk / "others").write_bytes(bytes(1_000_000))
+            (small_disk / "others").write_bytes(bytes(1_500_000))
 
         faulty.before = answer_path(faulty.image.layers[0], crowd)
         await refused(images, faulty, Unavailable, "no space left on the disk of .*: remove images")

@@ -87,6 +87,11 @@ def test_the_disk_warning_says_if_no_command_of_shoal_frees_much(
     assert end in disk_space.low_space_warning(DIRECTORY, DiskSpace(40 * GB, 2 * GB), found)
 
 
+def test_a_runaway_file_is_named_although_the_images_are_larger() -> None:
+    found = [DiskConsumer("images", 22 * GB // 10), DiskConsumer("containers", 2 * GB, "web.1")]
+    assert usage_breakdown.cleanup_advice(found).startswith("container web.1 has written")
+
+
 def test_the_advice_for_a_log_frees_its_space_and_nothing_else(tmp_path: Path) -> None:
     state = tmp_path / "my state"
     for name, size in {
