@@ -84,7 +84,7 @@ class _Probes:
 
 
 def _name(labels: dict[str, str]) -> str:
-    """Return the service of a container as STACK_SERVICE. Only those of builds have none."""
+    """Return the service of a container as STACK_SERVICE. Those of builds and backups have none."""
     if service := labels.get("com.docker.swarm.service.name"):
         return service
     if service := labels.get("com.docker.compose.service"):

@@ -4,7 +4,7 @@ import collections
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-BUILD = "a build"
+BUILD = "a build or backup"
 STALLED_S = 5.0  # a longer wait for the database, the proxy or the daemon
 
 

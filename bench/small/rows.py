@@ -235,7 +235,7 @@ ROWS = {
     "job": Row("a one-time service does so", partial(_eat_memory, service=_JOB)),
     "build": Row("a deployment's build does so in one", _build_in_one_process, (BUILD,)),
     "build-fifty": Row("a plain build does so in fifty", _build_in_fifty_processes, (BUILD,)),
-    "backup": Row("a backup finds hardly any memory", _backup, ("backups",), on_compose=False),
+    "backup": Row("a backup finds hardly any memory", _backup, (BUILD,), on_compose=False),
     "release": Row("a good and a broken release have no room for two copies", _release),
     "file": Row(
         "an app fills the disk with a temporary file",
