@@ -249,7 +249,7 @@ def _memory_limit(spec: TaskSpec) -> int:
     return spec.resources.limits.memory_bytes if spec.resources and spec.resources.limits else 0
 
 
-def _set_limit(action: str, service: Service, size: int) -> Remedy:
+def _set_limit(action: str, service: Service, size: int) -> Words:
     value = f"{-(-size // MIB)}M"
     if stack_of_service(service.spec):  # the next deployment would undo the command
         action += " (to keep that, also set deploy.resources.limits.memory in its compose file)"
