@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Sequence
@@ -112,15 +113,13 @@ def _play_rows(prefix: str, names: Sequence[str], args: argparse.Namespace) -> l
             stack.callback(cluster.down)
             if args.logs:
                 stack.callback(_keep_logs, cluster, args.logs / side)
-        sites = {SHOAL: Site(clusters[SHOAL], args.managers)}
-        if COMPOSE in clusters:
-            sites[COMPOSE] = ComposeSite(clusters[COMPOSE], 1)
         if args.images:
             archives = sorted(args.images.glob("*.tar"))
         else:
-            archives = stacks.archives(clusters[SHOAL].directory)
-        if len(_on_each(sites, lambda site: site.up(archives))) < len(sites):
-            raise LabError("the shop did not start")
+            archives = stacks.archives(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        sites = {SHOAL: Site(clusters[SHOAL], args.managers, archives)}
+        if COMPOSE in clusters:
+            sites[COMPOSE] = ComposeSite(clusters[COMPOSE], 1, archives)
         print(_COLUMNS.format("", *_HEADINGS, "promise", "killed processes"))
         return [name for name in names if not _play(name, sites, verbose=args.verbose)]
 
@@ -170,6 +169,7 @@ def _record(site: Site, row: Row, stack: str) -> Record:
             row.play(site, record, stack)
         except LabError as error:
             record.unmet.append(str(error))
+    site.is_intact = not record.is_disruptive
     return record
 
 

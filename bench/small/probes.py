@@ -60,7 +60,7 @@ class _Probes:
         victims = collections.Counter[str]()
         for cgroup, count in kills.by_cgroup().items():
             # A container that no list has shown was removed at once, as those of builds are.
-            unlisted = BUILD if len(cgroup) == _ID_LENGTH else cgroup
+            unlisted = BUILD if len(cgroup) == _ID_LENGTH else f"the cgroup {cgroup}"
             victims[self._names.get(cgroup, unlisted)] += count
         return victims
 

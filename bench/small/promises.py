@@ -33,6 +33,11 @@ class Record:
     notes: list[str] = field(default_factory=list)
     outputs: list[str] = field(default_factory=list)  # of commands
 
+    @property
+    def is_disruptive(self) -> bool:
+        """Whether the row may have left harm that the next one would be blamed for."""
+        return bool(self.database_restarts or self.daemon.errors or len(self.leaders) > 1)
+
     def expect(self, holds: object, otherwise: str) -> None:
         if not holds:
             self.unmet.append(otherwise)

@@ -41,27 +41,37 @@ class Site:
 
     is_shoal = True
 
-    def __init__(self, cluster: Cluster, machines: int) -> None:
+    def __init__(self, cluster: Cluster, machines: int, archives: Sequence[Path]) -> None:
         self.cluster = cluster
-        cluster.prepare(machines)
-        self.home = cluster.machines[0]
+        self._machines = machines
+        self._archives = archives
+        self.is_intact = False  # whether the next row can use the machines
         self._stacks: set[str] = set()
 
-    def up(self, archives: Sequence[Path]) -> None:
+    @property
+    def home(self) -> Machine:
+        return self.cluster.machines[0]
+
+    def restore(self) -> None:
+        """Remove what a row has deployed, or start anew. Then wait until the shop works."""
+        if not self.is_intact:
+            self._create()
+        self.is_intact = False
         self._start()
-        self.cluster.load(*archives)
+        while self._stacks:
+            self._remove(self._stacks.pop())
+        wait_until(lambda: self.ask("shop").status == 200, "the shop answers", 120, POLL_S)
+
+    def _create(self) -> None:
+        self.cluster.down()
+        self.cluster.prepare(self._machines)
+        self._start()
+        self.cluster.load(*self._archives)
         self.deploy("shop", stacks.shop(self.directory("shop"))).check()
         self._stacks.clear()
         with contextlib.closing(self.connect()) as session:
             session.query(stacks.FIRST_ROWS)
             session.query("CHECKPOINT")
-
-    def restore(self) -> None:
-        """Remove what a row has deployed, and wait until the shop works."""
-        self._start()
-        while self._stacks:
-            self._remove(self._stacks.pop())
-        wait_until(lambda: self.ask("shop").status == 200, "the shop answers", 120, POLL_S)
 
     def directory(self, stack: str) -> Path:
         directory = self.cluster.directory / "projects" / stack
