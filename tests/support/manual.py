@@ -27,6 +27,7 @@ LEFT_OUT = {
     r"^make ": "starts a lab, the tests or the package's build",
     r"^export DOCKER_HOST=unix": "the test's lab has another name",
     r"^(apt|ufw|firewall-cmd|rm|python3|pipx) |^/opt/|ln -s": "changes this computer",
+    r"/swapfile": "gives this computer swap",
     r"swarm join": "needs a machine behind NAT: test_node_add.py",
     r"-H (tcp|unix:///tmp)": "needs the TLS listener or the tunnel of the step before",
     r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
