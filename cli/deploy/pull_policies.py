@@ -9,7 +9,7 @@ from common.compose.error_collector import ComposeProblems
 from common.compose.project import Project
 from common.compose.section_reader import Section
 from common.compose.service_spec import refresh_interval_ns
-from common.model.extension_labels import NEVER_PULL, PULL_POLICY, PULLED_AT
+from common.compose.stack_labels import NEVER_PULL, PULL_POLICY, PULLED_AT
 from common.model.task import SECOND
 
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from common.compose import stack_labels
 from common.docker.image_reference import SHARED_HOST
 from common.errors import Invalid
 from common.model import extension_labels, project_mounts
@@ -31,8 +32,8 @@ _KEYS_OF_LABELS = {
     extension_labels.DEPENDS_ON: "depends_on",
     extension_labels.DEVICES: "devices",
     extension_labels.SOURCES: "build",
-    extension_labels.PULL_POLICY: "pull_policy",
-    extension_labels.PULLED_AT: "pull_policy",
+    stack_labels.PULL_POLICY: "pull_policy",
+    stack_labels.PULLED_AT: "pull_policy",
 }
 
 Path = tuple[str, ...]

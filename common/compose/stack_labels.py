@@ -14,6 +14,10 @@ PATHS = "shoal.paths"  # a MountDecision for each relative path
 # Managers of 0.4.0 get it too, and refuse the role deploy any unknown label with the prefix shoal.
 UNTRANSLATED = "x-shoal.untranslated"
 ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on one node
+# On a service, for its `pull_policy`. Managers of 0.5.0 would refuse the prefix shoal.
+PULL_POLICY = "x-shoal.pull_policy"  # NEVER_PULL: nodes ask no registry for the image
+NEVER_PULL = "never"
+PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from its registry
 NAME_MAX = 63  # of a volume or secret
 
 

@@ -58,10 +58,4 @@ SOURCES = "shoal.sources"  # `stack deploy` sets this on a service: digest of wh
 OPEN_TO = "shoal.open_to"
 VOLUME_ID = "shoal.volume_id"  # on a cluster volume: the plugin's id of existing storage to use
 
-# `stack deploy` sets these on a service, for its `pull_policy`. They lack PREFIX, so that managers
-# of all releases accept them.
-PULL_POLICY = "org.shoal.pull_policy"  # NEVER_PULL: nodes ask no registry for the image
-NEVER_PULL = "never"
-PULLED_AT = "org.shoal.pulled_at"  # when a deployment has taken the image from its registry
-
 STACK = "com.docker.stack.namespace"  # Docker's clients set this label on all objects of a stack

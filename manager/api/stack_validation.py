@@ -9,12 +9,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from common.compose.stack_labels import PULL_POLICY, PULLED_AT
 from common.errors import NotFound, ShoalError, suppressing_contextmanager
 from common.ids import IdGenerator
 from common.model.access_control import ImageAccessUnverified
 from common.model.caller_context import acting_as, non_admin_caller
 from common.model.deployment import DeploymentRequest
-from common.model.extension_labels import PULL_POLICY, PULLED_AT, SOURCES
+from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Placement

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
+from common.compose.stack_labels import NEVER_PULL, PULL_POLICY
 from common.errors import Conflict, Invalid, ShoalError, describe_error
 from common.ids import IdGenerator
 from common.model.cluster import Cluster
-from common.model.extension_labels import NEVER_PULL, PULL_POLICY
 from common.model.node import Node, NodeState
 from common.model.service import CompanionVolume, Service
 from common.model.volume import is_bind_record_name

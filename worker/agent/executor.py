@@ -22,7 +22,6 @@ from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
 from common.model import project_mounts, route_label, routes
-from common.model.extension_labels import NEVER_PULL, PULL_POLICY
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
@@ -290,16 +289,9 @@ class EngineExecutor:
         ]
 
     async def pull(self, task: Task) -> None:
-        image = container_config.container_spec(task).image
-        if image == routes.NODE_HAPROXY:
-            await self._images.ensure_scratch_image(image)
-        elif task.service_annotations.labels.get(PULL_POLICY) == NEVER_PULL:
-            await self._images.ensure_present(image, lambda: self._peers(task))
-            await self._check_image(task)
-        else:
-            auth = self._files.registry_auth(task)
-            await self._images.ensure_pulled(image, auth, lambda: self._peers(task), task.stack)
-            await self._check_image(task)
+        peers = functools.partial(self._peers, task)
+        await self._images.ensure_for_task(task, self._files.registry_auth(task), peers)
+        await self._check_image(task)
         if project_mounts.from_spec(task.spec.container_spec):
             await self._files.wait_ready(task, archives=True)
         await self._volumes.wait_until_mounted(task)
@@ -309,9 +301,8 @@ class EngineExecutor:
         container = container_config.container_spec(task)
         if container.restricted_image:
             auth = self._files.registry_auth(task)
-            await self._images.check_access(
-                container.image, auth, lambda: self._peers(task), task.stack
-            )
+            peers = functools.partial(self._peers, task)
+            await self._images.check_access(container.image, auth, peers, task.stack)
 
     async def wait_dependencies(self, task: Task) -> None:
         await self._files.wait_ready(task)

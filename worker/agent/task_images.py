@@ -12,11 +12,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import race
+from common.compose.stack_labels import NEVER_PULL, PULL_POLICY
 from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
+from common.model.routes import NODE_HAPROXY
+from common.model.task import Task
 from common.protocol.layer_peers import ImageOffer
 from common.reason_codes import Reason
+from worker.agent.container_config import container_spec
 from worker.agent.polling import BRIEF_S
 from worker.images.store.manifest import parse_platform
 from worker.images.store.singleflight import SingleFlight
@@ -45,6 +49,18 @@ class TaskImages:
         self._lookups: SingleFlight[str] = SingleFlight()
         self._pulls: SingleFlight[None] = SingleFlight()
         self._slow_until: dict[str, float] = {}  # by registry, in the event loop's time
+
+    async def ensure_for_task(
+        self, task: Task, auth: RegistryAuth | None, peers: FindPeers
+    ) -> None:
+        """Get the image of `task` in the way that its service asks for."""
+        image = container_spec(task).image
+        if image == NODE_HAPROXY:
+            await self.ensure_scratch_image(image)
+        elif task.service_annotations.labels.get(PULL_POLICY) == NEVER_PULL:
+            await self.ensure_present(image, peers)
+        else:
+            await self.ensure_pulled(image, auth, peers, task.stack)
 
     async def ensure_pulled(
         self, name: str, auth: RegistryAuth | None, peers: FindPeers, stack: str = ""

@@ -10,8 +10,8 @@ from cli.client.errors import ApiError, CliError
 from cli.deploy.pull_policies import PullPolicy, Refresh
 from cli.deploy.stack_images import pin_stack_images
 from cli.flags.resolve_image import pin_image_digest, short_image_name
+from common.compose.stack_labels import PULL_POLICY, PULLED_AT
 from common.compose.swarm_ignored_keys import DeployedStack
-from common.model.extension_labels import PULL_POLICY, PULLED_AT
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "ab")
 PLATFORMS = [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux"}]
