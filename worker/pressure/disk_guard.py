@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from common.model.task import Task
 
 RECLAIM_AGAIN_S = 10.0  # pause after a clean-up that has not freed enough
+COUNT_AGAIN_S = 60.0
 _SAMPLES = 8
 _EVICTED_MAX = 100
 
@@ -85,6 +86,9 @@ class DiskGuard:
         self._background = BackgroundTasks()
         self._ballast = Ballast(state_dir / "ballast")
         self._ballast_at = 0.0  # when to decide again whether it is needed
+        self._reclaimable = 0  # bytes, as counted when `_counted_free` were free
+        self._counted_free = 0
+        self._count_at = 0.0
         self._disks: dict[Path, _Disk] = {}
         self._holds: dict[str, _Hold] = {}  # by the id of the service
         self._evicted = deque[str](maxlen=_EVICTED_MAX)  # ids of tasks
@@ -97,8 +101,14 @@ class DiskGuard:
         room = disk.room
         if room.free_files < room.reserved_files:
             return room.total, 0
-        available = room.free - room.reserved_bytes + self._reclaimer.reclaimable_bytes()
-        return room.total, max(available, 0)
+        # Counting looks at all containers, so it is done rarely.
+        now = asyncio.get_running_loop().time()
+        has_changed = abs(room.free - self._counted_free) > room.reserved_bytes // 4
+        if has_changed or now >= self._count_at:
+            self._reclaimable = self._reclaimer.reclaimable_bytes()
+            self._counted_free = room.free
+            self._count_at = now + COUNT_AGAIN_S
+        return room.total, max(room.free - room.reserved_bytes + self._reclaimable, 0)
 
     def was_evicted(self, task_id: str) -> bool:
         return task_id in self._evicted

@@ -178,6 +178,16 @@ def test_a_volume_keeps_its_files_and_the_successor_waits_for_room(
     remove(node, "app", "uploads")
 
 
+@pytest.mark.usefixtures("filler")
+def test_data_outside_of_volumes_is_not_deleted(node: Machine) -> None:
+    script = "mkdir /uploads; echo photo >/uploads/photo; fill-disk /tmp/export.csv 60"
+    create(node, "app", script, "--restart-delay", "1ms")
+    wait_for_error(node, "app", "waiting for disk space")
+    container = statuses(node, "app")[0]["ContainerStatus"]["ContainerID"]
+    assert node.exec("cat", f"{node.state_dir}/containers/{container}/upper/uploads/photo")
+    remove(node, "app")
+
+
 def test_an_image_that_does_not_fit_is_refused_and_nobody_is_stopped(
     node: Machine, filler: str, tmp_path: Path
 ) -> None:
