@@ -284,11 +284,23 @@ def put_shortages_first(view: View, problems: Sequence[Problem], now: dt.datetim
     acute = [p for p in problems if p.severity == "error" and p.reason_code in SHORTAGES]
     others = []
     for problem in (other for other in problems if other not in acute):
-        causes = (cause for cause in acute if is_shortage_of(view, cause, problem.id, now))
         is_symptom = any(part.is_guess for part in problem.remedy_parts)
-        cause = next(causes, None) if is_symptom else None
+        cause = _likely_cause(view, problem.id, acute, now) if is_symptom else None
         others.append(_as_symptom(problem, cause) if cause else problem)
     return [*acute, *others]
+
+
+def _likely_cause(
+    view: View, service_id: str, shortages: Sequence[Problem], now: dt.datetime
+) -> Problem | None:
+    """Prefer the service's own limit to its node, and blame no disk for a kill."""
+    causes = [cause for cause in shortages if is_shortage_of(view, cause, service_id, now)]
+    if any(
+        task.status.reason is Reason.OUT_OF_MEMORY and now - task.updated_at < ERROR_FOR
+        for task in view.find(Task, service_id=service_id)
+    ):
+        causes = [cause for cause in causes if cause.reason_code == Reason.OUT_OF_MEMORY]
+    return min(causes, key=lambda cause: cause.id != service_id, default=None)
 
 
 def _as_symptom(problem: Problem, cause: Problem) -> Problem:

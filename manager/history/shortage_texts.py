@@ -6,7 +6,7 @@ from common.model.alert import Consumer, Incident, Shortage, ShortageKind
 MIB = 1 << 20
 _OF_SERVICES = {
     ShortageKind.NODE_MEMORY: "lost a process",
-    ShortageKind.DISK_EVICTION: "was stopped",
+    ShortageKind.DISK_EVICTION: "lost a task",
 }
 
 

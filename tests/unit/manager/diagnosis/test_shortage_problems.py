@@ -144,6 +144,27 @@ async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, re
     assert [problem.name for problem in shown.problems] == ["m1", "a", "b"]
 
 
+async def test_a_kill_for_memory_is_not_blamed_on_a_disk(shop):
+    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY)
+    await shop.run(f"service create --name a --limit-memory 64M {ON_M1} web:1")
+    [before] = await shop.problems()
+    await suffer(shop, ShortageKind.DISK_EVICTION, victim=part(shop, "blog_web"))
+    _, after = await shop.problems()
+    assert said(after) == said(before)
+
+
+async def test_a_task_that_waits_after_its_eviction_is_told_how_to_start(shop):
+    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
+    shop.outcome = lambda _: status
+    await shop.run(f"service create --name a {ON_M1} web:1")
+    [task] = shop.store.view().find(Task, service_id=part(shop, "a").service_id)
+    await shop.put(replace(task, status=status))
+    [problem] = await shop.problems()
+    assert problem["Severity"] == "error"
+    assert problem["Remedy"].startswith("free disk space on m1")
+    assert ways(problem) == [["service update --force a"]]
+
+
 async def test_a_child_that_is_killed_at_its_limit_is_a_problem_of_its_service(shop):
     await shop.run("service update --limit-memory 64M shop_web")
     web = part(shop, "shop_web", 10, 64)
