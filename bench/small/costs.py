@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from bench.containers import procs
-from lab import greedy
+from lab import greedy, process
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
@@ -42,7 +42,7 @@ def manager(prefix: str, size: Size) -> bool:
         client = Client(cluster, machine.ip)
         wait_until(lambda: client.get("site.test").status == 200, "the route answers", 60)
         time.sleep(_SETTLE_S)
-        pids = _own_processes(machine)
+        pids = [*_own_processes(machine), *_proxy_processes(machine)]
         names = ", ".join(sorted(set(map(procs.name, pids))))
         memory = procs.memory(pids)
     print(f"  {names}: {memory.rss:.0f} MB RSS")
@@ -70,7 +70,12 @@ def _create_service(
         "Mode": {"Replicated": {"Replicas": replicas}},
     }
     machine.api.post("/services/create", spec)
-    wait_until(lambda: len(machine.api.get("/containers/json")) == replicas, "all run", 120, 0.5)
+
+    def all_run() -> bool:
+        filters = {"label": ["com.docker.swarm.service.name=site"]}
+        return len(machine.api.get("/containers/json", filters=filters)) == replicas
+
+    wait_until(all_run, "all tasks run", 120, 0.5)
 
 
 def _idle_percent(machine: Machine) -> float:
@@ -84,7 +89,13 @@ def _idle_percent(machine: Machine) -> float:
 
 def _own_processes(machine: Machine) -> list[int]:
     """Return the processes of a machine outside of containers, but not the lab's own one."""
-    return [process.pid for number, process in machine.processes.items() if number != 1]
+    return [member.pid for number, member in machine.processes.items() if number != 1]
+
+
+def _proxy_processes(machine: Machine) -> list[int]:
+    assert machine.init is not None
+    pids = [member.pid for member in process.tree(machine.init)]
+    return [pid for pid in pids if procs.name(pid) == "haproxy"]
 
 
 def _verdict(figure: str, goal: str, holds: bool) -> bool:
