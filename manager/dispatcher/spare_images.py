@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from common.clock import Clock
-from common.docker.image_reference import is_shared_image
+from common.docker.image_reference import is_shared_image, parse
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -189,9 +189,11 @@ class SpareImages:
 
 def rank_nodes(image: str, candidates: Iterable[str], has_image: Collection[str]) -> list[str]:
     """Return `candidates`, the best first. A copy costs nothing on a node that has the image."""
+    # The releases of one repository go to the same node, which then gets only their new layers.
+    repository = parse(image).repository
 
     def rank(node_id: str) -> tuple[bool, bytes]:
-        return node_id not in has_image, hashlib.sha256(f"{image} {node_id}".encode()).digest()
+        return node_id not in has_image, hashlib.sha256(f"{repository} {node_id}".encode()).digest()
 
     return sorted(candidates, key=rank)
 

@@ -123,7 +123,7 @@ class TaskImages:
         offered = await _find_offer(name, peers)
         if offered is None:
             pulling = self._images.pull(name, auth, peers=peers, user=stack)
-            async with race(pulling, _wait_for_offer(name, find_peers)) as (pull, waiting):
+            async with race(pulling, self._wait_for_offer(name, find_peers)) as (pull, waiting):
                 if pull.done():
                     pull.result()
                     return
@@ -133,6 +133,14 @@ class TaskImages:
         except ShoalError as error:
             log.info("cannot get image %s from other nodes: %s", name, error)
             await self._images.pull(name, auth, peers=peers, user=stack)
+
+    async def _wait_for_offer(self, name: str, find_peers: FindPeers) -> _Offered:
+        while True:
+            await asyncio.sleep(ANSWER_S)
+            offered = await _find_offer(name, await find_peers())
+            # In each release, one node is first. The others must not unpack from the start again.
+            if offered is not None and not self._images.is_unpacking:
+                return offered
 
     def _is_foreign(self, name: str, image: "Image") -> bool:
         """Whether `image` is for another platform, and its index may have one for this node.
@@ -199,13 +207,6 @@ async def _find_offer(name: str, peers: "LayerPeers | None") -> _Offered | None:
         return None
     offer = await peers.find_offer(name)
     return None if offer is None else (offer, peers)
-
-
-async def _wait_for_offer(name: str, find_peers: FindPeers) -> _Offered:
-    while True:
-        await asyncio.sleep(ANSWER_S)
-        if offered := await _find_offer(name, await find_peers()):
-            return offered
 
 
 def tag_to_look_up(name: str, image: "Image") -> Reference | None:

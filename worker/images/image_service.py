@@ -105,6 +105,11 @@ class ImageService:
         """The directory with the images of this node."""
         return self._store.directory
 
+    @property
+    def is_unpacking(self) -> bool:
+        """Whether a pull is unpacking a layer. Unlike a download, that cannot be resumed."""
+        return self._layers.is_unpacking
+
     def records(self) -> dict[str, ImageRecord]:
         """Return the store's records of all images, by id."""
         return dict(self._store.index.images)
@@ -310,7 +315,7 @@ class ImageService:
         """
         reference = parse(ref)
         source = self.shared_source(reference, peers.nodes_with_image, peers.ask)
-        async with self.incoming.pause_gc():
+        async with self.incoming.pause_gc(pins=True):
             pulled = await self._puller.pull(
                 source, reference, manifests.parse_platform(), _nothing, peers
             )

@@ -94,6 +94,8 @@ class SpareImageKeeper:
         if offer is None:
             raise Unavailable("no node offers it")
         space = await read_in_thread(read_disk_space, self._images.directory)
-        if space._replace(free=space.free - offer.size).is_low:
+        # A pull asks for room for up to twice this size, and a copy is worth no deletion.
+        needs_reclaim = space.free - 2 * offer.size < 2 * space.reserved_bytes
+        if needs_reclaim or space._replace(free=space.free - offer.size).is_low:
             raise Unavailable("the disk would be nearly full")
         await self._images.pull_from_nodes(name, offer, peers)

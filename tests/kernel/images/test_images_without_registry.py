@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import random
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -22,7 +24,10 @@ from worker.images import spare_images
 from worker.images.image_gc import ImageCleaner
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
+from worker.images.store.layer_store import LayerStore
 from worker.images.store.manifest import parse_platform
+from worker.images.tar.unpack import UnpackResult
+from worker.pressure.disk_policy import missing_bytes
 
 __all__ = ["faulty", "world"]
 
@@ -210,3 +215,73 @@ async def test_a_task_that_may_not_pull_asks_only_other_nodes(
     with pytest.raises(NotFound, match="pull_policy forbids"):
         await TaskImages(node.images).ensure_present(tag, find_peers)
     assert not faulty.seen
+
+
+async def test_images_that_are_removed_for_a_pull_from_nodes_free_their_space_at_once(
+    world: World, faulty: FaultyRegistry
+) -> None:
+    """Or else the node would go on deleting, down to the last release, and gain nothing."""
+    holder, node, _ = world.nodes
+    old = await node.images.pull(pinned(faulty, "old"))
+    old_layer = node.images.get_record(old.id).layers[0].diff_id
+    faulty.image = TestImage(layer({"f": b"new"}))
+    await holder.images.pull(pinned(faulty))
+    is_left = []
+
+    async def make_room(directory: Path, size: int) -> None:
+        if size:
+            await node.images.remove(old.id, force=True, in_use=lambda _: ())
+            await node.images.incoming.collect_garbage(urgent=True)
+            is_left.append(node.images.has_layer(old_layer))
+
+    node.images.incoming.reserve.make_room = make_room
+    await start_task(node, pinned(faulty), world.peers(node, holder))
+    assert is_left == [False]
+    assert node.images.get(pinned(faulty)).id == faulty.image.id
+
+
+async def test_nothing_is_deleted_to_make_room_for_a_spare_copy(
+    world: World, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, node, _ = world.nodes
+    faulty.image = TestImage(layer({"f": random.Random(1).randbytes(100_000)}))
+    await source.images.pull(pinned(faulty))
+    space = DiskSpace(10 * GB, GB + 300_000)
+    monkeypatch.setattr(spare_images, "read_disk_space", lambda _: space)
+    missing = []
+
+    async def make_room(directory: Path, size: int) -> None:
+        missing.append(missing_bytes(space, size))
+
+    node.images.incoming.reserve.make_room = make_room
+    async with keeping(world, node, source, pinned(faulty)) as reports:
+        await reports.get()
+    assert not any(missing)
+
+
+async def test_a_layer_is_not_unpacked_again_because_another_node_was_faster(
+    world: World, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_images, "ANSWER_S", 0.01)
+    faster, node, _ = world.nodes
+    faulty.image = TestImage(layer({"f": b"large"}))
+    await faster.images.pull(pinned(faulty))
+    unpack = LayerStore.unpack
+    begun = []
+
+    async def unpack_slowly(store: LayerStore, blob: Path, expected: str = "") -> UnpackResult:
+        begun.append(expected)
+        if len(begun) == 1:
+            for _ in range(3):
+                await asked.wait()
+                asked.clear()
+        return await unpack(store, blob, expected)
+
+    async def find_peers() -> LayerPeers:
+        asked.set()
+        return world.peers(node, *([faster] if begun else []))
+
+    asked = asyncio.Event()
+    monkeypatch.setattr(LayerStore, "unpack", unpack_slowly)
+    await TaskImages(node.images).ensure_pulled(pinned(faulty), None, find_peers)
+    assert len(begun) == 1

@@ -18,7 +18,7 @@ from common.model.task import ContainerSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol.layer_peers import ImageOffer, ImagePeer
 from common.version import VERSION
-from manager.dispatcher.spare_images import RETRY_S
+from manager.dispatcher.spare_images import RETRY_S, rank_nodes
 from tests.support import build
 from tests.support.fakes.fake_engine import handlers_of
 from tests.support.simulation import agents_world
@@ -188,3 +188,11 @@ async def test_a_service_that_waits_for_its_volume_gets_no_copy(
         await world.deploy(service, home)
         await asyncio.sleep(60)
         assert len(world.keepers()) == copies
+
+
+def test_the_next_release_goes_to_the_node_that_has_most_of_its_layers() -> None:
+    nodes = [f"node-{number}" for number in range(100)]
+    releases = [f"registry.example.org:5000/web:{tag}@sha256:{tag:064x}" for tag in range(10)]
+    others = [f"registry.example.org:5000/app-{name}@sha256:{'a' * 64}" for name in range(10)]
+    assert len({rank_nodes(image, nodes, ())[0] for image in releases}) == 1
+    assert len({rank_nodes(image, nodes, ())[0] for image in others}) > 5

@@ -33,6 +33,10 @@ class LayerStore:
         # The blob and diff id of recently unpacked layers, which may not be in the index yet.
         self._recent = deque[tuple[str, str]](maxlen=_RECENT)
 
+    @property
+    def is_unpacking(self) -> bool:
+        return len(self._flights) > 0
+
     def is_unpacked(self, blob: str, diff_id: str) -> bool:
         """Whether the layer exists, and the blob with the digest `blob` is known to contain it."""
         indexed = (one for record in self._store.index.images.values() for one in record.layers)

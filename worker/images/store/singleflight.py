@@ -37,6 +37,9 @@ class SingleFlight(Generic[T]):
     def __contains__(self, key: str) -> bool:
         return key in self._flights
 
+    def __len__(self) -> int:
+        return len(self._flights)
+
     async def run(
         self, key: str, work: Callable[[Report], Coroutine[Any, Any, T]], report: Report
     ) -> T:
