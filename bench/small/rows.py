@@ -187,7 +187,7 @@ def _build_to_disk(site: Site, record: Record, stack: str) -> None:
 
 def _many_releases(site: Site, record: Record, stack: str) -> None:
     directory = site.directory(stack)
-    service = {"build": ".", "deploy": {"update_config": {"monitor": "0s"}}}
+    service = {"build": ".", "deploy": {"update_config": {"monitor": "10ms"}}}
     for number in range(1, RELEASES + 1):
         layer = f"echo {number} >/release; dd if=/dev/urandom of=/assets bs=1M count=100"
         (directory / "Dockerfile").write_text(f"FROM {greedy.NAME}\nRUN {layer}\n")
