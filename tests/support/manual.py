@@ -28,6 +28,7 @@ LEFT_OUT = {
     r"^export DOCKER_HOST=unix": "the test's lab has another name",
     r"^(apt|ufw|firewall-cmd|rm|python3|pipx) |^/opt/|ln -s": "changes this computer",
     r"/swapfile": "gives this computer swap",
+    r"-m lab (up|images)|greedy:1": "needs machines with a size: test_lab_sizes.py",
     r"swarm join": "needs a machine behind NAT: test_node_add.py",
     r"-H (tcp|unix:///tmp)": "needs the TLS listener or the tunnel of the step before",
     r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
