@@ -71,10 +71,8 @@ class Container:
         self.oom_count = 0
         # How often the shim process will still search the kernel's log for the killed process.
         self.oom_looks = 0
-        # Whether the kernel's log named the process that was last killed for lack of memory.
-        self.oom_named = False
+        self.oom_reported = 0  # number of kills that the daemon was told of
         self.oom_state = OomState(at_own_limit=False, waiting=False)  # as last read
-        self.oom_told = False  # whether the lack of memory was reported to the daemon
         # The process that was last killed for lack of memory.
         self.victim: oom_events.OomVictim | None = None
         self.runtime = ""  # path of the OCI runtime of the container; "": the built-in one
@@ -105,7 +103,7 @@ class Container:
             runtime=self.runtime,
             oom=self.oom,
             oom_count=self.oom_count,
-            oom_told=self.oom_told,
+            oom_told=self.oom_reported > 0,
         )
 
     def import_state(self, state: ContainerState) -> None:
@@ -117,7 +115,9 @@ class Container:
         self.process = restore_process(state.process) if state.process is not None else None
         self.execs = {name: restore_process(process) for name, process in state.execs}
         self.runtime = state.runtime
-        self.oom, self.oom_count, self.oom_told = state.oom, state.oom_count, state.oom_told
+        self.oom = state.oom
+        self.oom_count = state.oom_count
+        self.oom_reported = max(state.oom_count, int(state.oom_told))
 
 
 class ChildPipes:

@@ -27,6 +27,7 @@ _ENDS_TO_COLLECT = 32
 # because the kernel first reports the lack of memory, and then kills a process.
 _OOM_LOOK_S = 0.01
 _OOM_LOOKS = 20
+_UNNAMED_MAX = 100  # events at once, so that they cannot fill the daemon's queue
 _KILLED = 137
 _REMOVE_RETRY_S = 0.02
 _REMOVE_ATTEMPTS = 100
@@ -138,7 +139,7 @@ class Supervisor:
             with contextlib.suppress(OSError):  # the memory controller may be off
                 container.oom = self._hierarchy.watch_oom(steps.cgroup)
         if container.oom:
-            container.oom_count = self.oom_kills(container)
+            container.oom_count = container.oom_reported = self.oom_kills(container)
             self._follow_oom(container)
 
     def _follow_oom(self, container: Container) -> None:
@@ -182,8 +183,11 @@ class Supervisor:
         if code is None and self._retry_reap(process, lambda: self._ended(container)):
             return
         self._close(process)
-        oom = self.oom_kills(container) > 0  # before `on_end`, where a runtime removes the cgroup
-        if code == _KILLED and name and oom:
+        kills = self.oom_kills(container)  # before `on_end`, where a runtime removes the cgroup
+        container.oom_count = kills
+        oom = kills > 0
+        # A shell exits with the same code if its child was killed, which is then already reported.
+        if code == _KILLED and name and kills > container.oom_reported:
             container.victim = OomVictim(name, process.pid)
         if oom:
             self._oom_state(container)
@@ -197,7 +201,7 @@ class Supervisor:
         if not container.own_pids:
             self.kill_all(container)
         container.relay.drain_output()
-        self._tell_last_kills(container, oom)
+        self._tell_last_kills(container, oom, process.pid)
         self.release_cgroup(container)
         if process.failure is not None:
             self._start_failed(container, process.failure, process)
@@ -335,7 +339,7 @@ class Supervisor:
             if kills <= known:
                 return  # memory.events also changes if the limit was reached without a kill
         if container.oom_looks == 0:
-            container.oom_looks, container.oom_named = _OOM_LOOKS, False
+            container.oom_looks = _OOM_LOOKS
             self._look_for_kills(container)
 
     def _look_for_kills(self, container: Container) -> None:
@@ -350,19 +354,23 @@ class Supervisor:
         container.oom_looks -= 1
         if container.oom_looks:
             self._reactor.call_later(_OOM_LOOK_S, lambda: self._look_for_kills(container))
-        elif self._was_hit(container) and not container.oom_named:
-            self._tell_oom(container, None)
+        else:
+            self._tell_unnamed_kills(container)
 
-    def _was_hit(self, container: Container) -> bool:
-        """Whether the lack of memory that the kernel has reported has hit this container.
+    def _tell_unnamed_kills(self, container: Container, suspect: OomVictim | None = None) -> None:
+        """Report the kills that the cgroup has counted, but the kernel's log has left out.
 
-        Version 1 reports it to every cgroup below the one that is full.
+        The counter decides, because version 1 also notifies the neighbors of the victim.
         """
-        if self._hierarchy.version == 2:
-            return True
-        known = container.oom_count
-        container.oom_count = self.oom_kills(container)
-        return container.oom_count > known or self._oom_state(container).waiting
+        container.oom_count = max(container.oom_count, self.oom_kills(container))
+        self._tell_kills(container)
+        missing = container.oom_count - container.oom_reported
+        for number in range(min(missing, _UNNAMED_MAX)):
+            self._tell_oom(container, None if number else suspect)
+        if container.oom_count == 0 and self._oom_state(container).waiting:
+            self._tell_oom(container, None)
+        if missing > 0 or container.oom_count == 0:
+            container.oom_reported = container.oom_count
 
     def _oom_state(self, container: Container) -> OomState:
         """Return the cgroup's state, or the last one if a runtime has removed the cgroup."""
@@ -372,23 +380,22 @@ class Supervisor:
 
     def _tell_kills(self, container: Container) -> None:
         for killed in self._oom_log.take_victims(container.cgroup):
-            container.victim, container.oom_named = killed, True
+            container.victim = killed
             self._tell_oom(container, killed)
 
-    def _tell_last_kills(self, container: Container, oom: bool) -> None:
+    def _tell_last_kills(self, container: Container, oom: bool, first_pid: int) -> None:
         """Tell the daemon about the last kills in a container that has ended.
 
         The kernel's log may not show which process was killed. In this case, report the container's
         first process if it was killed, or else only that memory ran out.
         """
-        self._tell_kills(container)
-        waiting = container.oom_looks > 0 and not container.oom_named and self._was_hit(container)
-        if waiting or (oom and not container.oom_told):
-            self._tell_oom(container, container.victim)
+        if oom or container.oom_looks:
+            is_first = container.victim is not None and container.victim.pid == first_pid
+            self._tell_unnamed_kills(container, container.victim if is_first else None)
         container.oom_looks = 0
 
     def _tell_oom(self, container: Container, killed: OomVictim | None) -> None:
-        container.oom_told = True
+        container.oom_reported += 1
         who = {"process": killed.name, "pid": killed.pid} if killed is not None else {}
         cause = {"own_limit": self._oom_state(container).at_own_limit}
         self._link.send({"event": "oom", "container": container.id, **who, **cause})

@@ -72,3 +72,12 @@ def test_kills_are_reported_without_a_limit(machine: FakeMachine, has_controller
         machine.events(0, 1)
         machine.kill("postgres", 7)
         assert machine.report_kills() == [("postgres", 7)]
+
+
+def test_kills_that_the_kernel_has_not_logged_are_counted(machine: FakeMachine) -> None:
+    """The kernel limits the rate of its reports."""
+    machine.events(1, 3)
+    machine.kill("php", 7)
+    assert machine.report_kills() == [("php", 7), (None, None), (None, None)]
+    machine.end(137)
+    assert machine.reported_kills() == []
