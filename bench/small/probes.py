@@ -17,8 +17,9 @@ from lab.routes import Client
 
 PERIOD_S = 0.2
 _ID_LENGTH = 64
-# Each row needs new blocks on the disk. The checkpointer is new after a crash recovery, too.
+# Each commit needs new blocks and an inode. The checkpointer is new after a crash recovery, too.
 _COMMIT = """INSERT INTO notes VALUES (repeat('x', 20000));
+CREATE TEMPORARY TABLE sorted (number int) ON COMMIT DROP;
 SELECT backend_start FROM pg_stat_activity WHERE backend_type = 'checkpointer'"""
 
 

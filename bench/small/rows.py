@@ -165,7 +165,7 @@ def _fill_disk(site: Site, record: Record, stack: str, *, service: stacks.Servic
 
 
 def _flood_log(site: Site, record: Record, stack: str) -> None:
-    with site.disk_with_room(ROOM_MB * MB // 2):
+    with site.disk_with_room(ROOM_MB * MB // 3):
         site.deploy(stack, project(app=offender(f"yes {'x' * 4000}")), detach=True).check()
         time.sleep(SHORTAGE_S)
 
