@@ -140,7 +140,7 @@ def find_offender(
 def _growth(
     writer: Writer, writers: Sequence[Writer], before: Sample, now: Sample, *, inodes: bool
 ) -> Growth:
-    written = max(now.written.get(writer.id, 0) - before.written.get(writer.id, 0), 0)
+    written = _written(writer, before, now)
     grown: dict[Place, int] = {}
     unmeasured = []
     for place in writer.places:
@@ -160,9 +160,18 @@ def _growth(
     if unmeasured:
         # Its other writes have gone there, unless the files of other containers explain the loss.
         explained = sum(_added(place, before, now) or 0 for place in now.sizes)
+        explained += sum(
+            _written(other, before, now)
+            for other in writers
+            if not other.may_stop and any(_added(at, before, now) is None for at in other.places)
+        )
         unexplained = before.free - now.free - explained
         grown[unmeasured[-1]] = max(min(written - sum(grown.values()), unexplained), 0)
     return Growth(writer, sum(grown.values()), max(grown, key=grown.__getitem__))
+
+
+def _written(writer: Writer, before: Sample, now: Sample) -> int:
+    return max(now.written.get(writer.id, 0) - before.written.get(writer.id, 0), 0)
 
 
 def _added(place: Place, before: Sample, now: Sample) -> int | None:

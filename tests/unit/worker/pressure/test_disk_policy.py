@@ -62,6 +62,13 @@ def test_a_volume_with_too_many_files_is_judged_by_what_its_task_has_written() -
     assert blamed(writers, 100, {UPLOADS: None, ROWS: 100}, {"web": 100, "db": 100}) is None
 
 
+def test_what_a_database_with_too_many_files_has_written_is_not_blamed_on_a_task() -> None:
+    writers = [writer("web", UPLOADS), writer("db", ROWS, may_stop=False)]
+    unmeasured: dict[Place, int | None] = {UPLOADS: None, ROWS: None}
+    assert blamed(writers, 100, unmeasured, {"web": 60, "db": 100}) is None
+    assert blamed(writers, 100, unmeasured, {"web": 90, "db": 10}) == ("web", UPLOADS)
+
+
 @given(
     apps=st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 1000), st.integers(0, 1000))),
     by_database=st.integers(0, 3000),
