@@ -6,7 +6,7 @@ from common.protocol.node_resources import ResourceReport, TaskMemory
 from node.worker import Worker
 from worker.agent.usage_history import SERVICE
 from worker.pressure.resource_reporter import Measurement
-from worker.runtime.cgroups.machine_memory import machine_memory
+from worker.runtime.cgroups.machine_memory import free_swap, machine_memory
 
 
 def measure_resources(worker: Worker, config: DaemonConfig, clock: Clock) -> Measurement:
@@ -34,6 +34,7 @@ def measure_resources(worker: Worker, config: DaemonConfig, clock: Clock) -> Mea
         disk_total=disk_total,
         disk_available=disk_available,
         tasks=tuple(tasks),
+        swap_free=free_swap(),
         is_guarded=config.resource_guards,
     )
     return Measurement(report, ages_s)

@@ -25,4 +25,5 @@ class ResourceReport(msgspec.Struct, frozen=True, kw_only=True, tag="resources")
     disk_total: int  # 0: not known
     disk_available: int  # what is free above the reserve, or can be freed without a loss
     tasks: tuple[TaskMemory, ...] = ()  # at most REPORTED_TASKS_MAX, the largest ones
+    swap_free: int = 0
     is_guarded: bool = True  # False: `resource_guards` is off, so the scheduler ignores the report

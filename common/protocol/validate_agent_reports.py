@@ -54,6 +54,7 @@ def check_data_path_report(report: PathReport) -> None:
 def is_valid_resource_report(report: ResourceReport) -> bool:
     """Whether all sizes in `report` are possible, and it has no more than a node would send."""
     sizes = [report.memory_total, report.memory_available, report.disk_total, report.disk_available]
+    sizes.append(report.swap_free)
     for task in report.tasks:
         sizes += task.used, task.peak, task.start_peak, task.image_size
     return (

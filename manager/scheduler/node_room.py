@@ -29,7 +29,7 @@ class RoomNeed(msgspec.Struct, frozen=True, kw_only=True):
     memory: int = 0
     peak: int = 0
     disk: int = 0
-    is_peak: bool = False  # `memory` is a peak, so the other tasks count with their peaks, too
+    is_peak: bool = False  # `memory` is a peak, so the peaks of the other tasks count, too
     # The node of the slot's previous task. If that makes room for this one, `at_home` is what this
     # one needs there instead of `memory`.
     home: str = ""
@@ -47,6 +47,7 @@ class Charge(NamedTuple):
     usual: int
     peak: int
     is_unknown: bool = False
+    is_growing: bool = False  # its peak may turn out to be its usual size
 
 
 class NodeRoom:
@@ -75,12 +76,26 @@ class NodeRoom:
         return max(-(-lack // UNKNOWN_SIZE), 0)
 
     def free_for(self, need: RoomNeed) -> int:
-        return self.free_at_peak if need.is_peak else self.free
+        """Return the memory that is free for `need`. Peaks pass, so only the highest one counts.
+
+        A task that may still grow counts with its peak, except while a task is being replaced:
+        the doubt would stop the old one first.
+        """
+        if not need.is_peak:
+            return self.free
+        bursts = [
+            charge.peak - charge.usual
+            for charge in self.charges.values()
+            if need.runs_beside or not charge.is_growing
+        ]
+        return self.free_at_peak + sum(bursts) - max(bursts, default=0)
 
     def has_memory(self, need: RoomNeed, node_id: str) -> bool:
         if node_id == need.home and need.at_home is not None:
-            return need.at_home <= max(self.free, 0)
-        return self.free_for(need) >= max(need.memory, 1)
+            # The task has run here, perhaps with the help of swap, and kills nobody by using it.
+            return need.at_home <= max(self.free + self.report.swap_free, 0)
+        wanted = max(need.memory, 1)
+        return self.free_at_peak >= wanted or self.free_for(need) >= wanted
 
     def is_preferred(self, need: RoomNeed, service_id: str) -> bool:
         """Whether there is room for the task's peak, and for its image."""
@@ -114,4 +129,4 @@ class NodeRoom:
         if size is None:
             return Charge(used, peak, is_unknown=peak < UNKNOWN_SIZE)
         usual = max(used, need.within_limit(size.start_peak))
-        return Charge(usual, max(usual, peak, need.within_limit(size.peak)))
+        return Charge(usual, max(usual, peak, need.within_limit(size.peak)), is_growing=True)

@@ -58,6 +58,22 @@ async def test_after_a_nodes_death_a_task_waits_until_there_is_room(leader_dies:
         assert not cluster.kills
 
 
+@pytest.mark.parametrize(("swap", "running"), [(0, 0), (1000, 1)])
+async def test_after_a_crash_a_task_returns_to_a_node_that_needs_its_swap(
+    swap: int, running: int
+) -> None:
+    async with SmallNodes(a=640) as cluster:
+        cluster.swap = swap
+        await cluster.create("web", "app:400")
+        await cluster.wait(130)
+        await cluster.crash(cluster.serving("web")[0])
+        cluster.memory["a"] = 200
+        cluster.report("a")
+        await cluster.wait(30)
+        assert len(cluster.serving("web")) == running
+        assert not cluster.kills
+
+
 async def test_replicas_that_have_not_grown_yet_count_with_their_peak() -> None:
     async with SmallNodes(a=640, b=640) as cluster:
         await cluster.create("web", "app:260")
@@ -194,6 +210,32 @@ async def test_replicas_start_first_in_turn_if_there_is_room_for_one_more() -> N
         await cluster.release("web", "app:199")
         assert await watch(cluster, "web", 40) == 2
         assert images(cluster, "web") == ["app:199"] * 2
+
+
+async def test_peaks_at_different_times_do_not_add_up() -> None:
+    async with SmallNodes(a=2000) as cluster:
+        await cluster.create("web", "app:100", update=START_FIRST)
+        for number in range(3):
+            await cluster.create(f"worker{number}", "bursts:800")
+            await cluster.wait(10)
+        await cluster.wait(160)
+        await cluster.release("web", "app:101")
+        assert await watch(cluster, "web", 15) == 1
+        await cluster.scale("web", 2)
+        await cluster.wait(10)
+        assert images(cluster, "web") == ["app:101"] * 2
+
+
+async def test_a_large_service_with_rare_peaks_is_updated_without_a_gap() -> None:
+    async with SmallNodes(a=2600) as cluster:
+        await cluster.create("web", "bursts:800", update=START_FIRST)
+        for replicas in range(2, 5):
+            await cluster.wait(10)
+            await cluster.scale("web", replicas)
+        await cluster.wait(170)
+        await cluster.release("web", "bursts:799")
+        assert await watch(cluster, "web", 60) == 4
+        assert images(cluster, "web") == ["bursts:799"] * 4
 
 
 @pytest.mark.parametrize("new_leader_after", range(10))

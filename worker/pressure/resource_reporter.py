@@ -93,6 +93,7 @@ def has_changed(old: ResourceReport, new: ResourceReport) -> bool:
     return (
         (old.memory_total, old.disk_total) != (new.memory_total, new.disk_total)
         or _differs(old.memory_available, new.memory_available)
+        or _differs(old.swap_free, new.swap_free)
         or _differs(old.disk_available, new.disk_available)
         or before.keys() != {task.task_id for task in new.tasks}
         or any(_has_task_changed(before[task.task_id], task) for task in new.tasks)

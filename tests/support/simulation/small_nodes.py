@@ -1,7 +1,8 @@
 """Nodes with little memory under the leader's real loops, one simulated second at a time.
 
 An image says how its tasks behave: "app:400" grows to 400 MiB, "leak:5" grows by 5 MiB each second,
-and "broken:400" exits at its start. A node that runs out of memory kills its largest task.
+and "broken:400" exits at its start. "bursts:400" has 100 MiB, and 400 for five seconds in each
+five minutes. A node that runs out of memory kills its largest task.
 """
 
 import asyncio
@@ -41,6 +42,7 @@ class SmallNodes:
     def __init__(self, **memory: int) -> None:
         self.memory = memory
         self.disk = dict.fromkeys(memory, 4000)
+        self.swap = 0  # MiB on each node
         self.is_guarded = True
         self.store = memory_store()
         self.kills: list[Task] = []
@@ -118,6 +120,9 @@ class SmallNodes:
         for task in self.store.view().find(Task, node_id=node_id):
             self._ages.pop(task.id, None)
 
+    async def crash(self, task: Task) -> None:
+        await self.store.update(lambda tx: self._set_state(tx, task, TaskState.FAILED))
+
     def tasks(self, name: str) -> list[Task]:
         return self.store.view().find(Task, service_id=self.service(name).id)
 
@@ -136,16 +141,19 @@ class SmallNodes:
             for node in self.store.view().find(Node):
                 if node.status.state is NodeState.READY:
                     await self.store.update(partial(self._run_node, node.id))
-                    self._reporters[node.id].sample()
-                    self.reports.put(node.id, self._reporters[node.id].latest)
+                    self.report(node.id)
         await self.loops.settle()
+
+    def report(self, node_id: str) -> None:
+        self._reporters[node_id].sample()
+        self.reports.put(node_id, self._reporters[node_id].latest)
 
     def _run_node(self, node_id: str, tx: Tx) -> None:
         for task in tx.find(Task, node_id=node_id):
             if task.status.state.on_node:
                 self._set_state(tx, task, self._next_state(task))
         running = [task for task in tx.find(Task, node_id=node_id) if task.id in self._ages]
-        if sum(map(self._used, running)) > self.memory[node_id] * MIB:
+        if sum(map(self._used, running)) > (self.memory[node_id] + self.swap) * MIB:
             self.kills.append(max(running, key=self._used))
             self._set_state(tx, self.kills[-1], TaskState.FAILED)
 
@@ -169,6 +177,8 @@ class SmallNodes:
     def _used(self, task: Task) -> int:
         kind, _, size = image_of(task).partition(":")
         age = self._ages[task.id]
+        if kind == "bursts":
+            return MIB * (int(size) if 150 <= age % 300 < 155 else 100)
         return MIB * (age * int(size) if kind == "leak" else min(age * _GROWTH_MIB, int(size)))
 
     def _measure(self, node_id: str) -> Measurement:
@@ -177,9 +187,11 @@ class SmallNodes:
             for task in self.store.view().find(Task, node_id=node_id)
             if task.id in self._ages
         )
+        left = self.memory[node_id] * MIB - sum(task.used for task in tasks)
         report = ResourceReport(
             memory_total=self.memory[node_id] * MIB,
-            memory_available=max(self.memory[node_id] * MIB - sum(t.used for t in tasks), 0),
+            memory_available=max(left, 0),
+            swap_free=self.swap * MIB + min(left, 0),
             disk_total=4000 * MIB,
             disk_available=self.disk[node_id] * MIB,
             tasks=tasks,

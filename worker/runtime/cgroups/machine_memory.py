@@ -8,7 +8,7 @@ import os
 
 from worker.runtime.cgroups.base import ROOT, parse_key_values, parse_limit, read, read_or_default
 
-_MEMINFO = "/proc/meminfo"
+_PROC = "/proc"
 
 
 def machine_memory(root: str = ROOT) -> int:
@@ -16,27 +16,45 @@ def machine_memory(root: str = ROOT) -> int:
     return _top_limit(root) or _physical_memory()
 
 
-def available_memory(root: str = ROOT) -> int:
+def available_memory(root: str = ROOT, proc: str = _PROC) -> int:
     """Return the bytes of memory that processes can still get without swapping.
 
     This includes the caches that the kernel can drop. The value is measured at each call.
     """
-    available = _kernel_estimate()
+    available = _meminfo(proc, "MemAvailable") + _zfs_cache(proc)
     if limit := _top_limit(root):
         available = min(available, max(limit - _unreclaimable(root), 0))
     return available
+
+
+def free_swap(root: str = ROOT, proc: str = _PROC) -> int:
+    """Return the bytes that a cgroup at its limit can swap out; 0 if that is not known."""
+    if _top_limit(root) or read_or_default(f"{proc}/sys/vm/swappiness", "").strip() == "0":
+        return 0
+    return _meminfo(proc, "SwapFree")
 
 
 def _physical_memory() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def _kernel_estimate() -> int:
-    with open(_MEMINFO) as file:
+def _meminfo(proc: str, name: str) -> int:
+    with open(f"{proc}/meminfo") as file:
         for line in file:
-            if line.startswith("MemAvailable:"):
+            if line.startswith(f"{name}:"):
                 return int(line.split()[1]) * 1024
     return 0
+
+
+def _zfs_cache(proc: str) -> int:
+    """Return what the ARC of ZFS gives back on demand. MemAvailable counts it as used."""
+    try:
+        with open(f"{proc}/spl/kstat/zfs/arcstats") as file:
+            rows = [line.split() for line in file]
+    except OSError:  # ZFS is not loaded
+        return 0
+    sizes = {row[0]: int(row[-1]) for row in rows if row[:1] in (["size"], ["c_min"])}
+    return max(sizes.get("size", 0) - sizes.get("c_min", 0), 0)
 
 
 def _top_limit(root: str) -> int:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
+from worker.runtime.cgroups.machine_memory import available_memory, free_swap, machine_memory
 
 Writer = Callable[[Path, int | None, int], None]
 MB = 1 << 20
@@ -54,3 +54,28 @@ class TestTopCgroup:
 
 def test_the_top_cgroup_of_a_host_has_no_files_for_limits(tmp_path: Path) -> None:
     assert machine_memory(str(tmp_path)) == PHYSICAL
+
+
+@pytest.mark.parametrize(("arc", "available"), [(900, 100 + 900 - 64), (10, 100)])
+def test_the_cache_of_zfs_is_available_above_its_minimum(
+    tmp_path: Path, arc: int, available: int
+) -> None:
+    (tmp_path / "meminfo").write_text(f"MemAvailable: {100 * 1024} kB\n")
+    stats = tmp_path / "spl/kstat/zfs/arcstats"
+    stats.parent.mkdir(parents=True)
+    rows = f"c_min 4 {64 * MB}\nsize 4 {arc * MB}\ndata_size 4 1\n"
+    stats.write_text(f"9 1 0x01 147 39984 1 2\nname type data\n{rows}")
+    assert available_memory(str(tmp_path), str(tmp_path)) == available * MB
+
+
+@pytest.mark.parametrize(
+    ("limit", "swappiness", "free"), [(None, 60, MB), (None, 0, 0), (64 * MB, 60, 0)]
+)
+def test_swap_counts_only_if_tasks_can_use_it(
+    tmp_path: Path, limit: int | None, swappiness: int, free: int
+) -> None:
+    version_2(tmp_path, limit, 0)
+    (tmp_path / "meminfo").write_text("SwapTotal: 2048 kB\nSwapFree: 1024 kB\n")
+    (tmp_path / "sys/vm").mkdir(parents=True)
+    (tmp_path / "sys/vm/swappiness").write_text(f"{swappiness}\n")
+    assert free_swap(str(tmp_path), str(tmp_path)) == free
