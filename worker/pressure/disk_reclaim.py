@@ -31,6 +31,8 @@ from worker.pressure.shortage_log import ShortageLog
 if TYPE_CHECKING:
     from worker.pressure.disk_tasks import TaskFiles
 
+NEW_IMAGE_S = 300.0
+
 # A step takes the number of missing bytes, and yields after each thing that it has deleted.
 Deletions = AsyncGenerator[None, None]
 Step = Callable[[int], Deletions]
@@ -162,7 +164,7 @@ class DiskReclaimer:
                 yield
 
     async def _pulled_images(self, missing: int) -> Deletions:
-        for image_id in self._unused_images(shared=False):
+        for image_id in await self._expendable_pulls(missing):
             if image_id not in self._images.spare_ids() and await self._remove_image(image_id):
                 yield
 
@@ -173,11 +175,24 @@ class DiskReclaimer:
 
     async def _spare_images(self, missing: int) -> Deletions:
         # Those that are left. A copy comes back only if the disk then is not nearly full.
-        for image_id in self._unused_images(shared=False):
+        for image_id in await self._expendable_pulls(missing):
             if await self._remove_image(image_id):
                 yield
 
     # --- images
+
+    async def _expendable_pulls(self, missing: int) -> list[str]:
+        """Return the unused pulled images. New ones are among them only if the reserve is at stake.
+
+        Whoever has just pulled an image is about to use it.
+        """
+        room = await read_in_thread(read_disk_space, self._images.directory)
+        unused = self._unused_images(shared=False)
+        if room.is_full or missing > room.reserved_bytes:
+            return unused
+        new_since = self._clock.now().timestamp() - NEW_IMAGE_S
+        spares = self._images.spare_ids()
+        return [id for id in unused if self._last_use(id) < new_since or id in spares]
 
     def _unused_images(self, *, shared: bool) -> list[str]:
         """Return the ids of images that can be fetched again, the longest unused first.

@@ -3,13 +3,17 @@
 import contextlib
 import datetime as dt
 import os
+import random
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from common.config import DaemonConfig, ImageCleanupConfig
+from common.disk.disk_space import DiskSpace
+from common.ids import IdGenerator
 from lab import images as lab_images
 from lab.images import File
 from tests.support import registry
@@ -19,6 +23,8 @@ from worker.images.image_gc import ImageCleaner
 from worker.images.image_service import ImageService
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import DiskFull
+from worker.pressure import disk_reclaim
+from worker.pressure.shortage_log import ShortageLog
 
 pytestmark = [
     pytest.mark.root,
@@ -212,3 +218,31 @@ async def test_an_image_stays_if_a_task_wants_it_during_the_cleanup(
     monkeypatch.setattr(node.images.incoming, "collect_garbage", tidy)
     assert await node.clean_after(2) == [first]
     await node.images.close()
+
+
+@pytest.mark.parametrize(
+    ("free", "minutes", "stays"), [(700, 0, True), (700, 10, False), (400, 0, False)]
+)
+async def test_an_image_that_was_just_pulled_goes_only_to_save_the_reserve(
+    node: Node,
+    server: Registry,
+    monkeypatch: pytest.MonkeyPatch,
+    free: int,
+    minutes: int,
+    stays: bool,
+) -> None:
+    await node.images.pull(f"{server.host}/one:1")
+    node.time += dt.timedelta(minutes=minutes)
+    monkeypatch.setattr(disk_reclaim, "read_disk_space", lambda _: DiskSpace(10_000, free))
+    reclaimer = disk_reclaim.DiskReclaimer(
+        config=DaemonConfig(state_dir=node.images.directory.parent),
+        engine=mock.Mock(list=lambda all: [], references=mock.Mock(image_users=lambda _: [])),
+        images=node.images,
+        builds=mock.AsyncMock(free_cache=mock.AsyncMock(return_value=False)),
+        last_use=node.cleaner.last_use,
+        shortages=ShortageLog(IdGenerator(random.Random(1))),
+        clock=node,
+    )
+    await reclaimer.make_room(node.images.directory, 0)
+    await reclaimer.close()
+    assert bool(node.names) is stays
