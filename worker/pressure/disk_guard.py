@@ -254,7 +254,7 @@ class DiskGuard:
             return
         place = offender.place
         size = now.sizes.get(place) or offender.amount
-        amount = f"{size} files" if inodes else format_size(size)
+        amount = f"{size} inodes" if inodes else format_size(size)
         container.current.error = (
             f"stopped because it was filling the disk: {amount} in {place.name}"
         )
