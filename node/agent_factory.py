@@ -98,7 +98,7 @@ def make_agent(
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     worker.memory.score_of_task = partial(_score_of_task, agent)
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)
-    worker.reclaimer.tasks = TaskFiles(worker.engine, tasks, find_data_paths)
+    worker.reclaimer.tasks = TaskFiles(worker.engine, tasks, partial(find_data_paths, whole=True))
     worker.route_counters = handlers.proxy.route_counters
     return agent
 

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from worker.backups import writable_layer_data
 from worker.backups.missing_data_check import describe_missing_layer_data
 from worker.backups.writable_layer_data import find_data_paths
 from worker.engine.model.container import MountPoint
@@ -26,6 +27,15 @@ def test_databases_and_uploads_count_but_no_scratch_files_or_links(tmp_path):
     (layer / "media").symlink_to(tmp_path / "host")
     assert find_data_paths(layer) == {"/app/db": True, "/srv/uploads": False}
     assert find_data_paths(tmp_path / "removed") == {}
+
+
+def test_many_other_files_hide_no_data_from_a_whole_search(tmp_path, monkeypatch):
+    monkeypatch.setattr(writable_layer_data, "ENTRIES_MAX", 3)
+    (tmp_path / "uploads").mkdir()
+    for name in ("1", "2", "3", "uploads/a.png"):
+        (tmp_path / name).write_text("1")
+    assert find_data_paths(tmp_path) == {}
+    assert find_data_paths(tmp_path, whole=True) == {"/uploads": False}
 
 
 @pytest.mark.parametrize(
