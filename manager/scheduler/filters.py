@@ -30,7 +30,7 @@ from manager.specs import constraint
 from manager.store.node_version_checks import SHARED_IMAGES
 
 LISTED_MAX = 3  # maximum number of constraints in an explanation
-ROOM_REMEDY = "it starts once there is room; for ways to make some, see: shoal why"
+ROOM_REMEDY = "it starts once there is room, so stop other tasks or add a node"
 
 Check = Callable[[NodeInfo, Node], bool]
 
