@@ -1,7 +1,7 @@
 """Creates the agent that runs the cluster's tasks on this node."""
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
@@ -103,9 +103,9 @@ def make_agent(
     return agent
 
 
-def _score_of_task(agent: Agent, task_id: str) -> int | None:
+def _score_of_task(agent: Agent, task_id: str, env: Iterable[str]) -> int | None:
     tasks = agent.unfinished_tasks() or ()
-    return next((oom_score(task) for task in tasks if task.id == task_id), None)
+    return next((oom_score(task, env) for task in tasks if task.id == task_id), None)
 
 
 class _Description(msgspec.Struct):

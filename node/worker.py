@@ -138,6 +138,8 @@ class Worker:
             background.start(self.disk.run(), "watching the disk")
             if self._config.resource_guards:
                 background.start(self.disk_guard.run(), "guarding the disk")
+            else:
+                background.start(self.disk_guard.clean_up(), "removing the disk's ballast")
             background.start(self.memory.run(), "watching the memory")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")

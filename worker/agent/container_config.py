@@ -34,6 +34,7 @@ from common.model.task_template import (
     shared_render_budget,
 )
 from common.probes import health_rules
+from common.volumes.image_settings import ImageSettings, telling_variables, with_image_env
 from common.volumes.stateful import is_stateful
 from common.whole_numbers import is_whole_number
 from worker.agent.task_secrets import secret_and_config_files
@@ -79,7 +80,10 @@ def stop_grace_s(task: Task, default_s: float) -> float:
 
 @shared_render_budget(SERVICE)
 def container_create_args(
-    task: Task, node: NodeDescription, volumes: Mapping[str, MountedVolume] = _NONE
+    task: Task,
+    node: NodeDescription,
+    volumes: Mapping[str, MountedVolume] = _NONE,
+    image_env: Iterable[str] = (),
 ) -> ContainerCreateArgs:
     """Return the configuration for the container of `task` on this node.
 
@@ -90,6 +94,7 @@ def container_create_args(
     _refuse_unsupported(spec, node)
     names = build_template_context(task, node)
     on_host = any(attachment.target == "host" for attachment in task.spec.networks)
+    host = _host(task, spec, names, "host" if on_host else "default", volumes)
     body = ContainerCreate(
         hostname=expand(spec.hostname, names),
         user=spec.user,
@@ -104,7 +109,7 @@ def container_create_args(
         healthcheck=_NO_CHECK if health_rules.skips_image_check(task) else spec.healthcheck,
         stop_signal=spec.stop_signal or None,
         stop_timeout=_whole_seconds(spec.stop_grace_period),
-        host_config=_host(task, spec, names, "host" if on_host else "default", volumes),
+        host_config=msgspec.structs.replace(host, oom_score_adj=oom_score(task, image_env)),
     )
     return ContainerCreateArgs(
         name=task.name or task.id,
@@ -178,7 +183,6 @@ def _host(
         init=spec.init,
         sysctls=spec.sysctls or None,
         ulimits=spec.ulimits or None,
-        oom_score_adj=oom_score(task),
         log_config=_log_config(task),
         memory=limits.memory_bytes,
         memory_swap=_memory_and_swap(resources),
@@ -190,11 +194,12 @@ def _host(
     )
 
 
-def oom_score(task: Task) -> int:
+def oom_score(task: Task, image_env: Iterable[str]) -> int:
     """Return the task's `oom_score_adj`. With 0, it stays outside the memory fence."""
-    spec = task.spec.container_spec
-    if spec is not None and spec.oom_score_adj:
+    spec = container_spec(task)
+    if spec.oom_score_adj:
         return spec.oom_score_adj
+    spec = with_image_env(spec, ImageSettings(env=telling_variables(image_env)))
     has_state = is_stateful(task.service_annotations.labels, spec)
     return 0 if has_state or routes.is_proxy_task(task) else TASK_SCORE
 

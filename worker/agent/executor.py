@@ -311,7 +311,8 @@ class EngineExecutor:
             await self._proxy.wait_ready()
 
     async def create(self, task: Task) -> None:
-        given = task, self._describe(), self._volumes.mounts_for_task(task)
+        image_env = self._images.environment(container_config.container_spec(task).image)
+        given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
         plan = await run_cpu_bound(
             estimate_render_cost(task.spec), lambda: container_config.container_create_args(*given)
         )

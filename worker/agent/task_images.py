@@ -95,6 +95,13 @@ class TaskImages:
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
+    def environment(self, name: str) -> tuple[str, ...]:
+        """Return the variables that an image sets; none if this node lacks the image."""
+        try:
+            return self._images.get(name).config.env or ()
+        except NotFound:
+            return ()
+
     async def ensure_present(self, name: str, find_peers: FindPeers) -> None:
         """Like `ensure_pulled`, but no registry is asked. Raises NotFound, Unavailable."""
         with contextlib.suppress(NotFound):

@@ -118,6 +118,12 @@ class DiskGuard:
         hold = self._holds.get(task.service_id)
         return hold.text if hold is not None and hold.spec == task.spec else ""
 
+    async def clean_up(self) -> None:
+        """Give back the ballast of an earlier daemon, on a node whose guards are off."""
+        await read_in_thread(self._ballast.open)
+        if self._ballast.exists:
+            await run_in_thread_shielded(self._ballast.release)
+
     async def run(self) -> None:
         """Watch the disks until cancelled."""
         await read_in_thread(self._ballast.open)

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from common.asyncio_tasks import run_in_thread_shielded
@@ -85,9 +85,9 @@ class MemoryGuard:
         self._raised: str | None = None
         # Bytes that each running container holds, without caches, by the container's id.
         self.used: Mapping[str, int] = {}
-        # Returns the score that a task would start with, by its id; None if the task is unknown.
-        # Replaced when an agent is created.
-        self.score_of_task: Callable[[str], int | None] = lambda _: None
+        # Returns the score that a task would start with, by its id and its container's variables;
+        # None if the task is unknown. Replaced when an agent is created.
+        self.score_of_task: Callable[[str, Iterable[str]], int | None] = lambda *_: None
         self._rescored: set[str] = set()  # ids of containers that `_rescore` has dealt with
         self._fence.first_limits = self._first_limits
         self._fence.on_kill = self._on_kill
@@ -158,7 +158,7 @@ class MemoryGuard:
             is_protected = container.task_id and not container.host_config.oom_score_adj
             if not is_protected or container.id in self._rescored:
                 continue
-            score = self.score_of_task(container.task_id)
+            score = self.score_of_task(container.task_id, container.config.env or ())
             if score is not None:
                 self._rescored.add(container.id)
             if score:

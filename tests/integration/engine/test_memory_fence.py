@@ -143,7 +143,8 @@ async def test_a_kill_names_the_limit_that_was_reached(
 async def test_an_app_of_the_last_release_loses_the_score_of_a_database(small: SmallNode) -> None:
     app = await small.start("app", "exec sleep 99", oom_score_adj=0)
     database = await small.start("db", "exec sleep 99", oom_score_adj=0)
-    small.guard.score_of_task = {app.task_id: TASK_SCORE, database.task_id: 0}.get
+    scores = {app.task_id: TASK_SCORE, database.task_id: 0}
+    small.guard.score_of_task = lambda task_id, _: scores.get(task_id)
     await small.guard.measure()
     files = [Path(f"/proc/{container.pid}/oom_score_adj") for container in (app, database)]
     assert [int(file.read_text()) for file in files] == [TASK_SCORE, 0]

@@ -101,6 +101,20 @@ def test_only_stateful_tasks_are_killed_last() -> None:
     assert container_create_args(reserved, NODE).body.host_config.oom_score_adj == 300
 
 
+def test_a_database_that_only_its_image_gives_away_is_killed_last() -> None:
+    database = task(
+        ContainerSpec(
+            image="shop-store:1", mounts=(Mount(type="volume", source="db", target="/srv/store"),)
+        )
+    )
+
+    def score(*image_env: str) -> int:
+        return container_create_args(database, NODE, {}, image_env).body.host_config.oom_score_adj
+
+    assert score("PATH=/bin") == 300
+    assert score("PATH=/bin", "PGDATA=/srv/store/data") == 0
+
+
 def test_the_error_names_an_unknown_placeholder() -> None:
     with pytest.raises(Invalid, match=r"\.Task\.Color"):
         plan_container(env=("A={{.Task.Color}}",))
