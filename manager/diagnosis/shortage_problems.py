@@ -28,6 +28,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.history.shortage_texts import MIB, format_memory, grower_text, headline, victim_text
 from manager.queries.nodes import hostname_or_id
 from manager.queries.visibility import stack_of_service
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.revisions import current_revision
 from manager.store.view import View
 
@@ -70,15 +71,25 @@ def _unresolved(view: View, now: dt.datetime) -> list[_Event]:
         shortage = incident.shortage
         if shortage is None or shortage.kind is ShortageKind.DISK_RECLAIMED:
             continue
-        culprit = _service_of(view, _culprit(shortage))
-        is_changed = culprit is not None and current_revision(culprit).at > shortage.at
-        if now - shortage.at < WARNING_FOR and not is_changed:
+        if now - shortage.at < WARNING_FOR and not _is_culprit_changed(view, shortage):
             events.append((incident, shortage))
     return sorted(events, key=lambda event: (event[1].at, event[0].id), reverse=True)
 
 
-def _culprit(shortage: Shortage) -> Consumer | None:
-    return shortage.grower if shortage.kind is ShortageKind.NODE_MEMORY else shortage.victim
+def _is_culprit_changed(view: View, shortage: Shortage) -> bool:
+    culprit = shortage.grower if shortage.kind is ShortageKind.NODE_MEMORY else shortage.victim
+    service = _service_of(view, culprit)
+    if culprit is None or service is None:
+        return False
+    changed_at = current_revision(service).at
+    # The kills go on after a change, until the task from before it has been stopped.
+    task = view.get(Task, culprit.task_id)
+    is_replaced = (
+        task is not None
+        and is_task_outdated(service, task, view.get(Node, task.node_id))
+        and not task.desired_state.to_run
+    )
+    return is_replaced or changed_at > shortage.at
 
 
 def _service_of(view: View, consumer: Consumer | None) -> Service | None:

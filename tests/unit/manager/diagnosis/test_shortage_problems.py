@@ -55,7 +55,7 @@ async def shop(cluster):
 def part(cluster, name, before=0, now=0):
     view = cluster.store.view()
     [service] = view.find(Service, name=name)
-    task = view.find(Task, service_id=service.id)[-1]
+    task = max(view.find(Task, service_id=service.id), key=lambda task: task.desired_state.to_run)
     return Consumer(
         name=name, service_id=service.id, task_id=task.id, before=before * MIB, now=now * MIB
     )
@@ -99,6 +99,13 @@ async def test_why_names_victim_grower_and_a_command_that_ends_the_problem(shop)
     assert not await shop.problems("far")
     assert ways(problem) == [["service update --limit-memory 432M shop_web"]]
     await shop.run(*ways(problem)[0])
+    assert not await shop.problems()
+
+
+async def test_a_last_kill_by_the_replaced_task_does_not_bring_the_problem_back(shop):
+    old = part(shop, "shop_web", 50, 700)
+    await shop.run("service update --limit-memory 432M shop_web")
+    await suffer(shop, ShortageKind.NODE_MEMORY, victim=old, grower=old)
     assert not await shop.problems()
 
 
