@@ -65,8 +65,9 @@ class MemoryGuard:
         *,
         total: Callable[[], int],
         available: Callable[[], int],
+        swap: Callable[[], int],
     ) -> None:
-        """`total` and `available` return the machine's memory in bytes, and may block."""
+        """`total`, `available` and the free `swap` are the machine's, in bytes. They may block."""
         self._engine = engine
         self._fence = engine.fence
         self._memory = engine.fence.memory
@@ -74,6 +75,7 @@ class MemoryGuard:
         self._clock = clock
         self._read_total = total
         self._read_available = available
+        self._read_swap = swap
         self._wake = asyncio.Event()
         self._kills: list[_Kill] = []
         self._totals = _Totals()
@@ -198,19 +200,20 @@ class MemoryGuard:
         }
         self._inside = self._inside.after(unreserved, self._step)
         builds = Slot(self._fence.builds, self._held(self._fence.builds), FIRST_TO_DIE)
-        self._slots = [*map(self._slot, tasks), builds]
+        share = memory_limits.share_with_swap(self._totals.limit, len(tasks), self._read_swap())
+        self._slots = [*(self._slot(task, share) for task in tasks), builds]
         if self._fence.enabled:
             self._set_limits()
         self._set_scores(tasks, builds)
 
-    def _slot(self, task: _Running) -> Slot:
+    def _slot(self, task: _Running, share: int) -> Slot:
         container = task.container
         return Slot(
             path=os.path.dirname(task.cgroup),
             held=self.used[container.id],
             score=container.host_config.oom_score_adj,
             reserved=container.host_config.memory_reservation,
-            allowance=self._inside.allowance(container.id, self._step),
+            allowance=max(self._inside.allowance(container.id, self._step), share),
         )
 
     def _set_limits(self) -> None:
@@ -264,7 +267,10 @@ class MemoryGuard:
         slots = [Slot("tasks", max(totals.held - builds.held, 0), score=0), builds]
         if path != builds.path:
             host = container.host_config
-            slots.append(Slot(path, 0, host.oom_score_adj, reserved=host.memory_reservation))
+            new = Slot(path, 0, host.oom_score_adj, reserved=host.memory_reservation)
+            tasks = len(self._slots)  # the new one counts in place of the builds
+            share = memory_limits.share_with_swap(totals.limit, tasks, self._read_swap())
+            slots.append(new._replace(allowance=share))
         limit = memory_limits.slot_limits(totals.limit, slots)[path]
         return {path: limit, self._fence.path: totals.limit}
 

@@ -39,6 +39,15 @@ def growth_step(fence: int) -> int:
     return max(fence // 8, 64 * MB)
 
 
+def share_with_swap(fence: int, tasks: int, swap: int) -> int:
+    """Return what each task may hold even in a full fence, if `swap` bytes of swap are free.
+
+    At a slot's limit, the kernel swaps out only that slot. A task that came last would then crawl
+    beside the idle pages of its neighbors, which go only when the fence itself is full.
+    """
+    return min(max(fence // max(tasks, 1), growth_step(fence)), swap)
+
+
 def fence_limit(*, total: int, available: int, held: int, limit: int) -> int:
     """Return the new limit of a fence that holds `held` and has the limit `limit` (0: none).
 

@@ -4,11 +4,13 @@ The guard is told that the machine is small, so the fence itself limits what the
 """
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.clock import SystemClock
 from common.ids import IdGenerator
@@ -34,8 +36,14 @@ class SmallNode:
     def __init__(self, node: EngineNode) -> None:
         self.engine = node.engine
         self.log = ShortageLog(IdGenerator(random.Random(1)))
+        self.swap = 0  # what the guard is told
         self.guard = MemoryGuard(
-            self.engine, self.log, SystemClock(), total=lambda: TOTAL, available=self._available
+            self.engine,
+            self.log,
+            SystemClock(),
+            total=lambda: TOTAL,
+            available=self._available,
+            swap=lambda: self.swap,
         )
 
     def _available(self) -> int:
@@ -148,3 +156,36 @@ async def test_an_app_of_the_last_release_loses_the_score_of_a_database(small: S
     await small.guard.measure()
     files = [Path(f"/proc/{container.pid}/oom_score_adj") for container in (app, database)]
     assert [int(file.read_text()) for file in files] == [TASK_SCORE, 0]
+
+
+async def test_with_swap_a_task_that_comes_last_gets_its_share(small: SmallNode) -> None:
+    fence = small.engine.fence
+
+    def limit(container: Container) -> int:
+        return fence.memory.limit(os.path.dirname(small.engine.freezer.cgroup(container)))
+
+    await small.holds(await small.start("idle", "eat 352"), 352)
+    small.swap = 1000 * MB
+    late = await small.start("late", "exec sleep 999")
+    assert limit(late) > 190 * MB
+    await small.guard.measure()
+    assert limit(late) > 190 * MB
+    small.swap = 0
+    await small.guard.measure()
+    assert limit(late) < 32 * MB
+
+
+async def test_without_guards_nothing_is_limited_but_kills_are_recorded(tmp_path: Path) -> None:
+    async with engine_node(tmp_path) as node:
+        earlier = SmallNode(node)
+        await earlier.guard.open()
+        await earlier.start("old", "exec sleep 999")
+        node.config = replace(node.config, resource_guards=False)
+        fence = (await node.restart()).fence
+        small = SmallNode(node)
+        await small.guard.open()
+        new = await small.start("new", "eat 100", memory=32 * MB)
+        assert [kill.kind for kill in await small.kills()] == [ShortageKind.TASK_MEMORY]
+        assert not fence.slot_for(new)
+        [slot] = fence.memory.slots(fence.path)
+        assert fence.memory.limit(slot) == fence.memory.limit(fence.path) == 0
