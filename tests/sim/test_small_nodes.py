@@ -255,6 +255,25 @@ async def test_the_old_release_comes_back_if_the_new_one_fails(new_leader_after:
         assert not cluster.kills
 
 
+@pytest.mark.parametrize("new_leader_after", [2, 20, 36])
+async def test_the_old_release_comes_back_if_the_new_one_answers_500(new_leader_after: int) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:400", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "errors:400")
+        await cluster.wait(new_leader_after)
+        cluster.new_leader()
+        await cluster.wait(60 - new_leader_after)
+        assert images(cluster, "web") == ["app:400"]
+        service = cluster.service("web")
+        verdict = progress.evaluate_rollback(cluster.store.view(), service, service.created_at)
+        assert "answers 500" in verdict.failure
+        assert STOPPED_FIRST in verdict.failure
+        assert not cluster.kills
+        # With the mark, an old release whose route has always answered 500 would be held back, too.
+        assert not cluster.serving("web")[0].stops_first
+
+
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_releases_kill_no_task_and_stop_one_replica_at_most(seed: int) -> None:
     rng = random.Random(seed)

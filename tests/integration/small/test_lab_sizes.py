@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from lab import __main__ as command_line
 from lab import greedy
+from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.namespaces import LabError
@@ -36,12 +37,17 @@ def test_a_machine_has_its_size_also_after_a_power_failure(cluster: Cluster) -> 
     cluster.load(greedy.archive(cluster.directory))
     cluster.machines[0].kill()
     [machine] = Cluster(cluster.prefix).machines  # as the next command finds it
+    ballast = machine.state_dir / "ballast"  # as a daemon with guards leaves it
+    ballast.mkdir()
+    (ballast / "bytes").write_bytes(bytes(MB))
     machine.start_daemon()
     cluster.wait_ready(1)
+    wait_until(lambda: not ballast.exists(), "a daemon without guards removes the ballast", 60)
     assert machine.api.get("/info")["MemTotal"] == 300 * MB
     assert cluster.nodes()[0]["Description"]["Resources"]["MemoryBytes"] == 300 * MB
     assert exit_code(machine, "eat-memory 50 5") == 0
     assert exit_code(machine, "eat-memory 400") == 137
+    wait_until(lambda: "shortage: node-memory" in machine.log_tail(200), "the kill is noted", 60)
 
     space = os.statvfs(machine.state_dir)
     assert space.f_files == 4096

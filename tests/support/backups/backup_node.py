@@ -33,9 +33,8 @@ class BackupNode:
         self.repository = Repository(address=str(directory), password="a password of the test")
         self.copied: list[int] = []
         self._nights = 0
-        self._tasks = BackupTaskRunner(
-            ResticRunner(node.engine, cast(Any, node.images), node.config)
-        )
+        self.restic = ResticRunner(node.engine, cast(Any, node.images), node.config)
+        self._tasks = BackupTaskRunner(self.restic)
 
     async def do(self, action: str, **fields: Any) -> BackupResult:
         fields = {"repository": self.repository, "cluster_id": "c1", "plan_id": "p1", **fields}

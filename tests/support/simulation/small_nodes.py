@@ -2,7 +2,8 @@
 
 An image says how its tasks behave: "app:400" grows to 400 MiB, "leak:5" grows by 5 MiB each second,
 and "broken:400" exits at its start. "bursts:400" has 100 MiB, and 400 for five seconds in each
-five minutes. A node that runs out of memory kills its largest task.
+five minutes. "errors:400" runs, but answers 500 on its route.
+A node that runs out of memory kills its largest task.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from common.model.node import Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport, TaskMemory
+from common.reason_codes import Reason
 from manager.api.services import Services
 from manager.dispatcher.size_recorder import record_sizes
 from manager.dry_run.planner import DryRunPlan, Planner
@@ -29,7 +31,9 @@ from tests.support import build
 from tests.support.fakes.fake_agents import image_of
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.support.simulation.loops import Loops
+from worker.agent import http_error_grace
 from worker.pressure.resource_reporter import Measurement, ResourceReporter
+from worker.proxy.http_status_check import BadResponse
 
 MIB = 1 << 20
 START_FIRST = UpdateConfig(order="start-first")
@@ -151,11 +155,22 @@ class SmallNodes:
     def _run_node(self, node_id: str, tx: Tx) -> None:
         for task in tx.find(Task, node_id=node_id):
             if task.status.state.on_node:
-                self._set_state(tx, task, self._next_state(task))
+                self._advance(tx, task)
         running = [task for task in tx.find(Task, node_id=node_id) if task.id in self._ages]
         if sum(map(self._used, running)) > (self.memory[node_id] + self.swap) * MIB:
             self.kills.append(max(running, key=self._used))
             self._set_state(tx, self.kills[-1], TaskState.FAILED)
+
+    def _advance(self, tx: Tx, task: Task) -> None:
+        state = self._next_state(task)
+        if state is not TaskState.RUNNING or not image_of(task).startswith("errors"):
+            self._set_state(tx, task, state)
+            return
+        bad = BadResponse("shop.test/ answers 500", 500)
+        has_failed = task.status.reason is Reason.BAD_RESPONSE
+        cause = http_error_grace.not_ready_cause(bad, self._ages[task.id], has_failed=has_failed)
+        if cause.reason is not task.status.reason:
+            tx.put(replace(task, status=task.status.with_cause(cause)))
 
     def _next_state(self, task: Task) -> TaskState:
         if not task.desired_state.to_run:

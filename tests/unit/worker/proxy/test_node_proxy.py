@@ -5,12 +5,15 @@ import contextlib
 import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Unavailable
-from common.protocol.route_table import RouteChange
+from common.probes.http_probe import ProbeResponse
+from common.protocol.route_table import RouteChange, RouteEntry
+from tests.support import build
 from worker.failure_warnings import WARN_AFTER_S
 from worker.proxy import haproxy_config, haproxy_container
 from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
@@ -110,3 +113,21 @@ async def test_a_worker_that_is_newer_than_the_last_check_is_kept(
                 RouteChange(trusted=("10.0.0.0/24",))
             )  # the first needs a reload
     assert haproxy.reloads == 2
+
+
+@pytest.mark.parametrize("stops_first", [False, True])
+async def test_a_task_whose_predecessor_had_to_stop_must_answer_well(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stops_first: bool
+) -> None:
+    proxy = NodeProxy(tmp_path)
+    await proxy.apply_change(RouteChange(complete=True))
+    route = RouteEntry(host="a.test", path="", service="web", servers=(), check="")
+    monkeypatch.setattr(proxy, "_table", Mock(service_routes=lambda _: [route]))
+    monkeypatch.setattr(proxy, "control", AsyncMock())
+    answer = AsyncMock(return_value=ProbeResponse(500))
+    monkeypatch.setattr("worker.proxy.node_proxy.probe_task", answer)
+    task = build.task(stops_first=stops_first)
+    annotations = replace(task.service_annotations, labels={"shoal.route": "a.test:80"})
+    task = replace(task, service_annotations=annotations)
+    bad = await proxy.check_http_status(task, "10.0.0.2", has_failed=False)
+    assert (bad is not None) == stops_first

@@ -1,0 +1,194 @@
+"""Checks what the guard of the disk deletes and what it keeps, with real containers on a tmpfs."""
+
+import asyncio
+import contextlib
+import os
+import random
+import subprocess
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from common.asyncio_tasks import cancel_and_wait
+from common.clock import SystemClock
+from common.disk.disk_space import read_disk_space
+from common.errors import ShoalError
+from common.ids import IdGenerator
+from common.model.alert import ShortageKind
+from common.model.container import ContainerCreate, HostConfig
+from common.model.mounts import Mount
+from common.model.task import Task
+from common.protocol.backups import CREATE
+from tests.support import build
+from tests.support.backups.backup_node import BackupNode, backup_node
+from worker.engine.model.container import Container
+from worker.pressure.disk_guard import DiskGuard
+from worker.pressure.disk_reclaim import DiskReclaimer
+from worker.pressure.disk_tasks import AgentTasks, TaskFiles
+from worker.pressure.shortage_log import ShortageLog
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(200)]
+MIB = 1 << 20
+RESERVE = 5 * MIB  # of 100 MiB
+PHOTO = "echo photo >/uploads/photo"
+FILL = "while :; do head -c 262144 /dev/zero >>/tmp/export; sleep 0.05; done"
+
+
+class SmallDisk:
+    """A node's guard and its reclaimer. The image of all containers could be pulled again."""
+
+    def __init__(self, backups: BackupNode, *, is_guarded: bool = True) -> None:
+        self.backups = backups
+        self.engine = backups.node.engine
+        self.directory = backups.node.config.state_dir
+        self.log = ShortageLog(IdGenerator(random.Random(1)))
+        self.images = self._images()
+        self.reclaimer = DiskReclaimer(
+            config=replace(backups.node.config, resource_guards=is_guarded),
+            engine=self.engine,
+            images=self.images,
+            builds=AsyncMock(free_cache=AsyncMock(return_value=False)),
+            last_use=lambda _: 0.0,
+            shortages=self.log,
+            clock=SystemClock(),
+        )
+        self._tasks: dict[str, Task] = {}
+        agent = AgentTasks(self._tasks.get, self._unfinished, self._remove)
+        self.reclaimer.tasks = TaskFiles(self.engine, agent, lambda _: ())
+        self.guard = DiskGuard(
+            state_dir=self.directory,
+            directories=list,
+            engine=self.engine,
+            reclaimer=self.reclaimer,
+            shortages=self.log,
+            clock=SystemClock(),
+        )
+        backups.restic.make_room = self.reclaimer.make_room
+
+    def _images(self) -> Mock:
+        image_id = self.backups.node.images.get("busybox").id
+        record = Mock(id=image_id, pulled=True, layers=[Mock(diff_id="layer")])
+        images = Mock(directory=self.directory, shared_names=dict, spare_ids=set)
+        images.records.return_value = {image_id: record}
+        images.get_record.return_value = record
+        images.remove = AsyncMock()
+        images.shared.expendable = AsyncMock(return_value=Mock(unneeded=[], old=[]))
+        images.incoming = Mock(collect_garbage=AsyncMock(), is_pinned=lambda _: False)
+        return images
+
+    def _unfinished(self) -> list[Task]:
+        return [self._tasks[each.task_id] for each in self.engine.list() if each.task_id]
+
+    async def _remove(self, task_id: str) -> None:
+        await self.engine.remove(task_id, force=True, volumes=True)  # as the agent does
+
+    async def start(self, name: str, script: str, *, stateful: str = "off") -> Container:
+        """Start a task with an anonymous volume at /uploads."""
+        task = build.task(build.service(name), id=name)
+        annotations = replace(task.service_annotations, labels={"shoal.stateful": stateful})
+        self._tasks[name] = replace(task, service_annotations=annotations)
+        host = HostConfig(mounts=(Mount(type="volume", target="/uploads"),))
+        body = ContainerCreate(image="busybox", cmd=("sh", "-c", script), host_config=host)
+        await self.engine.start(await self.engine.create(body, name, owner=name))
+        return self.engine.find(name)
+
+    async def leave_files(self, megabytes: int) -> Container:
+        """Let a task write files of its own, and end."""
+        script = f"{PHOTO}; head -c {megabytes * MIB} /dev/zero >/tmp/export"
+        container = await self.start("ended", script)
+        await self.engine.wait(container.id)
+        return container
+
+    def fill(self, *, leaving: int) -> None:
+        """Take space as a program of the host does."""
+        with (self.directory / "filler").open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, read_disk_space(self.directory).free - leaving)
+
+    def has_export(self, container: Container) -> bool:
+        return (self.engine.files.upper_dir(container.id) / "tmp/export").exists()
+
+    @contextlib.asynccontextmanager
+    async def guarded(self) -> AsyncIterator[None]:
+        running = asyncio.get_running_loop().create_task(self.guard.run())
+        try:
+            yield
+        finally:
+            await cancel_and_wait(running)
+
+
+@pytest.fixture
+async def disk(tmp_path: Path) -> AsyncIterator[SmallDisk]:
+    state = tmp_path / "state"
+    state.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", state)
+    try:
+        async with backup_node(tmp_path) as backups:
+            disk = SmallDisk(backups)
+            yield disk
+            await disk.reclaimer.close()
+    finally:
+        run("umount", "--lazy", state)
+
+
+def run(*command: str | Path) -> None:
+    subprocess.run(command, check=True)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+def photo(container: Container) -> str:
+    [volume] = container.record.mounts
+    return Path(volume.source, "photo").read_text()
+
+
+async def test_the_ballast_is_given_back_when_the_disk_runs_full(disk: SmallDisk) -> None:
+    database = await disk.start("db", "exec sleep 999", stateful="on")
+    ballast = disk.directory / "ballast/bytes"
+    async with disk.guarded():
+        await until(lambda: ballast.exists() and ballast.stat().st_size == RESERVE // 2)
+        disk.fill(leaving=0)
+        await until(lambda: read_disk_space(disk.directory).free >= RESERVE // 2)
+    assert database.has_process
+
+
+async def test_an_anonymous_volume_survives_all_steps(disk: SmallDisk) -> None:
+    ended = await disk.leave_files(2)
+    disk.fill(leaving=MIB)
+    await disk.reclaimer.make_room(disk.directory, 0)
+    assert not disk.has_export(ended)
+    assert photo(ended) == "photo\n"
+    disk.images.remove.assert_not_called()
+
+
+async def test_an_anonymous_volume_survives_an_eviction(disk: SmallDisk) -> None:
+    disk.fill(leaving=3 * RESERVE)
+    async with disk.guarded():
+        app = await disk.start("app", f"{PHOTO}; {FILL}")
+        await until(lambda: not app.has_process and not disk.has_export(app))
+    assert ShortageKind.DISK_EVICTION in [entry.latest.kind for entry in disk.log.entries]
+    await disk.reclaimer.make_room(disk.directory, 50 * MIB)
+    assert photo(app) == "photo\n"
+
+
+async def test_a_backup_gets_room_only_with_guards(disk: SmallDisk) -> None:
+    await disk.backups.do(CREATE)
+    ended = await disk.leave_files(30)
+    await disk.backups.volume("data", rows=os.urandom(4 * MIB))
+    disk.fill(leaving=RESERVE + MIB)
+    unguarded = SmallDisk(disk.backups, is_guarded=False)
+    unguarded.reclaimer.tasks = disk.reclaimer.tasks
+    with pytest.raises(ShoalError, match="Make room"):
+        await disk.backups.save("data")
+    await unguarded.reclaimer.close()
+    assert disk.has_export(ended)
+
+    disk.backups.restic.make_room = disk.reclaimer.make_room
+    assert (await disk.backups.save("data")).snapshots
+    assert not disk.has_export(ended)
