@@ -198,6 +198,7 @@ class ResticRunner:
                 "TZ=UTC",
                 "RESTIC_CACHE_DIR=/cache",
                 "RESTIC_PROGRESS_FPS=1",
+                "GOGC=20",  # a quarter less memory for a fifth more CPU time, so small nodes manage
             ),
             working_dir="/tmp",  # creates it in the container's own layer, for restic's packs
             host_config=HostConfig(
