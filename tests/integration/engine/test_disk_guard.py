@@ -1,18 +1,15 @@
 """Checks what the guard of the disk deletes and what it keeps, with real containers on a tmpfs."""
 
-import asyncio
-import contextlib
 import os
 import random
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
-from common.asyncio_tasks import cancel_and_wait
 from common.clock import SystemClock
 from common.disk.disk_space import read_disk_space
 from common.errors import ShoalError
@@ -34,7 +31,6 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(200)]
 MIB = 1 << 20
 RESERVE = 5 * MIB  # of 100 MiB
 PHOTO = "echo photo >/uploads/photo"
-FILL = "while :; do head -c 262144 /dev/zero >>/tmp/export; sleep 0.05; done"
 
 
 class SmallDisk:
@@ -110,13 +106,13 @@ class SmallDisk:
     def has_export(self, container: Container) -> bool:
         return (self.engine.files.upper_dir(container.id) / "tmp/export").exists()
 
-    @contextlib.asynccontextmanager
-    async def guarded(self) -> AsyncIterator[None]:
-        running = asyncio.get_running_loop().create_task(self.guard.run())
-        try:
-            yield
-        finally:
-            await cancel_and_wait(running)
+    async def look(self) -> None:
+        """Let the guard look once. The tests write in between, so that no race decides."""
+        await self.guard._look()
+
+    async def close(self) -> None:
+        await self.guard._background.close()
+        await self.reclaimer.close()
 
 
 @pytest.fixture
@@ -128,7 +124,7 @@ async def disk(tmp_path: Path) -> AsyncIterator[SmallDisk]:
         async with backup_node(tmp_path) as backups:
             disk = SmallDisk(backups)
             yield disk
-            await disk.reclaimer.close()
+            await disk.close()
     finally:
         run("umount", "--lazy", state)
 
@@ -137,10 +133,9 @@ def run(*command: str | Path) -> None:
     subprocess.run(command, check=True)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+def append(path: str, data: bytes) -> None:
+    with open(path, "ab") as file:
+        file.write(data)
 
 
 def photo(container: Container) -> str:
@@ -150,11 +145,10 @@ def photo(container: Container) -> str:
 
 async def test_the_ballast_is_given_back_when_the_disk_runs_full(disk: SmallDisk) -> None:
     database = await disk.start("db", "exec sleep 999", stateful="on")
-    ballast = disk.directory / "ballast/bytes"
-    async with disk.guarded():
-        await until(lambda: ballast.exists() and ballast.stat().st_size == RESERVE // 2)
-        disk.fill(leaving=0)
-        await until(lambda: read_disk_space(disk.directory).free >= RESERVE // 2)
+    await disk.look()
+    disk.fill(leaving=0)
+    await disk.look()
+    assert read_disk_space(disk.directory).free >= RESERVE // 2
     assert database.has_process
 
 
@@ -168,10 +162,13 @@ async def test_an_anonymous_volume_survives_all_steps(disk: SmallDisk) -> None:
 
 
 async def test_an_anonymous_volume_survives_an_eviction(disk: SmallDisk) -> None:
+    app = await disk.start("app", "exec sleep 999")
+    append(f"/proc/{app.pid}/root/uploads/photo", b"photo\n")
     disk.fill(leaving=3 * RESERVE)
-    async with disk.guarded():
-        app = await disk.start("app", f"{PHOTO}; {FILL}")
-        await until(lambda: not app.has_process and not disk.has_export(app))
+    while app.has_process:
+        append(f"/proc/{app.pid}/root/tmp/export", bytes(MIB))
+        await disk.look()
+    assert not disk.has_export(app)
     assert ShortageKind.DISK_EVICTION in [entry.latest.kind for entry in disk.log.entries]
     await disk.reclaimer.make_room(disk.directory, 50 * MIB)
     assert photo(app) == "photo\n"
@@ -186,7 +183,7 @@ async def test_a_backup_gets_room_only_with_guards(disk: SmallDisk) -> None:
     unguarded.reclaimer.tasks = disk.reclaimer.tasks
     with pytest.raises(ShoalError, match="Make room"):
         await disk.backups.save("data")
-    await unguarded.reclaimer.close()
+    await unguarded.close()
     assert disk.has_export(ended)
 
     disk.backups.restic.make_room = disk.reclaimer.make_room
