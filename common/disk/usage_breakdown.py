@@ -139,8 +139,7 @@ def cleanup_advice(found: list[DiskConsumer]) -> str:
         case "volumes":
             return (
                 f"volume {name} takes {size}: delete data with the program that uses it, or "
-                "enlarge the disk. If nobody needs its files any more, "
-                f"`shoal volume rm {name}` deletes them for good"
+                "with `shoal stack run`, or enlarge the disk"
             )
         case "images":  # the build cache keeps layers there, too
             return (

@@ -1,16 +1,20 @@
 """Says what to do about a task that has ended, although its service should run."""
 
 import re
+from collections.abc import Iterable
 
+from common.model.extension_labels import STACK
 from common.model.remedy import OR, Words, command, guess, shell_command
 from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from common.probes import health_rules
 from common.reason_codes import Reason
-from manager.diagnosis.advice import service_update_command
+from manager.diagnosis.advice import format_names, service_update_command
 from manager.diagnosis.placement_advice import dynamic_ports_remedy
+from manager.orchestrator.tight_updates import STOP_FIRST_SETTING
 from manager.scheduler.task_resources import required_resources
+from manager.store.view import View
 
 _MIB = 1 << 20
 
@@ -31,6 +35,31 @@ def failure_remedies(service: Service, task: Task, node: str) -> tuple[Words, ..
     if reason is Reason.CRASHED:
         return (logs,)
     return _not_started(service, task, node)
+
+
+def stop_first_remedy(service: Service) -> Words:
+    """Return the way out for a release that has been killed beside the task that it replaces."""
+    action = "if the new task fits alone, let the old one stop first, which interrupts it briefly"
+    if STACK in service.spec.labels:  # the next deployment would undo the command
+        action += f" (to keep that, also set {STOP_FIRST_SETTING} in its compose file)"
+    flags = "--update-order", "stop-first", "--update-failure-action", "rollback"
+    return f"{action}: " + service_update_command(service, *flags)
+
+
+def delete_files_remedies(view: View, tasks: Iterable[Task]) -> list[Words]:
+    """Return how to get at the files of those of `tasks` that wait after filling a disk."""
+    ways: dict[str, Words] = {}
+    for task in tasks:
+        if task.status.reason is not Reason.AWAITING_DISK or not task.desired_state.to_run:
+            continue
+        service = view.get(Service, task.service_id)
+        mounts = task.spec.container_spec.mounts if task.spec.container_spec else ()
+        paths = [mount.target for mount in mounts if mount.source and not mount.read_only]
+        if service and paths and (stack := service.spec.labels.get(STACK)):
+            name = service.spec.name.removeprefix(f"{stack}_")
+            shell = command("stack", "run", "--entrypoint", "sh", stack, name)
+            ways[service.id] = f"delete files in {format_names(paths)}, in a shell: " + shell
+    return list(ways.values())
 
 
 def _health_remedies(service: Service, task: Task) -> tuple[Words, ...]:

@@ -5,12 +5,14 @@ from collections.abc import Iterator
 from functools import partial
 
 from common.model.node import Node, NodeState, Role
-from common.model.remedy import Words, command
+from common.model.remedy import OR, Words, command, join_remedies
+from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.diagnosis import constraint_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.failure_advice import delete_files_remedies
 from manager.queries.nodes import hostname_or_id, replacement_node, unique_name_or_id
 from manager.store.view import View
 from manager.volume_rules import homes
@@ -76,13 +78,17 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
         return
     if full:
+        ways = delete_files_remedies(view, view.find(Task, node_id=node.id))
+        ways.append(
+            "free space on that machine; nothing has to be restarted. To see what uses it, "
+            "run there: " + command("system", "df", "--verbose")
+        )
         yield problem(
             severity="error",
             text="has a full disk",
             reason_code=Reason.DISK_FULL.value,
             reasons=tuple(full[:REASONS_MAX]),
-            remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
-            "run there: " + command("system", "df", "--verbose"),
+            remedy=join_remedies(OR, ways),
         )
     if others:
         warnings = tuple(others[:REASONS_MAX])

@@ -25,7 +25,9 @@ from manager.diagnosis.advice import (
     service_update_command,
 )
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.failure_advice import delete_files_remedies, stop_first_remedy
 from manager.history.shortage_texts import MIB, format_memory, grower_text, headline, victim_text
+from manager.orchestrator.tight_updates import KILLED_BESIDE, running_predecessor
 from manager.queries.nodes import hostname_or_id
 from manager.queries.visibility import stack_of_service
 from manager.specs.outdated_tasks import is_task_outdated
@@ -54,7 +56,7 @@ def shortage_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         if kind is ShortageKind.TASK_MEMORY and (service := view.get(Service, id)):
             yield from _limit_problems(service, events, now)
         elif kind is not ShortageKind.TASK_MEMORY and (node := view.get(Node, id)):
-            yield _node_problem(view, node, events, now)
+            yield _node_problem(snapshot, node, events)
     for node_id, pressure in snapshot.pressure.items():
         node, resources = view.get(Node, node_id), snapshot.resources.get(node_id)
         if node is None or resources is None or node.status.state is not NodeState.READY:
@@ -121,16 +123,23 @@ def _limit_problems(
     yield replace(problem, reason_code=Reason.OUT_OF_MEMORY.value)
 
 
-def _node_problem(view: View, node: Node, events: Sequence[_Event], now: dt.datetime) -> Problem:
+def _node_problem(snapshot: ClusterSnapshot, node: Node, events: Sequence[_Event]) -> Problem:
+    view, now = snapshot.view, snapshot.now
     latest = events[0][1]
     # Whoever has started a build or a standalone container sees it fail, so that is no alarm.
     is_acute = any(
         now - shortage.at < ERROR_FOR and _service_of(view, shortage.victim)
         for _, shortage in events
     )
+    cause = grower_text(latest)
     if latest.kind is ShortageKind.NODE_MEMORY:
         ways = _memory_remedies(view, node, latest.grower)
         reason = Reason.OUT_OF_MEMORY
+        service = _service_of(view, latest.grower)
+        if service and (old := _crowding_task(view, service, node)):
+            # The new task has grown because it was starting, and a limit would kill it, too.
+            cause = _two_copies_text(service, old, snapshot.resources.get(node.id))
+            ways = [stop_first_remedy(service), _see_logs(service), _more_memory(node)]
     else:
         ways = _disk_remedies(view, node, latest)
         reason = Reason.DISK_FULL
@@ -140,10 +149,25 @@ def _node_problem(view: View, node: Node, events: Sequence[_Event], now: dt.date
         id=node.id,
         name=hostname_or_id(node),
         text=headline(latest),
-        reasons=tuple(filter(None, (*_victim_reasons(events, now), grower_text(latest)))),
+        reasons=tuple(filter(None, (*_victim_reasons(events, now), cause))),
         remedy=join_remedies(OR, ways),
         reason_code=reason.value,
     )
+
+
+def _crowding_task(view: View, service: Service, node: Node) -> Task | None:
+    """Return an old task that still runs, while a new one has been killed beside it."""
+    tasks = _tasks_on(view, service.id, node.id)
+    new = (task for task in tasks if not is_task_outdated(service, task, node))
+    return next(filter(None, (running_predecessor(task, tasks) for task in new)), None)
+
+
+def _two_copies_text(service: Service, old: Task, resources: ResourceReport | None) -> str:
+    text = f"{service.spec.name}: {KILLED_BESIDE}"
+    for memory in resources.tasks if resources else ():
+        if memory.task_id == old.id:
+            return f"{text} and holds {format_memory(memory.used)}"
+    return text
 
 
 def _memory_remedies(view: View, node: Node, grower: Consumer | None) -> list[Words]:
@@ -179,7 +203,8 @@ def _disk_remedies(view: View, node: Node, shortage: Shortage) -> list[Words]:
     if (service := _service_of(view, shortage.victim)) is None:
         return [usage, larger]
     name = service.spec.name
-    ways: list[Words] = [f"make {name} write less; " + _see_logs(service)]
+    ways = delete_files_remedies(view, _tasks_on(view, service.id, node.id))
+    ways.append(f"make {name} write less; " + _see_logs(service))
     if service.previous_spec is not None:
         ways.append("if its last change is the cause: " + command("service", "rollback", name))
     return [*ways, usage, larger]

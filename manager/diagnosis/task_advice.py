@@ -153,6 +153,10 @@ def explain_dependencies(view: View, service: Service) -> Advice:
             is_needed = any(dep.condition == "completed" for dep in unmet)
             ways = (way,) if is_needed else (way, without)
             return Advice((f"{name} will not become ready by itself",), ways)
+        if any(map(_is_slow_to_start, view.find(Task, service_id=other.id))):
+            name = other.spec.name
+            way = f"wait if {name} is still at work; see: " + command("why", name)
+            return Advice((f"{name} is not healthy yet, and takes longer than expected",), (way,))
         queue += filter(None, further)
     names = format_names(found.spec.name for found in unmet.values() if found is not None)
     return Advice((), (f"wait until {names or 'the other service'} is ready",), passes=True)
@@ -162,6 +166,7 @@ def _explain_awaiting_disk(view: View, service: Service, task: Task) -> Advice:
     node = view.get(Node, task.node_id)
     place = hostname_or_id(node) if node is not None else "its node"
     ways = (
+        *failure_advice.delete_files_remedies(view, [task]),
         f"free disk space on {place}, and it starts by itself",
         "start it at once, although it may fill the disk again: "
         + service_update_command(service, "--force"),
@@ -171,6 +176,10 @@ def _explain_awaiting_disk(view: View, service: Service, task: Task) -> Advice:
 
 def _is_never_healthy(task: Task) -> bool:
     return task.status.reason is Reason.NEVER_HEALTHY
+
+
+def _is_slow_to_start(task: Task) -> bool:
+    return is_waiting_to_run(task) and _is_never_healthy(task)
 
 
 def _explain_never_healthy(service: Service, tasks: Sequence[Task]) -> Advice:
@@ -197,9 +206,7 @@ def _is_stuck(view: View, service: Service) -> bool:
     ):
         return True
     return last_exited_task(view, service, tasks) is not None or any(
-        task.status.reason in START_OVERDUE
-        or _is_never_healthy(task)
-        or not task.status.state.has_node
+        task.status.reason in START_OVERDUE or not task.status.state.has_node
         for task in tasks
         if is_waiting_to_run(task) and task.status.err and not task.waits_for
     )

@@ -9,7 +9,7 @@ from common.model.task import Task
 from manager.diagnosis import failure_advice, task_advice
 from manager.diagnosis.advice import Advice, service_update_command
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, tight_updates
 from manager.orchestrator.reconcile_state import has_exited
 from manager.orchestrator.update import is_in_progress
 from manager.queries.nodes import hostname_or_id
@@ -29,6 +29,9 @@ def explain_paused_update(
     ways: tuple[Words, ...] = ()
     if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
         ways = failure_advice.failure_remedies(service, failed, _place(view, failed))
+        if tight_updates.is_crowded_out(failed, tasks):
+            reasons += (tight_updates.KILLED_BESIDE,)
+            ways = (failure_advice.stop_first_remedy(service),)
     elif not (found := task_advice.explain_missing_tasks(survey, service, new)).passes:
         errors = {task.status.err for task in new} - {""}
         quoted = tuple(error for error in errors if any(error in text for text in reasons))

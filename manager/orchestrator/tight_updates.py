@@ -3,9 +3,12 @@
 The scheduler reports NO_ROOM_FOR_TWO. The new task is then marked, so that a new leader knows what
 has happened, and continues as in a stop-first update: its node prepares it, the old task stops, and
 it starts. The user has counted on the old task if the new one fails, so the update then goes back.
+
+A new task that is killed for memory beside the old one does not make that one stop: a release that
+leaks looks the same, and would then cause an outage. Its user is told how to stop first.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -24,6 +27,8 @@ from manager.specs.outdated_tasks import is_task_outdated
 
 STOPS_FIRST = "no room for two copies, so the old task stops first"
 STOPPED_FIRST = "there was no room for two copies, so the old task had stopped first"
+KILLED_BESIDE = "the new task ran out of memory beside the old one, which still runs"
+STOP_FIRST_SETTING = "deploy.update_config: {order: stop-first, failure_action: rollback}"
 
 
 def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -46,6 +51,24 @@ def has_stopped_old_task(context: ServiceContext, slots: Mapping[SlotKey, Slot])
         and not any(_is_old(context, task) for task in slot.active)
         for slot in slots.values()
     )
+
+
+def running_predecessor(killed: Task, tasks: Iterable[Task]) -> Task | None:
+    """Return the old task among `tasks` beside which `killed` has run out of memory, if any."""
+    if killed.status.reason is not Reason.OUT_OF_MEMORY or killed.job_iteration is not None:
+        return None
+    for task in tasks:
+        is_beside = (task.slot, task.node_id) == (killed.slot, killed.node_id)
+        is_serving = should_run(task) and task.status.state is TaskState.RUNNING
+        if is_beside and is_serving and task.created_at <= killed.created_at:
+            return task
+    return None
+
+
+def is_crowded_out(task: Task, tasks: Iterable[Task]) -> bool:
+    """Whether `task` has been killed beside its predecessor, and no limit of its own did that."""
+    limits = task.spec.resources.limits if task.spec.resources else None
+    return not (limits and limits.memory_bytes) and running_predecessor(task, tasks) is not None
 
 
 def _lacks_room(task: Task) -> bool:

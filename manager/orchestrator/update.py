@@ -298,10 +298,14 @@ def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Stop new tasks that have failed their status check, where the old task still serves.
 
     Otherwise they would take over unattended, as after a reboot, with nothing to compare them to.
+    Nor is a task tried again beside the old one if it has taken the last memory of its node.
     """
     for slot in task_plan.slots().values():
+        tried = (task for task in slot.tasks if task.created_at >= _started(context.service))
+        is_full = any(tight_updates.is_crowded_out(task, slot.active) for task in tried)
         for task in slot.active:
-            is_held = task.status.reason is Reason.BAD_RESPONSE
+            is_retry = is_full and task.status.state < TaskState.STARTING
+            is_held = is_retry or task.status.reason is Reason.BAD_RESPONSE
             if is_held and _runs(context, slot) and not _dirty(context, task):
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 

@@ -13,7 +13,7 @@ import msgspec
 from common.docker.image_reference import is_shared_image
 from common.errors import Invalid
 from common.model import project_mounts, routes
-from common.model.extension_labels import BACKUP_OF
+from common.model.extension_labels import BACKUP_OF, RUN_OF
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.probes import health_rules
@@ -184,11 +184,15 @@ def _coarse_mib(size: int) -> int:
 
 
 def _disk(task: Task, need: RoomNeed) -> NodeFilter:
-    """Keep a task from full disks, but not from that of its predecessor, which it may relieve."""
+    """Keep a task from full disks, but not from that of its predecessor, which it may relieve.
+
+    Nor is a command of `stack run` kept away, with which users delete files.
+    """
+    is_exempt = _never_waits(task) or RUN_OF in task.service_annotations.labels
 
     def check(info: NodeInfo, node: Node) -> bool:
         is_full = info.room is not None and info.room.is_disk_full
-        return not is_full or info.id == need.home or _never_waits(task)
+        return not is_full or info.id == need.home or is_exempt
 
     return NodeFilter(FilterKind.DISK, check, "full disk on {}", reason=lambda _: Reason.NODES_FULL)
 

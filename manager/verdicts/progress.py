@@ -143,11 +143,21 @@ def evaluate_rollback(view: View, service: Service, since: dt.datetime) -> Servi
         [t for t in tasks if t.created_at >= since and _is_old(view, service, t)]
     )
     why = f": {task_status_reason(task)}" if task is not None else ""
+    why += _stop_first_hint(task, tasks)
     tight = (t for t in tasks if t.stops_first and t.status.state is not TaskState.REJECTED)
     if any(t.created_at >= since and _is_old(view, service, t) for t in tight):
         why += f"; {tight_updates.STOPPED_FIRST}"
     return ServiceProgress(
         "rolled back", failure=f"its update has failed, and ends with a rollback{why}", task=task
+    )
+
+
+def _stop_first_hint(failed: Task | None, tasks: Sequence[Task]) -> str:
+    if failed is None or not tight_updates.is_crowded_out(failed, tasks):
+        return ""
+    return (
+        f"; {tight_updates.KILLED_BESIDE}. If it fits alone, let the old one stop first, which "
+        f"interrupts it briefly: {tight_updates.STOP_FIRST_SETTING}"
     )
 
 
@@ -249,6 +259,7 @@ def _evaluate_long_running(
         failure = status.message or f"its {what} is paused"  # the message says so itself
         if task is not None and has_exited(task):
             failure = f"its {what} is paused: {task_status_reason(task)}"
+            failure += _stop_first_hint(task, everything)
         return ServiceProgress(text, failure=failure, task=task)
     if stuck := _with_reason(tasks, Reason.NEVER_HEALTHY):
         wait = "if it is still at work, deploy again once it is healthy"

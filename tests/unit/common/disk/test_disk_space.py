@@ -59,8 +59,7 @@ def test_the_disk_warning_names_the_largest_consumer_of_the_largest_kind() -> No
     assert disk_space.low_space_warning(DIRECTORY, DiskSpace(30 * GB, 2 * GB), found) == (
         "the disk of /var/lib/shoal is nearly full: 2.0 GB are free; Shoal has there: volumes "
         "12.0 GB, images 9.0 GB; on that node, volume rows takes 8.0 GB: delete data with the "
-        "program that uses it, or enlarge the disk. If nobody needs its files any more, "
-        "`shoal volume rm rows` deletes them for good"
+        "program that uses it, or with `shoal stack run`, or enlarge the disk"
     )
 
 

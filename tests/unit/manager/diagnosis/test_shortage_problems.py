@@ -24,6 +24,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.console_overview import ConsoleOverview
 from manager.history import incidents
 from manager.history.shortages import NodePressure, ShortageRecorder
+from manager.verdicts import progress
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.diagnosis.situations import cluster, said, ways
 from worker.pressure.shortage_log import ShortageLog
@@ -170,6 +171,82 @@ async def test_a_task_that_waits_after_its_eviction_is_told_how_to_start(shop):
     assert problem["Severity"] == "error"
     assert problem["Remedy"].startswith("free disk space on m1")
     assert ways(problem) == [["service update --force a"]]
+
+
+async def release_that_fits_only_alone(shop, flags=""):
+    """Return the service and its killed task."""
+    await shop.run(f"service create --name a --update-order start-first {flags} {ON_M1} web:1")
+    old = part(shop, "a")
+    killed = TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY, err="killed")
+
+    def outcome(task):
+        other = shop.store.view().get(Task, old.task_id)
+        is_beside = task.id != old.task_id and other and other.desired_state.to_run
+        return killed if task.service_id == old.service_id and is_beside else None
+
+    shop.outcome = outcome
+    await shop.run("service update --image web:2 a")
+    await shop.wait(30)
+    view = shop.store.view()
+    tasks = view.find(Task, service_id=old.service_id)
+    return view.get(Service, old.service_id), [task for task in tasks if task.id != old.task_id]
+
+
+@pytest.mark.parametrize("flags", ["", "--limit-memory 2G"])
+async def test_a_release_that_is_killed_beside_the_old_task_is_told_to_stop_first(shop, flags):
+    service, killed = await release_that_fits_only_alone(shop, flags)
+    new = replace(part(shop, "a", 0, 494), task_id=killed[-1].id)
+    await suffer(shop, ShortageKind.NODE_MEMORY, victim=new, grower=new)
+    problems = await shop.problems()
+    way = ["service update --update-order stop-first --update-failure-action rollback a"]
+    assert [ways(problem)[0] for problem in problems] == [way, way]
+    assert "beside the old one" in said(problems[0])
+    assert "--limit-memory" not in "".join(map(said, problems))
+    await shop.run(*way)
+    await shop.wait(30)
+    tasks = shop.store.view().find(Task, service_id=service.id)
+    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    assert [task.spec.container_spec.image[:5] for task in running] == ["web:2"]
+    assert not await shop.problems()
+
+
+@pytest.mark.parametrize("action", ["pause", "rollback"])
+async def test_such_a_release_is_killed_once_and_its_error_names_the_way_out(shop, action):
+    since = shop.now
+    service, killed = await release_that_fits_only_alone(shop, f"--update-failure-action {action}")
+    assert sum(task.status.state is TaskState.FAILED for task in killed) == 1
+    view = shop.store.view()
+    if action == "pause":
+        verdict = progress.evaluate_service(view, service, shop.now, since)
+    else:
+        verdict = progress.evaluate_rollback(view, service, since)
+    assert "beside the old one" in verdict.failure
+    assert "{order: stop-first, failure_action: rollback}" in verdict.failure
+
+
+async def test_why_first_offers_to_delete_files_in_the_volume_that_a_task_has_filled(shop):
+    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
+    shop.outcome = lambda task: status if task.service_annotations.name == "shop_up" else None
+    mount = "--mount type=volume,source=uploads,target=/uploads"
+    await shop.run(f"service create --name shop_up {STACK}=shop {mount} {ON_M1} web:1")
+    up = part(shop, "shop_up")
+    await shop.put(replace(shop.store.view().get(Task, up.task_id), status=status))
+    await suffer(shop, ShortageKind.DISK_EVICTION, victim=up, grower=up)
+    node, service = await shop.problems()
+    for problem in (node, service):
+        assert problem["Remedy"].startswith("delete files in /uploads")
+        assert ways(problem)[0] == ["stack run --entrypoint sh shop up"]
+
+
+async def test_a_slow_first_start_is_not_said_to_last_for_ever(shop):
+    status = TaskStatus(state=TaskState.STARTING, reason_code=Reason.NEVER_HEALTHY, err="slow")
+    shop.outcome = lambda task: status if task.service_annotations.name == "slow" else None
+    await shop.run("service create --name slow db:1")
+    await shop.put(replace(shop.store.view().get(Task, part(shop, "slow").task_id), status=status))
+    await shop.run("service create --name a --depends-on slow:healthy web:1")
+    [problem] = [problem for problem in await shop.problems() if problem["Name"] == "a"]
+    assert "slow is not healthy yet" in said(problem)
+    assert "by itself" not in said(problem)
 
 
 async def test_a_child_that_is_killed_at_its_limit_is_a_problem_of_its_service(shop):
