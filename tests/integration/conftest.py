@@ -57,6 +57,7 @@ LONG = (
     "engine/test_backup_faults.py",
     "volumes/test_volume_move.py",
     "engine/test_backups.py",
+    "small/test_disk_pressure.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("integration/engine/*", "integration/oci/*")
