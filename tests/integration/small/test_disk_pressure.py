@@ -162,7 +162,8 @@ def test_a_task_that_fills_the_disk_is_stopped_and_its_files_go(
 def test_a_volume_keeps_its_files_and_the_successor_waits_for_room(
     node: Machine, script: str
 ) -> None:
-    flags = ("--mount", "source=uploads,target=/uploads", "--restart-delay", "1ms")
+    flags = ["--mount", "source=uploads,target=/uploads", "--restart-delay", "1ms"]
+    flags += ["--label", "com.docker.stack.namespace=shop"]
     create(
         node,
         "app",
@@ -172,8 +173,9 @@ def test_a_volume_keeps_its_files_and_the_successor_waits_for_room(
     wait_for_error(
         node, "app", "waiting for disk space, because the last task filled volume uploads"
     )
-    uploads = node.api.get("/volumes/uploads")["Mountpoint"]
-    node.exec("sh", "-c", f"test -e {uploads}/photo && rm -r {uploads}/[sv]*")
+    shell = ("stack", "run", "--entrypoint", "sh", "shop", "app")
+    wait_until(lambda: " ".join(shell) in shoal(node, "why", "app"), "why offers a shell", WAIT_S)
+    shoal(node, *shell, "-c", "test -e /uploads/photo && rm -r /uploads/[sv]*")
     wait_until(lambda: statuses(node, "app")[-1]["State"] == "running", "it runs again", WAIT_S)
     remove(node, "app", "uploads")
 
