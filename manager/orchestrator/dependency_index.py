@@ -49,4 +49,7 @@ class DependencyIndex:
 
 
 def _alike(task: Task, old: Task) -> bool:
+    # A task that its node restarts, as after a reboot, goes down and up in the state RUNNING.
+    if task.status.is_up != old.status.is_up:
+        return False
     return task.status.state is old.status.state and task.desired_state is old.desired_state

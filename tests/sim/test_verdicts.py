@@ -170,6 +170,17 @@ async def test_a_slow_dependency_is_awaited(cluster, names):
     assert (await cluster.verdict(names)).verdict == "ready"
 
 
+async def test_a_service_starts_once_its_dependency_has_recovered_from_a_reboot(cluster):
+    await cluster.create("db")
+    await cluster.verdict(["db"])
+    await cluster.report(TaskState.RUNNING, reason_code=Reason.RESTARTING.value)
+    await cluster.create(labels={"shoal.depends_on": "db:healthy"})
+    await asyncio.sleep(10)
+    assert cluster.state() == "waiting"
+    await cluster.report(TaskState.RUNNING, reason_code=Reason.HEALTHY.value)
+    assert (await cluster.verdict()).verdict == "ready"
+
+
 async def test_a_running_dependency_has_time_to_complete(cluster):
     await cluster.create("migrate", restart=ON_FAILURE)
     await cluster.create(labels={"shoal.depends_on": "migrate:completed"})
