@@ -21,6 +21,7 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     has_stopped,
     is_unassigned,
+    node_is_drained,
     should_run,
 )
 from manager.specs.outdated_tasks import is_task_outdated
@@ -42,6 +43,18 @@ def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
         return
     if not any(_is_changing(context, other) for other in tasks):
         task_plan.put(replace(task, desired_state=TaskState.READY, stops_first=True))
+
+
+def must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
+    """Whether start-first has lost the spare room for `task`, while another replica can serve."""
+    if not (context.lacks_node and task.slot and is_unassigned(task)):
+        return False
+    return any(
+        other.slot != task.slot
+        and other.status.state is other.desired_state is TaskState.RUNNING
+        and not node_is_drained(context.node(other.node_id))
+        for other in task_plan.tasks()
+    )
 
 
 def has_stopped_old_task(context: ServiceContext, slots: Mapping[SlotKey, Slot]) -> bool:

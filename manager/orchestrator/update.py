@@ -285,9 +285,9 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         is_tight = best.stops_first and not is_paused(context.service)
-        yields = stop_first or is_tight or _must_make_room(context, task_plan, best)
+        yields = stop_first or is_tight or tight_updates.must_make_room(context, task_plan, best)
         replaces = best.status.state is TaskState.RUNNING or (
-            yields and _is_prepared(context, best)
+            yields and _is_prepared(context, best) and not _is_out_of_turn(context, task_plan, slot)
         )
         for task in slot.active if replaces else clean:
             if task is not best:
@@ -310,16 +310,17 @@ def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
-def _must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
-    """Whether start-first has lost the spare room for `task`, while another replica can serve."""
-    if not (context.lacks_node and task.slot and is_unassigned(task)):
+def _is_out_of_turn(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
+    """Whether stopping the old task of `slot` would take more replicas down than the update may.
+
+    That happens if the update has skipped the slot, and its node comes back.
+    """
+    most = _rules(context.service).parallelism
+    if not (most and is_in_progress(context.service) and _runs(context, slot)):
         return False
-    return any(
-        other.slot != task.slot
-        and other.status.state is other.desired_state is TaskState.RUNNING
-        and not node_is_drained(context.node(other.node_id))
-        for other in task_plan.tasks()
-    )
+    alone = (other for other in task_plan.slots().values() if len(other.active) == 1)
+    down = (other for other in alone if len(other.tasks) > 1 and not _runs(context, other))
+    return sum(waits_for_nodes(context, other) for other in down) >= most
 
 
 def _is_prepared(context: ServiceContext, task: Task) -> bool:

@@ -27,6 +27,7 @@ from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
+from manager.orchestrator.reconcile_state import node_is_down
 from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.update import is_in_progress
 from manager.scheduler.scheduler import Scheduler
@@ -244,12 +245,17 @@ class Checks:
             self.broken.append(f"{service.spec.name}: {sorted(slots)} updated at once, not {most}")
 
     def _has_another(self, service: Service, new: Task) -> bool:
-        """Whether the slot of `new` has a running task of an older spec, which `new` replaces."""
+        """Whether the slot of `new` has a running task of an older spec, which `new` replaces.
+
+        A task on a node that is down serves nobody, so an update goes on without its slot.
+        """
+        view = self.world.store.view()
         return any(
             task.status.state is S.RUNNING
             and task.desired_state is S.RUNNING
             and task.spec_version != service.spec_version
-            for task in self.world.store.view().find(Task, slot=(service.id, new.slot))
+            and not node_is_down(view.get(Node, task.node_id))
+            for task in view.find(Task, slot=(service.id, new.slot))
         )
 
     def _is_replaced(self, old: Task, new: Task) -> bool:

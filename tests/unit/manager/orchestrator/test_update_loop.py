@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from common.ids import IdGenerator
 from common.model import extension_labels
+from common.model.base import Version
 from common.model.cluster import ClusterSpec, TaskDefaults
 from common.model.mounts import Mount
 from common.model.network import Network
@@ -33,7 +34,7 @@ from common.model.task import (
 from manager.api.networks import Networks
 from manager.store.store import View
 from tests.support import build
-from tests.support.fakes.fake_agents import running, until
+from tests.support.fakes.fake_agents import image_of, running, until
 from tests.unit.manager.orchestrator.conftest import World
 from worker.proxy import not_listening_status
 
@@ -561,6 +562,31 @@ async def test_an_update_completes_even_if_nodes_fail_and_return(world: World, s
     await world.all_running(web, 9, "web:2")
     slots = sorted(task.slot for task in running(world.tasks()))
     assert slots == list(range(1, 10))
+
+
+async def test_a_skipped_replica_waits_for_its_turn_when_its_node_comes_back(world: World) -> None:
+    """The node prepares the new task of such a replica while the update is busy with another."""
+    web = await create_running(world, 3, FAST)
+    world.agents.starts_s = 20
+    async with Watch(world, web) as watch:
+        await world.update(web, image="web:2")
+        await asyncio.sleep(5)
+        [starting] = [task for task in world.tasks(web.id) if image_of(task) == "web:2"]
+        serving = running(world.tasks(web.id))[0]
+        late = replace(
+            starting,
+            id="late",
+            name="",
+            version=Version(),
+            slot=serving.slot,
+            node_id=serving.node_id,
+            desired_state=TaskState.READY,
+            status=replace(starting.status, state=TaskState.ASSIGNED),
+        )
+        await world.store.update(lambda tx: tx.put(late))
+        await asyncio.sleep(100)
+    assert watch.least == 2
+    await world.all_running(web, 3, "web:2")
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
