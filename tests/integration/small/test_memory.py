@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,9 @@ def machine(cluster):
     create(machine, "app", "exec sleep 999", mounts=[{"Type": "volume", "Target": "/uploads"}])
     for name, size in BYSTANDERS.items():
         create(machine, name, f"exec eat-memory {size}", stateful=name == "db")
-    wait_until(lambda: bystanders_are_whole(machine), "they have their memory", WAIT_S)
+        wait_until(partial(is_whole, machine, name), f"{name} has its memory", WAIT_S)
+    # Until the daemon has measured the site, that is a grower, too.
+    wait_until(lambda: limits_allow_for_site(machine), "the limits are up to date", WAIT_S)
     return machine
 
 
@@ -49,8 +52,12 @@ def held(machine, service):
     return stat.get("anon", stat.get("rss"))
 
 
+def is_whole(machine, name):
+    return held(machine, name) > 0.95 * BYSTANDERS[name] * MB
+
+
 def bystanders_are_whole(machine):
-    return all(held(machine, name) > 0.95 * size * MB for name, size in BYSTANDERS.items())
+    return all(is_whole(machine, name) for name in BYSTANDERS)
 
 
 def shoal(machine, *words):
@@ -65,6 +72,12 @@ def limits(machine):
         "find shoal/fence -maxdepth 2 -name memory.max -o -maxdepth 2 -name memory.limit_in_bytes"
     )
     return machine.exec("sh", "-c", script + " | xargs cat").split()
+
+
+def limits_allow_for_site(machine):
+    """Whether the app's slot, which is the smallest, ends before the fence is full."""
+    sizes = [int(limit) for limit in limits(machine) if not is_unlimited(limit)]
+    return max(sizes) - min(sizes) > (BYSTANDERS["site"] + 16) * MB
 
 
 def is_unlimited(limit):
