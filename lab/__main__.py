@@ -224,7 +224,7 @@ def command(module: str) -> str:
 
 
 def _sizes(options: dict[str, tuple[str, ...]], machines: int) -> dict[str, Size]:
-    """Return the sizes that the options --memory, --disk and --inodes give, by machine."""
+    """Parse --memory, --disk and --inodes into each machine's resource limits."""
     names = [f"m{number}" for number in range(1, machines + 1)]
     fields: dict[str, dict[str, int]] = {EVERY_MACHINE: {}}
     for option, values in options.items():

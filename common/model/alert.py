@@ -76,7 +76,7 @@ class IncidentKind(enum.Enum):
     SERVER_ERRORS = "server-errors"
     TASK_FAILED = "task-failed"
     OUT_OF_MEMORY = "out-of-memory"
-    SHORTAGE = "shortage"  # a node has reported it
+    SHORTAGE = "shortage"  # a node ran out of memory or disk space
 
 
 class Incident(Object, frozen=True, kw_only=True):

@@ -640,7 +640,7 @@ def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt
     changed = [part for part in rehearsal.parts if part.action != "keep"]
     if latest.state == RUNNING:  # a repeated command must not interrupt its own migration
         desired = contents.unpack(latest)
-        # These go with the last step.
+        # The running deployment removes these objects only in its last step, so they still exist.
         leaving = {part.id for part in desired.parts if part.action == "remove"}
         is_same = _sorted(desired.stack) == _sorted(rehearsal.stack) and all(
             part.kind == "service" or part.id in leaving for part in changed

@@ -86,7 +86,7 @@ class SpareImages:
         return list(node_ids)[:HOLDERS_MAX]
 
     def on_node_connected(self) -> None:
-        """Send lists again: a daemon that was restarted does not know its own."""
+        """Tell the nodes again which images to keep, because a restarted daemon has forgotten."""
         self._is_outdated = True
 
     def on_report(self, node_id: str, report: KeptImages) -> None:

@@ -42,8 +42,9 @@ class ShortageRecorder:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self.pressure: dict[str, NodePressure] = {}  # by node id
-        self._unwritten: dict[str, list[CountedShortage]] = {}  # by node id
+        self.pressure: dict[str, NodePressure] = {}  # node id -> its last report
+        # Node id -> its shortages that are not stored as incidents yet
+        self._unwritten: dict[str, list[CountedShortage]] = {}
         self._has_news = asyncio.Event()
 
     def on_resources(self, node_id: str, report: ResourceReport | None) -> None:

@@ -22,7 +22,7 @@ OWN_FILES, LOG, VOLUME, BIND = "own files", "log", "volume", "bind mount"
 
 
 class Level(NamedTuple):
-    """The free bytes or inodes of a disk, and how many of them it loses per second."""
+    """The free bytes or inodes of a disk, its reserve, and how many are used up per second."""
 
     free: int
     reserve: int
@@ -119,7 +119,7 @@ def baseline(samples: Sequence[Sample], free: int, reserve: int) -> Sample | Non
 
 
 def sample_step(reserve: int) -> int:
-    """Return the loss of space after which writers are measured again."""
+    """Return by how much free space has to drop before containers' disk usage is measured again."""
     return max(reserve // 8, 1)
 
 

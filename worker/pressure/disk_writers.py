@@ -84,7 +84,7 @@ def _size(place: Place, mounts: Collection[str]) -> int | None:
     for number, entry in enumerate(_entries(place.path, mounts)):
         if number == ENTRIES_MAX:
             return None
-        with contextlib.suppress(OSError):  # it was deleted meanwhile
+        with contextlib.suppress(OSError):  # the file was deleted during the scan
             size += entry.stat(follow_symlinks=False).st_blocks * _BLOCK
     return size
 
