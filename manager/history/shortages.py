@@ -42,7 +42,7 @@ class ShortageRecorder:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self.pressure: dict[str, NodePressure] = {}  # node id -> its last report
+        self.pressure: dict[str, NodePressure] = {}  # node id -> its low memory and leaks
         # Node id -> its shortages that are not stored as incidents yet
         self._unwritten: dict[str, list[CountedShortage]] = {}
         self._has_news = asyncio.Event()
