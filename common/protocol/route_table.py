@@ -4,6 +4,8 @@ import msgspec
 
 from common.model.routes import CHECK_OFF
 
+RELEASES_MAX = 4  # so many releases of a route are asked for a file
+
 
 class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What the proxy does with the requests of a route, besides passing them on."""
@@ -29,6 +31,10 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     guarded_servers: tuple[str, ...] = ()
     check: str = CHECK_OFF  # the label shoal.route.check; leaders before 0.5.0 expect no check
     has_own_certificate: bool = False  # by the label shoal.route.cert
+    # During an update: the servers of each release, the newest first. Some of them may be missing
+    # from `servers`, and get only requests for files (`worker/proxy/file_requests.py`).
+    releases: tuple[tuple[str, ...], ...] = ()
+    awaits_release: bool = False  # whether the first task of one more release is starting
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True):

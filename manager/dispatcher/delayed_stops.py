@@ -63,7 +63,7 @@ class DelayedStops:
         """Start the delays, after the batch that takes the tasks out of the nodes' tables."""
         alike: dict[tuple[Topics, PossibleProxies, float], list[str]] = {}
         for hold in holds:
-            key = hold.topics, hold.proxies, self._drain_of(hold)
+            key = hold.topics, hold.proxies, max(hold.linger_s, self._drain_of(hold))
             alike.setdefault(key, []).append(hold.task_id)
         waits, now = cache(self._unconfirmed), event_loop_time()
         for (topics, proxies, drain_s), tasks in alike.items():
@@ -132,7 +132,7 @@ class DelayedStops:
             node.listed is None or proxies.service_id in node.listed
             for _, node in self._users(proxies.networks)
         )
-        return NOTICE_S if is_listed else drain_s
+        return max(NOTICE_S, drain_s) if is_listed else drain_s
 
     def _unconfirmed(self, topics: Topics) -> dict[str, int]:
         """Return node id -> number of the assignment that the node still has to apply."""

@@ -53,9 +53,11 @@ class _Echo(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def echo_server(handler: type[BaseHTTPRequestHandler] = _Echo) -> Iterator[int]:
+def echo_server(
+    handler: type[BaseHTTPRequestHandler] = _Echo, at: tuple[str, int] = ("127.0.0.1", 0)
+) -> Iterator[int]:
     """Yield the port of a server that stands for a task."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+    with ThreadingHTTPServer(at, handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield server.server_port
@@ -82,7 +84,7 @@ def routed(name: str, labels: Mapping[str, str]) -> Service:
 
 
 class LocalProxy:
-    """Each service has one task, at 127.0.0.1."""
+    """Each service has one task, at 127.0.0.1, unless `serving` has others for its id."""
 
     def __init__(self, directory: Path) -> None:
         self.ports = free_port(), free_port()
@@ -90,11 +92,15 @@ class LocalProxy:
         self.state: haproxy_state.HAProxyState | None = None
         self._control = HAProxyControl(directory)
         self._services: dict[str, Service] = {}
-        self._leader = leader.RouteTable(self._tasks)
+        self.serving: dict[str, list[Task]] = {}
+        self.starting: list[Task] = []
+        self.leader = leader.RouteTable(self._tasks, lambda _: self.starting)
         self._table, self._checked = RouteTable(), ValidCertificateCache()
         self._process: subprocess.Popen[bytes] | None = None
 
     def _tasks(self, id: str) -> list[Task]:
+        if id in self.serving:
+            return self.serving[id]
         service = self._services[id]
         here = NetworkAttachment(network_id=NETWORK_ID, addresses=("127.0.0.1/8",))
         about = Annotations(name=service.spec.name, labels=service.spec.labels)
@@ -106,8 +112,8 @@ class LocalProxy:
         for one in objects:
             if isinstance(one, Service):
                 self._services[one.id] = one
-            self._leader.observe(one, removed=removed)
-        if change := self._leader.pop_change():
+            self.leader.observe(one, removed=removed)
+        if change := self.leader.pop_change():
             sent = msgspec.msgpack.encode(change)
             self._table.apply(msgspec.msgpack.decode(sent, type=RouteChange))
         self._checked.update(self._table.certificates)
@@ -180,14 +186,16 @@ class LocalProxy:
         context.set_alpn_protocols([protocol])
         return context.wrap_socket(plain, server_hostname=host)
 
-    def get(self, url: str, headers: Mapping[str, str] | None = None) -> Answer:
+    def get(
+        self, url: str, headers: Mapping[str, str] | None = None, method: str = "GET"
+    ) -> Answer:
         """Request `url`, such as https://a.test/b or a.test/b. Its host may be empty."""
         host, _, path = url.removeprefix("https://").partition("/")
         given = {"Host": host, **(headers or {})}
         lines = "".join(f"{name}: {value}\r\n" for name, value in given.items() if value)
         with self.connect(host, secure=url.startswith("https://")) as connection:
-            connection.sendall(f"GET /{path} HTTP/1.{int(bool(host))}\r\n{lines}\r\n".encode())
-            with HTTPResponse(connection) as response:
+            connection.sendall(f"{method} /{path} HTTP/1.{int(bool(host))}\r\n{lines}\r\n".encode())
+            with HTTPResponse(connection, method=method) as response:
                 response.begin()
                 return Answer(response.status, response.headers, response.read())
 

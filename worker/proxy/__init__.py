@@ -2,5 +2,6 @@
 
 Start with `node_proxy.py`. `haproxy_state.py` calculates HAProxy's state and the commands that lead
 to it, `haproxy_config.py` writes that state as files, and `haproxy_container.py` confines the
-program. A *backend* is HAProxy's name for the tasks of one route; a *server* is one of these tasks.
+program. `file_requests.py` has the rules for routes with several releases. A *backend* is HAProxy's
+name for the tasks of one route; a *server* is one of these tasks.
 """

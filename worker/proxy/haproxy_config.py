@@ -15,6 +15,7 @@ from common.model.routes import (
     NO_TASK,
     PORTS,
 )
+from worker.proxy import file_requests
 from worker.proxy.haproxy_state import (
     CRT_LIST,
     DIRECTORY,
@@ -80,7 +81,8 @@ string "No route has this name.\\n"
 
 # Refuses other spellings of a path with a password (`haproxy_state._protected_paths`). Programs
 # differ in what they decode and when, so no single reading of dot segments is safe.
-_GUARD = rf"""  acl guards be_name,map({map_file_path("guard")}),set-var(txn.route) -m found
+_GUARD = rf"""\
+  acl guards var(txn.backend),map({map_file_path("guard")}),set-var(txn.route) -m found
   acl readable var(txn.plain) -m found
   acl ambiguous path -i -m reg '%(25)?00'
   acl ambiguous var(txn.decoded) -m reg '[/\\][.][.]?([/\\;]|$)'
@@ -101,16 +103,17 @@ _SPECIAL = f"""\
 defaults special from plain
   acl https req.hdr(X-Forwarded-Proto) -i https
   acl challenge path_beg {CHALLENGE_PATH}
-  acl secure be_name,map({map_file_path("wildcard")}),map({map_file_path("secure")}) -m found
-  acl moved be_name,map({map_file_path("redirect")}),set-var(txn.target) -m found
-  acl locked be_name,map({map_file_path("secret")}) -m found
-  acl known be_name,map({map_file_path("secret")}),set-var(txn.secret),\
+  acl secure var(txn.backend),map({map_file_path("wildcard")}),\
+map({map_file_path("secure")}) -m found
+  acl moved var(txn.backend),map({map_file_path("redirect")}),set-var(txn.target) -m found
+  acl locked var(txn.backend),map({map_file_path("secret")}) -m found
+  acl known var(txn.backend),map({map_file_path("secret")}),set-var(txn.secret),\
 map({map_file_path(PASSWORDS)}),\
 set-var(txn.digest) -m found
   acl right "req.fhdr(Authorization),word(2,' '),concat(,txn.secret),sha2,hex,\
 secure_memcmp(txn.digest)" -m bool
-  acl stripped be_name,map({map_file_path("prefix")}),set-var(txn.prefix) -m found
-  acl timed be_name,map_str_int({map_file_path("timeout")}),set-var(txn.timeout) -m found
+  acl stripped var(txn.backend),map({map_file_path("prefix")}),set-var(txn.prefix) -m found
+  acl timed var(txn.backend),map_str_int({map_file_path("timeout")}),set-var(txn.timeout) -m found
   http-request redirect prefix https://%[var(txn.host)] code 308 if !https secure !challenge
   http-request redirect prefix https://%[var(txn.target)] code 308 if moved https
   http-request redirect prefix http://%[var(txn.target)] code 308 if moved
@@ -132,8 +135,19 @@ _MISSPELT = (
     f"forwarded{_ODD}for$)"
 )
 
-# HAProxy formats an address slowly, so a connection does that once, instead of `option forwardfor`.
+# What each frontend does. Asking the ACL `routed` sets txn.backend.
 # Some programs answer HEAD with a body. On a reused connection, it would corrupt the next response.
+_ROUTING = f"""\
+  acl routed var(txn.host),concat(,txn.path,/),map_beg({map_file_path("routes")}),\
+set-var(txn.backend) -m found
+  acl routed var(txn.host),field(2,.,0),concat(,txn.path,/),\
+map_beg({map_file_path("wildcard-routes")}),set-var(txn.backend) -m found
+  http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
+  http-request set-header Connection close if METH_HEAD
+  http-request set-var(txn.path) path
+  http-response set-nice {STREAM_NICE} if {{ res.hdr(content-type) -m beg text/event-stream }}"""
+
+# HAProxy formats an address slowly, so a connection does that once, instead of `option forwardfor`.
 _FRONTEND = f"""\
   log global
   option httplog
@@ -150,13 +164,10 @@ _FRONTEND = f"""\
   acl listed 'var(txn.host),regsub("^[^.]*",*),map({map_file_path("challenges")})' -m found
   tcp-request session set-var(sess.client) src,lower
   http-request allow if {{ stopping }}
-  http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
+{_ROUTING}
   http-request return status 200 content-type text/plain lf-string \
 "%[path,field(4,/)].%[str(thumbprint),map({map_file_path("acme")})]" \
-if challenge token account ours || challenge token account !listed
-  http-request set-header Connection close if METH_HEAD
-  http-request set-var(txn.path) path
-  http-response set-nice {STREAM_NICE} if {{ res.hdr(content-type) -m beg text/event-stream }}"""
+if challenge token account ours || challenge token account !listed"""
 
 _TRUST = f"""\
   acl trusted var(sess.trusted) -m found
@@ -193,11 +204,7 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
         yield f"  http-request add-header X-Forwarded-Proto {scheme}"
     yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
     yield f"  use_backend current-{scheme} if {{ stopping }} !{{ var(txn.host) -m found }}"
-    exact = f"var(txn.host),concat(,txn.path,/),map_beg({map_file_path('routes')})"
-    yield f"  use_backend %[var(txn.backend)] if {{ {exact},set-var(txn.backend) -m found }}"
-    parent = "var(txn.host),field(2,.,0),concat(,txn.path,/)"
-    yield f"  use_backend %[{parent},map_beg({map_file_path('wildcard-routes')})]"
-    yield "  default_backend unknown"
+    yield file_requests.CHOOSE_BACKEND
 
 
 def render_files(
@@ -214,7 +221,7 @@ def render_files(
     lines += (f"  fd-hard-limit {descriptors}", _FIXED)
     for scheme in ("http", "https"):
         lines += _frontend(scheme, trusts=bool(state.maps["trusted"]))
-    lines.append(_SPECIAL)
+    lines += (_SPECIAL, file_requests.second_pass(_ROUTING))
     for kind, defaults in ((PLAIN, "plain"), (SPECIAL, "special")):
         for backend in (f"{kind}{number}" for number in range(state.size[kind])):
             lines.append(f"backend {backend} from {defaults}")

@@ -26,6 +26,8 @@ SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
 # The maps from a special backend to its options
 OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret", "guard")
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it
+# The map from a backend with several releases to PAUSE or "now", and /ADDRESS:PORT for each one
+RELEASES, PAUSE = "releases", "pause"
 STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
 # Servers from the socket lack the defaults. Unused connections are closed soon, because a task that
 # is to stop takes each one for a request in flight (`worker/agent/connection_draining.py`).
@@ -47,6 +49,7 @@ class DesiredRoutes(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Mapping[str, CertificatePem] = {}  # by host
     thumbprint: str = ""
     trusted: tuple[str, ...] = ()
+    unreachable: Set[str] = frozenset()  # addresses of tasks
 
     @property
     def passwords(self) -> dict[str, str]:
@@ -190,7 +193,7 @@ def _state(
 ) -> HAProxyState:
     routes, protected = _by_name(wanted), _protected_paths(wanted)
     maps: dict[str, dict[str, str]] = {
-        **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes")},
+        **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes", RELEASES)},
         "protected": {f"{name}={path}": "1" for name in protected for path in protected[name]},
         "challenges": _challenge_owners(wanted) if wanted.thumbprint else {},
         "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
@@ -202,6 +205,8 @@ def _state(
         maps[table][f"{name.removeprefix(WILDCARD)}/"] = backends[name]
         for option, value in _options(route, guards=name in protected).items():
             maps[option][backends[name]] = value
+        if route.releases:
+            maps[RELEASES][backends[name]] = _release_list(route, wanted.unreachable)
     return HAProxyState(
         size=size,
         used=used,
@@ -211,6 +216,14 @@ def _state(
         maps=maps,
         certificates={host: pem.digest for host, pem in wanted.certificates.items()},
     )
+
+
+def _release_list(route: RouteEntry, unreachable: Set[str]) -> str:
+    """Return the value for the map RELEASES."""
+    parts = [PAUSE if route.awaits_release else "now"]
+    for servers in route.releases:
+        parts += [at for at in servers if server_address(at) not in unreachable][:1]
+    return "/".join(parts)
 
 
 def map_file_path(name: str) -> str:

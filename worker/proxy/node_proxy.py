@@ -175,7 +175,8 @@ class NodeProxy:
     async def _wanted(self) -> DesiredRoutes:
         while self._checked.given is not self._table.certificates:
             await run_in_thread_shielded(self._checked.update, self._table.certificates)
-        return self._table.desired_routes(self._checked.pems)
+        wanted = self._table.desired_routes(self._checked.pems)
+        return replace(wanted, unreachable=self._checks.unreachable)
 
     async def _update(self) -> None:
         is_known = self._is_known.is_set()

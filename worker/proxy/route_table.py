@@ -25,7 +25,7 @@ class RouteTable:
 
     def apply(self, change: RouteChange) -> None:
         # New dicts, because `ValidCertificateCache.update` may be reading the old ones in a thread.
-        sent = {id: tuple(map(_unguarded, entries)) for id, entries in change.routes.items()}
+        sent = {id: tuple(map(_for_this_node, entries)) for id, entries in change.routes.items()}
         routes = sent if change.complete else self._routes | sent
         self._routes = {id: entries for id, entries in routes.items() if entries}
         if change.complete or change.certificates:
@@ -69,10 +69,15 @@ class RouteTable:
         )
 
 
-def _unguarded(route: RouteEntry) -> RouteEntry:
-    if not route.guarded_servers:
-        return route
-    return replace(route, servers=route.guarded_servers, guarded_servers=())
+def _for_this_node(route: RouteEntry) -> RouteEntry:
+    if route.guarded_servers:
+        route = replace(route, servers=route.guarded_servers, guarded_servers=())
+    if route.releases:
+        # A proxy asks the first server of a release. Each process has other hashes, so the nodes
+        # spread their requests.
+        releases = tuple(tuple(sorted(servers, key=hash)) for servers in route.releases)
+        route = replace(route, releases=releases)
+    return route
 
 
 class ValidCertificateCache:

@@ -18,6 +18,7 @@ from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeDescription
+from common.model.routes import NETWORK_ID
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
@@ -39,6 +40,7 @@ from manager.queries import pull_credentials
 from manager.store.store import View
 
 _NO_STATUS = TaskStatus(state=TaskState.NEW)
+_PROXY_NODES: Topics = frozenset((NETWORK_ID,))
 
 
 class DelayedStop(msgspec.Struct, frozen=True):
@@ -51,6 +53,7 @@ class DelayedStop(msgspec.Struct, frozen=True):
     task_id: str
     topics: Topics
     proxies: PossibleProxies
+    linger_s: float = 0  # see `route_table.py`
 
 
 class FlushResult(msgspec.Struct, frozen=True):
@@ -89,6 +92,7 @@ class Assignments:
         self._fence = VolumeFence(self._is_removed)
         self._held: dict[str, None] = {}
         self._new_holds: dict[str, None] = {}
+        self._lingered: dict[str, None] = {}  # held tasks whose second delay has yet to begin
         self._dirty: dict[str, dict[str, None]] = {}  # node id -> tasks to send or remove
         self._marked: dict[str, None] = {}  # those that `flush_task_updates` has not seen yet
         self._unsent: dict[str, None] = {}  # new tasks; `flush` sends them with their networks
@@ -127,7 +131,16 @@ class Assignments:
                 self._endpoints.put_container(object)
 
     def release_delayed_stop(self, task_id: str) -> None:
-        """End the delay of a task's stop. The next `flush` tells its node to stop the task."""
+        """End the delay of a task's stop. The next `flush` tells its node to stop the task.
+
+        A task that has lingered waits once more, until the proxies send it no requests for files.
+        """
+        if self._routes.end_lingering(task_id):
+            self._lingered[task_id] = None
+        else:
+            self._stop_now(task_id)
+
+    def _stop_now(self, task_id: str) -> None:
         if task_id in self._held:
             task = self.index.tasks[task_id]
             self._unhold(task_id)
@@ -147,7 +160,8 @@ class Assignments:
     def is_dirty(self) -> bool:
         """Whether `flush` may have something to send."""
         changed = self.feed.is_dirty or self._fence.is_dirty or self._routes.is_dirty
-        return bool(changed or self._dirty or self._new_holds or self.index.to_review)
+        holds = self._new_holds or self._lingered
+        return bool(changed or self._dirty or holds or self.index.to_review)
 
     def pop_secret_requests(self) -> list[SecretRequest]:
         """Return the new requests to secret drivers: those that were added since the last call."""
@@ -199,6 +213,7 @@ class Assignments:
         dirty, self._dirty = self._dirty, {}
         self._unsent, self._marked = {}, {}
         increments = {}
+        holds = self._take_holds()
         change = self._routes.pop_change()
         concerned = (*dirty, *(self._routes.nodes if change else ()))
         for node_id in sorted({*networks, *(id for id in concerned if id in self._sent)}):
@@ -208,7 +223,7 @@ class Assignments:
             if tasks or removed or network is not None or routes is not None:
                 network = network or EncodedChange()
                 increments[node_id] = self._assign(node_id, tasks, removed, network, routes)
-        return FlushResult(increments, self._take_holds())
+        return FlushResult(increments, holds)
 
     def flush_task_updates(self) -> dict[str, EncodedAssign]:
         """Like `flush`, but only for changes of tasks that their nodes already have.
@@ -249,12 +264,15 @@ class Assignments:
         """Return the tasks whose stop has to wait from now on."""
         holds, self._new_holds = self._new_holds, {}
         proxies = cache(self._endpoints.proxies_for_service)
-        found = []
+        lingering = self._routes.start_lingering(self.index.tasks[id] for id in holds)
+        found = [DelayedStop(id, _PROXY_NODES, PossibleProxies()) for id in self._lingered]
+        self._lingered = {}
         for id in holds:
             task = self.index.tasks[id]
             networks = frozenset(one.network_id for one in task.networks_attachments)
             topics = self._endpoints.task_topics(task)
-            found.append(DelayedStop(id, topics, proxies(task.service_id, networks)))
+            others = proxies(task.service_id, networks)
+            found.append(DelayedStop(id, topics, others, lingering.get(id, 0)))
         return tuple(found)
 
     def _task_changes(self, node_id: str, dirty: Iterable[str]) -> tuple[list[Task], list[str]]:
@@ -358,7 +376,7 @@ class Assignments:
         for task in self.index.tasks_on_node(node_id):
             self.index.put(task)
             if self.index.is_node_down(node_id):
-                self.release_delayed_stop(task.id)
+                self._stop_now(task.id)
             # After a reboot, the node needs the values of driver secrets again.
             if self._provisions.task_secrets(task):
                 self._mark_dirty(task)
@@ -413,6 +431,8 @@ class Assignments:
     def _unhold(self, task_id: str) -> None:
         self._held.pop(task_id, None)
         self._new_holds.pop(task_id, None)
+        self._lingered.pop(task_id, None)
+        self._routes.end_lingering(task_id)
 
     def _task_for_agent(self, task: Task) -> Task | None:
         """Return the task as its node should see it, or None if the node should not have it."""

@@ -30,7 +30,7 @@ class EndpointTracker:
         self._index = index
         self._table = EndpointTable()
         self.feed = EndpointSubscriptions(self._table)
-        self.routes = RouteTable(index.serving_tasks)
+        self.routes = RouteTable(index.serving_tasks, index.starting_tasks)
         # Attachment id -> network attachment of a container that is not a task
         self._containers: dict[str, ContainerAttachment] = {}
         self._containers_on: dict[str, dict[str, None]] = {}  # node id -> attachment ids

@@ -2,11 +2,14 @@
 
 It goes out with the assignments. So a node that confirms an assignment also confirms that its proxy
 sends no more requests to the tasks that are to stop (`stop_barrier.py`).
+
+The last task of a release *lingers*: it gets no pages any more, but for some seconds it still gets
+the requests for files that the other releases lack.
 """
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Sequence
 
 from common.errors import Invalid
 from common.model import extension_labels, route_label, routes
@@ -15,21 +18,29 @@ from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.task import Task
-from common.protocol.route_table import RouteChange, RouteEntry, RouteOptions
+from common.protocol.route_table import RELEASES_MAX, RouteChange, RouteEntry, RouteOptions
 from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip_prefix_length
+from manager.dispatcher.assignments.releases import by_release
 from manager.queries import route_password
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, service_routes
 from manager.specs import extensions, revisions
 from manager.specs.outdated_tasks import matches_spec
 
+LINGER_S = 5.0  # as long as an update watches its new tasks anyway
+SHORT_LINGER_S = 3.0  # if the task's successor may be waiting for it to stop
+
+TasksOfService = Callable[[str], Iterable[Task]]
+
 
 class RouteTable:
     """The routes and certificates that proxies should have."""
 
-    def __init__(self, serving: Callable[[str], Iterable[Task]]) -> None:
-        """`serving` returns the tasks of a service that can take requests."""
+    def __init__(self, serving: TasksOfService, starting: TasksOfService = lambda _: ()) -> None:
+        """`serving` returns the tasks that can take requests, `starting` those that will."""
         self._serving = serving
+        self._starting = starting
+        self._lingering: dict[str, Task] = {}  # by id
         self._routes: dict[str, list[ServiceRoute]] = {}  # by service id
         self._secrets: dict[str, Secret] = {}  # current versions, by name in lower case
         self._issued: dict[str, bytes] = {}  # by host
@@ -89,6 +100,35 @@ class RouteTable:
         if task.service_id in self._routes:
             self._stale[task.service_id] = None
 
+    def start_lingering(self, stopping: Iterable[Task]) -> dict[str, float]:
+        """Let one task linger for each release that ends. Return its id, and for how long."""
+        by_service: dict[str, list[Task]] = {}
+        for task in stopping:
+            if task.service_id in self._routes and task.status.is_up and _address(task):
+                by_service.setdefault(task.service_id, []).append(task)
+        seconds = {}
+        for service_id, tasks in by_service.items():
+            serving = list(self._serving(service_id))
+            if not serving:
+                continue  # no visitor gets this far, and a successor may be waiting
+            slots = {task.slot or task.node_id for task in serving}
+            stopping_ids = {task.id for task in tasks}
+            for release in by_release(self._routes[service_id][0].service, tasks + serving):
+                if all(task.id in stopping_ids for task in release):
+                    task = release[0]
+                    is_replaced = (task.slot or task.node_id) in slots
+                    seconds[task.id] = LINGER_S if is_replaced else SHORT_LINGER_S
+                    self._lingering[task.id] = task
+                    self.on_task_changed(task)
+        return seconds
+
+    def end_lingering(self, task_id: str) -> bool:
+        """Send the task no more requests. Return whether it has lingered."""
+        task = self._lingering.pop(task_id, None)
+        if task is not None:
+            self.on_task_changed(task)
+        return task is not None
+
     def adjust_proxy_count(self, task: Task, step: int) -> None:
         """Count `task` for its node (`step` 1), or no longer (-1), if it is a proxy."""
         if routes.is_proxy_task(task) and has_endpoints(task):
@@ -130,17 +170,35 @@ class RouteTable:
         return self._thumbprint, self._trusted
 
     def _entries(self, service_id: str) -> tuple[RouteEntry, ...]:
+        if service_id not in self._routes:
+            return ()
+        service = self._routes[service_id][0].service
         tasks = list(self._serving(service_id))
-        return tuple(self._entry(route, tasks) for route in self._routes.get(service_id, ()))
+        running = tasks + [t for t in self._lingering.values() if t.service_id == service_id]
+        releases = by_release(service, running)
+        awaits = len(by_release(service, [*running, *self._starting(service_id)])) > len(releases)
+        if len(releases) < 2 and not awaits:
+            releases = []
+        return tuple(
+            self._entry(route, tasks, releases[:RELEASES_MAX], awaits_release=awaits)
+            for route in self._routes[service_id]
+        )
 
-    def _entry(self, route: ServiceRoute, tasks: list[Task]) -> RouteEntry:
+    def _entry(
+        self,
+        route: ServiceRoute,
+        tasks: list[Task],
+        releases: Sequence[list[Task]],
+        *,
+        awaits_release: bool,
+    ) -> RouteEntry:
         secret_id = digest = ""
         if secret := self._secret(route, route.password):
             with contextlib.suppress(Invalid):
                 secret_id, digest = secret.id, route_password.salted_hash(secret)
         # Without a usable password, the route is closed to everybody.
         has_servers = not route.redirect and (digest or not route.password)
-        servers = tuple(sorted(_servers(route, tasks))) if has_servers else ()
+        servers = _servers(route, tasks) if has_servers else ()
         is_guarded = route.password or route.strips
         return RouteEntry(
             host=route.host,
@@ -150,6 +208,8 @@ class RouteTable:
             guarded_servers=servers if is_guarded else (),
             check=route.check,
             has_own_certificate=bool(route.cert),
+            releases=tuple(_servers(route, release) for release in releases if servers),
+            awaits_release=awaits_release and bool(servers),
             options=RouteOptions(
                 redirect=route.redirect,
                 strips=route.strips,
@@ -176,11 +236,16 @@ class RouteTable:
         return issued | own
 
 
-def _servers(route: ServiceRoute, tasks: Iterable[Task]) -> Iterator[str]:
-    for task in tasks:
-        for attachment in task.networks_attachments:
-            if attachment.network_id == routes.NETWORK_ID and attachment.addresses:
-                yield f"{strip_prefix_length(attachment.addresses[0])}:{_port(route, task)}"
+def _servers(route: ServiceRoute, tasks: Iterable[Task]) -> tuple[str, ...]:
+    return tuple(sorted(f"{at}:{_port(route, task)}" for task in tasks if (at := _address(task))))
+
+
+def _address(task: Task) -> str:
+    """Return the address at which proxies reach `task`, or ""."""
+    for attachment in task.networks_attachments:
+        if attachment.network_id == routes.NETWORK_ID and attachment.addresses:
+            return strip_prefix_length(attachment.addresses[0])
+    return ""
 
 
 def _port(route: ServiceRoute, task: Task) -> int:

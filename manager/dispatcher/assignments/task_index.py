@@ -100,6 +100,10 @@ class TaskIndex:
     def serving_tasks(self, service_id: str) -> Iterator[Task]:
         return filter(self.is_serving, self.tasks_of_service(service_id))
 
+    def starting_tasks(self, service_id: str) -> Iterator[Task]:
+        tasks = (task for task in self.tasks_of_service(service_id) if task.id in self.unsettled)
+        return (task for task in tasks if not endpoint_entries.is_stopping(task))
+
     def tasks_on_node(self, node_id: str) -> list[Task]:
         return [self.tasks[id] for id in self._of_node.get(node_id, ())]
 

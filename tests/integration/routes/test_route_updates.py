@@ -4,10 +4,14 @@ import contextlib
 import http.client
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -51,6 +55,32 @@ for port in 8000, 8001:
     threading.Thread(target=ThreadingHTTPServer((host, port), Handler).serve_forever).start()
 signal.pause()
 """
+
+# Each version has its own stylesheet and script. They come from another host name than the page.
+SITE = """
+import os, signal
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+name = "/assets/app-" + os.environ["VERSION"]
+url = "http://files.site.test" + name
+FILES = {
+    "/": ("text/html", f"<link rel=stylesheet href={url}.css ><script src={url}.js ></script>"),
+    "/favicon.ico": ("image/x-icon", ""),
+    name + ".css": ("text/css", "a {}"),
+    name + ".js": ("text/javascript", ";"),
+}
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        kind, body = FILES.get(self.path, ("text/plain", "not found"))
+        self.send_response_only(200 if self.path in FILES else 404)
+        self.send_header("Content-Type", kind)
+        self.send_header("Cache-Control", "no-store")
+        self.end_headers()
+        self.wfile.write(body.encode())
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+"""
+RELEASES = int(os.environ.get("SHOAL_TEST_RELEASES", "2"))
+CHROMIUM = shutil.which("chromium")
 
 
 def app(name: str, version: int = 1, *, late_s: float = 0, at: str = "0.0.0.0") -> dict[str, Any]:
@@ -172,6 +202,84 @@ def test_a_stop_first_update_waits_for_requests_but_not_for_streams(lab: Cluster
                 assert one.recv(1000) == b""
         assert complete() == b"version 1"
         answers(lab, "feed.test", "version 2")
+
+
+def site(version: int, replicas: int) -> dict[str, Any]:
+    made = routes.service("site.test:8000,files.site.test:8000", version=version, replicas=replicas)
+    made["deploy"]["update_config"]["parallelism"] = 1
+    return made | {"entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "-c", SITE]}
+
+
+def visit_with_curl(lab: Cluster, until: Future[None]) -> list[tuple[str, int]]:
+    """Load pages at one node, and their files at the other: one at once, the other a bit later."""
+    results = []
+
+    def get(url: str) -> str:
+        command = ["curl", "-s", "--noproxy", "*", "-w", "%{http_code}", url]
+        for host, machine in zip(("files.site.test", "site.test"), lab.machines, strict=True):
+            command += "--resolve", f"{host}:80:{machine.ip}"
+        text = lab.switch.run(command).stdout.decode()
+        results.append((url, int(text[-3:])))
+        return text
+
+    while not until.done():
+        for url in re.findall(r"http://\S+", get("http://site.test/")):
+            get(url)
+            time.sleep(0.3)
+    return results
+
+
+def visit_with_chromium(
+    lab: Cluster, until: Future[None], wrapper: Path, results: list[tuple[str, int]]
+) -> None:
+    assert lab.switch.init is not None
+    enter = f"nsenter --net=/proc/{lab.switch.init.pid}/ns/net"
+    wrapper.write_text(f'#!/bin/sh\nexec {enter} {CHROMIUM} "$@"\n')
+    wrapper.chmod(0o755)
+    pages, files = (machine.ip for machine in lab.machines)
+    hosts = f"MAP site.test {pages}, MAP files.site.test {files}, MAP * ~NOTFOUND"
+    flags = [
+        "--disable-background-networking",
+        "--no-proxy-server",
+        f"--host-resolver-rules={hosts}",
+    ]
+    with pytest.importorskip("playwright.sync_api").sync_playwright() as started:
+        page = started.chromium.launch(executable_path=wrapper, args=flags).new_page()
+        page.on("response", lambda response: results.append((response.url, response.status)))
+        page.on("requestfailed", lambda request: results.append((request.url, 0)))
+        while not until.done():
+            page.goto("http://site.test/")
+            page.wait_for_timeout(100)
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing")
+@pytest.mark.timeout(150 * RELEASES)
+def test_releases_with_new_stylesheets_fail_no_request(
+    lab: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
+) -> None:
+    def release() -> None:
+        for version in range(1, RELEASES + 1):
+            wait_until(lambda v=version: has_loaded(v - 1), "Chromium has the stylesheet", 60)
+            replicas = (2, 1, 5)[(version - 1) % 3]
+            deploy(lab, "site", services={"web": site(version, replicas)})
+        wait_until(lambda: running(lab, "site_web") == replicas, "the old tasks have stopped", 60)
+
+    def has_loaded(version: int) -> bool:
+        return (f"http://files.site.test/assets/app-{version}.css", 200) in by_chromium
+
+    deploy(lab, "site", services={"web": site(0, 2)})
+    answers(lab, "files.site.test/assets/app-0.js", ";")
+    by_chromium: list[tuple[str, int]] = []
+    with ThreadPoolExecutor(2) as threads:
+        releases = threads.submit(release)
+        by_curl = threads.submit(visit_with_curl, lab, releases)
+        visit_with_chromium(lab, releases, tmp_path / "chromium", by_chromium)
+    releases.result()
+    results = by_chromium + by_curl.result()
+    record_property("requests", (len(by_chromium), len(by_curl.result())))
+    assert [result for result in results if result[1] != 200] == []
+    assert has_loaded(RELEASES)
+    assert clients(lab)[0].get("site.test/assets/app-0.css").status == 404
 
 
 def test_a_program_that_listens_at_its_host_name_is_reached(lab: Cluster) -> None:

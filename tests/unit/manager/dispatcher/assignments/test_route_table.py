@@ -132,6 +132,74 @@ def test_a_task_has_the_last_port_that_was_set_for_its_program(updates, port, le
     assert leader.snapshot.routes["web"][0].servers == (f"10.0.0.1:{port}",)
 
 
+def test_the_last_task_of_a_release_lingers_and_then_leaves_the_proxies_first() -> None:
+    def released(image: str, version: int) -> Service:
+        labels = {"shoal.route": "a.test:80"}
+        made = build.service(
+            networks=(NETWORK_ID,), labels=labels, image=image, spec_version=version
+        )
+        return replace(made, id="web")
+
+    def flush(*changes: Object) -> list[float]:
+        for changed in changes:
+            assignments.observe(changed, removed=False)
+        result = assignments.flush()
+        for sent in result.increments.values():
+            if sent.routes:
+                table.apply(sent.routes)
+            stopped.extend(shown.id for shown in sent.tasks if not shown.desired_state.to_run)
+        return [hold.linger_s for hold in result.holds]
+
+    def shown() -> tuple[list[int], list[list[int]], bool]:
+        [route] = table.service_routes("web")
+        releases = [sorted(int(at[7]) for at in servers) for servers in route.releases]
+        return [int(at[7]) for at in route.servers], releases, route.awaits_release
+
+    def stop(old: Task) -> Task:
+        return replace(old, desired_state=TaskState.SHUTDOWN)
+
+    assignments = Assignments()
+    table = RouteTable()
+    stopped: list[str] = []
+    assignments.observe(replace(build.node("n1"), id="n1"), removed=False)
+    assignments.subscribe_node("n1")
+    first = released("web:1", 1)
+    second = released("web:2", 2)
+    old = [task(first, slot, "n1") for slot in (1, 2)]
+    new = [replace(task(second, slot + 2, "n1"), slot=slot) for slot in (1, 2)]
+    flush(first, *old, task(service(PROXY), 9, "n1"))
+    assert shown() == ([1, 2], [], False)
+    held_back = replace(new[0], status=replace(new[0].status, state=TaskState.STARTING))
+    flush(second, held_back)
+    assert shown() == ([1, 2], [[1, 2]], True)
+    assert flush(new[0], stop(old[0])) == [0]
+    assert shown() == ([2, 3], [[3], [2]], False)
+    assert flush(new[1], stop(old[1])) == [route_table.LINGER_S]
+    assert shown() == ([3, 4], [[3, 4], [2]], False)
+    assignments.release_delayed_stop(old[1].id)
+    assert assignments.is_dirty
+    assert (flush(), stopped) == ([0], [])
+    assert shown() == ([3, 4], [], False)
+    assignments.release_delayed_stop(old[1].id)
+    assert (flush(), stopped) == ([], [old[1].id])
+    # With stop-first, the last task lingers for less time, and only while another one serves.
+    third = released("web:3", 3)
+    newest = replace(task(third, 5, "n1"), slot=1)
+    assert flush(third, stop(new[0])) == [0]
+    assert flush(newest, stop(new[1])) == [route_table.SHORT_LINGER_S]
+    assert flush(stop(newest)) == [0]
+
+
+def test_tasks_that_differ_but_need_no_update_are_one_release() -> None:
+    web = service("web", "a.test:80")
+    placed = build.service(networks=(NETWORK_ID,), constraints=["node.role==worker"])
+    earlier = replace(task(web, 1, "n1"), spec=placed.spec.task_template, spec_version=None)
+    leader = route_table.RouteTable(lambda _: [earlier, task(web, 2, "n1")])
+    leader.observe(web, removed=False)
+    leader.pop_change()
+    assert leader.snapshot.routes["web"][0].releases == ()
+
+
 def expected(store: dict[str, Object]) -> dict[str, set[str]]:
     return {
         f"{one.id}.test": {
