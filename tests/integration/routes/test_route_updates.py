@@ -254,9 +254,7 @@ def visit_with_chromium(
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing")
 @pytest.mark.timeout(150 * RELEASES)
-def test_releases_with_new_stylesheets_fail_no_request(
-    lab: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
-) -> None:
+def test_releases_with_new_stylesheets_fail_no_request(lab: Cluster, tmp_path: Path) -> None:
     def release() -> None:
         for version in range(1, RELEASES + 1):
             wait_until(lambda v=version: has_loaded(v - 1), "Chromium has the stylesheet", 60)
@@ -276,9 +274,9 @@ def test_releases_with_new_stylesheets_fail_no_request(
         visit_with_chromium(lab, releases, tmp_path / "chromium", by_chromium)
     releases.result()
     results = by_chromium + by_curl.result()
-    record_property("requests", (len(by_chromium), len(by_curl.result())))
     assert [result for result in results if result[1] != 200] == []
     assert has_loaded(RELEASES)
+    assert len(by_curl.result()) > RELEASES
     assert clients(lab)[0].get("site.test/assets/app-0.css").status == 404
 
 
