@@ -108,7 +108,7 @@ def is_converged(view: View, service: Service, now: dt.datetime) -> bool:
         return _has_started(view, service)
     return (
         service.spec.mode.is_job
-        or progress.evaluate_service(view, service, now).state is VerdictState.READY
+        or progress.evaluate_service(view, service, now).verdict is VerdictState.READY
     )
 
 

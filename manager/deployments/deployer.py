@@ -18,7 +18,7 @@ from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.verdicts import progress
 from manager.verdicts.failure_tracker import FailureTracker, RolloutFailure
-from manager.verdicts.progress import ServiceProgress
+from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, poll_interval
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
@@ -58,9 +58,8 @@ class Deployer:
     def __init__(self, writes: DeploymentWriter, routes: RouteChecker) -> None:
         self._writes = writes
         self._routes = routes
-        self._followed: dict[
-            str, _TrackedDeployment
-        ] = {}  # by stack; each has one running deployment
+        # By stack; each has one running deployment
+        self._followed: dict[str, _TrackedDeployment] = {}
 
     def load_state(self, view: View) -> Iterable[None]:
         for stack in list(self._followed):
@@ -110,9 +109,10 @@ class Deployer:
         }
         followed.is_stirred, followed.checked_at = False, now
         followed.pause = poll_interval(found)
-        if overtaken := next(filter(None, (one.overtaken for one in found.values())), ""):
-            self._writes.finish(tx, deployment, OVERTAKEN, RolloutFailure(overtaken))
-            return
+        for service in found.values():
+            if service.state is ProgressState.OVERTAKEN:
+                self._writes.finish(tx, deployment, OVERTAKEN, RolloutFailure(service.reason))
+                return
         if followed.judge is None:
             followed.judge = RolloutEvaluator(self._routes, FailureTracker(now), followed.id)
         state, reason, task = followed.judge.evaluate(found, now)

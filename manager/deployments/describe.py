@@ -9,6 +9,7 @@ from common.readiness_verdict import VerdictState
 from manager.deployments import contents
 from manager.store.view import View
 from manager.verdicts import progress
+from manager.verdicts.progress import ProgressState, ServiceProgress
 
 # These classes have no defaults, because the API leaves out fields that equal their default.
 
@@ -46,14 +47,16 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
     """Return `deployment`. While it runs, its services have their progress in `view`."""
 
     def service(step: DeploymentStep) -> DeployedServiceInfo:
-        found = progress.ServiceProgress(step.status, step.is_ready)
+        found = ServiceProgress(step.status)
+        if step.is_ready:
+            found = found.with_state(ProgressState.READY)
         if deployment.state == RUNNING:
             found = progress.evaluate_deploy_step(view, step, now)
         return DeployedServiceInfo(
             name=step.name,
             status=found.text,
             is_ready=found.is_ready,
-            is_live=found.is_ready or found.is_live,
+            is_live=found.is_ready or found.state is ProgressState.LIVE,
             is_held=step.is_pending,
             is_changed=step.is_changed,
             is_one_time=step.is_one_time,

@@ -222,7 +222,9 @@ class ConsoleOverview:
         tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = count_service_tasks(service, tasks, self._down)
         self._problems[id] = tuple(check_service(survey, service, tasks, status, history))
-        return [_service_row(service, status, progress.evaluate_service(view, service, None).state)]
+        return [
+            _service_row(service, status, progress.evaluate_service(view, service, None).verdict)
+        ]
 
     def _update_node(self, view: View, id: str, tasks: list[Task], leader_id: str) -> list[NodeRow]:
         """Find the problems of a node, and return its row, or [] if the node was removed."""

@@ -17,6 +17,7 @@ from manager.diagnosis.advice import format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.store.view import View
 from manager.verdicts import progress
+from manager.verdicts.progress import ProgressState
 
 SLOW = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
 
@@ -40,16 +41,18 @@ def _problems(
         (one, progress.evaluate_deploy_step(view, one, now, has_ended=has_ended))
         for one in latest.steps
     ]
-    held = [step.name for step, one in steps if step.is_pending and not one.overtaken]
+    overtaken = {step.name for step, service in steps if service.state is ProgressState.OVERTAKEN}
+    held = [step.name for step in latest.steps if step.is_pending and step.name not in overtaken]
     left = [
         f"{step.name}: {one.text}" for step, one in steps if not (one.is_ready or step.is_pending)
     ]
-    own = [one for step, one in steps if step.is_changed]
+    changed = {step.name for step in latest.steps if step.is_changed}
     if latest.state == FAILED:
         # It may have come to run by itself, or somebody has replaced all that it had changed.
-        is_mended = not held and not any(not (one.is_ready or one.overtaken) for _, one in steps)
-        is_mixed = any(one.overtaken for one in own) and not all(one.overtaken for one in own)
-        if (is_mended and not is_mixed) or (own and all(one.overtaken for one in own)):
+        ready = {step.name for step, service in steps if service.is_ready}
+        is_mended = not held and len(ready | overtaken) == len(steps)
+        is_replaced = bool(changed) and changed <= overtaken
+        if is_replaced or (is_mended and changed.isdisjoint(overtaken)):
             return
     elif latest.state != RUNNING and not held:
         return

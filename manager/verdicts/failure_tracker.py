@@ -19,6 +19,7 @@ from manager.specs import defaults
 from manager.verdicts import timeouts
 from manager.verdicts.progress import (
     NO_NODE,
+    ProgressState,
     ServiceProgress,
     task_status_reason,
     update_wait_reason,
@@ -68,7 +69,11 @@ class FailureTracker:
             for one, service in left
             for activity, reason in self._states(service, one.tasks)
         ]
-        states += [(TaskActivity.BLOCKED, one.blocked, of) for one, of in left if one.blocked]
+        states += [
+            (TaskActivity.BLOCKED, progress.reason, service)
+            for progress, service in left
+            if progress.state is ProgressState.BLOCKED
+        ]
         # A dependency that runs has yet to complete.
         states += [(TaskActivity.TRYING, "", of) for one, of in left if one.is_ready]
         if not states:

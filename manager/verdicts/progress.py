@@ -6,6 +6,7 @@ earlier deployment can answer for this one.
 
 import dataclasses
 import datetime as dt
+import enum
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
@@ -49,41 +50,48 @@ _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
 NO_NODE = "no node is available that matches the service's constraints"
 
 
+class ProgressState(enum.Enum):
+    WAITING = enum.auto()
+    BLOCKED = enum.auto()  # a task that it needs is not even created
+    LIVE = enum.auto()  # all its tasks run with the new spec, but they are still watched
+    READY = enum.auto()
+    UNVERIFIED = enum.auto()  # waiting will not show whether it works
+    FAILED = enum.auto()
+    OVERTAKEN = enum.auto()  # somebody else has changed it
+
+
+_VERDICTS = {
+    ProgressState.READY: VerdictState.READY,
+    ProgressState.UNVERIFIED: VerdictState.UNVERIFIED,
+    ProgressState.FAILED: VerdictState.FAILED,
+    ProgressState.OVERTAKEN: VerdictState.FAILED,
+}
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServiceProgress:
-    """The state of one service.
-
-    `failure` says why the service will not get ready, and `task` is the one that shows it.
-    `overtaken` says what somebody else has done with the service. `tasks` are those that count.
-    `blocked` says why a task that it needs is not even created. `doubt` says why waiting will
-    not show whether it works. Failures before `since` do not count. `is_live`: all its tasks run
-    with the new spec, but they are still watched. `awaited` are the services that hold it up.
-    """
+    """The state of one service, and the `text` that a waiting command shows for it."""
 
     text: str
-    is_ready: bool = False
-    failure: str = ""
-    task: Task | None = None
-    overtaken: str = ""
-    blocked: str = ""
+    state: ProgressState = ProgressState.WAITING
+    reason: str = ""  # why it is blocked, unverified, failed or overtaken
+    task: Task | None = None  # the one that shows the failure
     service: Service | None = None
-    tasks: Sequence[Task] = ()
-    doubt: str = ""
-    since: dt.datetime | None = None
-    is_live: bool = False
-    awaited: Sequence["ServiceProgress"] = ()
+    tasks: Sequence[Task] = ()  # those that count
+    since: dt.datetime | None = None  # earlier failures do not count
+    awaited: Sequence["ServiceProgress"] = ()  # the services that hold it up
 
     @property
-    def state(self) -> VerdictState:
-        if self.failure or self.overtaken:
-            return VerdictState.FAILED
-        return (
-            VerdictState.UNVERIFIED
-            if self.doubt
-            else VerdictState.READY
-            if self.is_ready
-            else VerdictState.WAITING
-        )
+    def verdict(self) -> VerdictState:
+        return _VERDICTS.get(self.state, VerdictState.WAITING)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it has not failed, and nothing is left to wait for."""
+        return self.state in (ProgressState.READY, ProgressState.UNVERIFIED)
+
+    def with_state(self, state: ProgressState, reason: str = "") -> "ServiceProgress":
+        return dataclasses.replace(self, state=state, reason=reason)
 
 
 def evaluate_deploy_step(
@@ -93,7 +101,9 @@ def evaluate_deploy_step(
     service = next(iter(view.find(Service, name=step.name)), None)
     if (service.id if service is not None else "") != step.service_id:
         what = "removed" if step.service_id else "created"
-        return ServiceProgress(what, overtaken=f"service {step.name} was {what} meanwhile")
+        return ServiceProgress(
+            what, ProgressState.OVERTAKEN, f"service {step.name} was {what} meanwhile"
+        )
     if service is not None:
         since = (
             revisions.since_last_change(service)
@@ -105,21 +115,29 @@ def evaluate_deploy_step(
                 return evaluate_rollback(view, service, step.applied_at)
             by = f" by {since[0].by}" if since[0].by else ""
             return ServiceProgress(
-                "changed", overtaken=f"service {step.name} was changed meanwhile{by}"
+                "changed", ProgressState.OVERTAKEN, f"service {step.name} was changed meanwhile{by}"
             )
     if service is None or step.is_pending:
         return ServiceProgress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:
-        return ServiceProgress(describe_idle_job(service), is_ready=True)
+        return ServiceProgress(describe_idle_job(service), ProgressState.READY)
     found = evaluate_service(view, service, now, since=step.applied_at)
-    if found.is_ready or found.failure or not (cause := _absent_home(view, service, "it")):
+    if found.verdict is not VerdictState.WAITING:
+        return found
+    cause = _absent_home(view, service, "it")
+    if not cause:
         return found
     if step.is_changed or step.is_one_time or update.is_in_progress(service):
         # Its own tasks name their home, but not that of a dependency.
         is_own = unavailable_nodes.awaited_volume_node(view, service) is not None
-        return found if is_own else dataclasses.replace(found, blocked=cause)
+        return found if is_own else found.with_state(ProgressState.BLOCKED, cause)
     # The deployment has no part in this, and a rollback would not help.
-    return dataclasses.replace(found, text=f"unchanged, but {cause}", is_ready=True, doubt=cause)
+    return _unchanged_but(found, cause)
+
+
+def _unchanged_but(progress: ServiceProgress, cause: str) -> ServiceProgress:
+    unverified = progress.with_state(ProgressState.UNVERIFIED, cause)
+    return dataclasses.replace(unverified, text=f"unchanged, but {cause}")
 
 
 def _absent_home(view: View, service: Service, own_name: str) -> str:
@@ -147,9 +165,8 @@ def evaluate_rollback(view: View, service: Service, since: dt.datetime) -> Servi
     tight = (t for t in tasks if t.stops_first and t.status.state is not TaskState.REJECTED)
     if any(t.created_at >= since and _is_old(view, service, t) for t in tight):
         why += f"; {tight_updates.STOPPED_FIRST}"
-    return ServiceProgress(
-        "rolled back", failure=f"its update has failed, and ends with a rollback{why}", task=task
-    )
+    failure = f"its update has failed, and ends with a rollback{why}"
+    return ServiceProgress("rolled back", ProgressState.FAILED, failure, task)
 
 
 def _stop_first_hint(failed: Task | None, tasks: Sequence[Task]) -> str:
@@ -205,13 +222,14 @@ def evaluate_service(
         found = _evaluate_long_running(view, judged, tasks, everything, now)
         if takes_old and found.is_ready:
             state = "is stopped, and" if is_scaled_to_zero(service) else "runs, but"
-            found = dataclasses.replace(found, doubt=f"it {state} its update is still paused")
+            found = found.with_state(
+                ProgressState.UNVERIFIED, f"it {state} its update is still paused"
+            )
     if found.is_ready and loop is not None and now is not None:
         text = f"its tasks keep failing: {task_status_reason(loop.tasks[-2])}"
-        is_slow = loop.ends_at - now > _CRASH_WATCH
-        found = (
-            ServiceProgress(text, is_ready=True, doubt=text) if is_slow else ServiceProgress(text)
-        )
+        found = ServiceProgress(text)
+        if loop.ends_at - now > _CRASH_WATCH:
+            found = found.with_state(ProgressState.UNVERIFIED, text)
     if since is not None and any(task.stops_first and task.created_at >= since for task in tasks):
         found = dataclasses.replace(found, text=f"{found.text} ({tight_updates.STOPS_FIRST})")
     return dataclasses.replace(found, service=service, tasks=tasks, since=since)
@@ -223,16 +241,16 @@ def is_scaled_to_zero(service: Service) -> bool:
 
 def _evaluate_job(view: View, service: Service, tasks: Sequence[Task]) -> ServiceProgress:
     if service.run_skipped:
-        return ServiceProgress("is not run", is_ready=True)
+        return ServiceProgress("is not run", ProgressState.READY)
     job = service.spec.mode.replicated_job
     total = len(_places(view, service, tasks)) if job is None else job.total_completions or 0
     done = sum(map(has_completed, tasks))
     text = f"{done} of {total} tasks completed"
     if done >= total and (tasks or job is not None):
-        return ServiceProgress(f"{text}: job done", is_ready=True)
+        return ServiceProgress(f"{text}: job done", ProgressState.READY)
     if ended := tasks_not_restarted(tasks):
         return ServiceProgress(
-            f"{text}: failed", failure=task_status_reason(ended[-1]), task=ended[-1]
+            f"{text}: failed", ProgressState.FAILED, task_status_reason(ended[-1]), ended[-1]
         )
     return ServiceProgress(_with_task_error(text, tasks))
 
@@ -260,11 +278,11 @@ def _evaluate_long_running(
         if task is not None and has_exited(task):
             failure = f"its {what} is paused: {task_status_reason(task)}"
             failure += _stop_first_hint(task, everything)
-        return ServiceProgress(text, failure=failure, task=task)
+        return ServiceProgress(text, ProgressState.FAILED, failure, task)
     if stuck := _with_reason(tasks, Reason.NEVER_HEALTHY):
         wait = "if it is still at work, deploy again once it is healthy"
         failure = "; ".join((stuck.status.err, wait, *health_rules.compose_remedies(stuck)))
-        return ServiceProgress(text, failure=failure, task=stuck)
+        return ServiceProgress(text, ProgressState.FAILED, failure, stuck)
     if failing := _with_reason(tasks, Reason.FAILING_CHECK):
         return ServiceProgress(f"{text}: {failing.status.err}")
     if status is not None and update.is_in_progress(service):
@@ -272,15 +290,17 @@ def _evaluate_long_running(
             return ServiceProgress(text)
         waits = update_wait_reason(service)
         text = f"{text}: {waits}" if waits else _with_task_error(text, tasks)
-        return ServiceProgress(text, is_live=len(running) == serving == wanted)
+        if len(running) == serving == wanted:
+            return ServiceProgress(text, ProgressState.LIVE)
+        return ServiceProgress(text)
     ended = tasks_not_restarted(tasks)
     if bad := [task for task in ended if is_exit_a_failure(service, task)]:
         failure = f"a task ended and will not be restarted: {task_status_reason(bad[-1])}"
-        return ServiceProgress(text, failure=failure, task=bad[-1])
+        return ServiceProgress(text, ProgressState.FAILED, failure, bad[-1])
     if is_global and not wanted:
         return ServiceProgress(f"{text}: {NO_NODE}")
     if is_global and (blocked := _kept_by_pause(view, service, everything)):
-        return ServiceProgress(f"{text}: {blocked}", blocked=blocked)
+        return ServiceProgress(f"{text}: {blocked}", ProgressState.BLOCKED, blocked)
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
         return ServiceProgress(_with_task_error(text, tasks))
@@ -289,14 +309,16 @@ def _evaluate_long_running(
         unexpired_deadline(now, task.updated_at, STABLE) for task in unchecked
     ):
         return ServiceProgress(
-            f"{text}; waiting {STABLE.seconds} s to see that they stay up", is_live=True
+            f"{text}; waiting {STABLE.seconds} s to see that they stay up", ProgressState.LIVE
         )
     if excused:
         text = f"{text}, {excused} waiting for a node that is away"
-        return ServiceProgress(text, is_ready=True, doubt=_missing_files(view, service, tasks))
-    return ServiceProgress(
-        f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True
-    )
+        if doubt := _missing_files(view, service, tasks):
+            return ServiceProgress(text, ProgressState.UNVERIFIED, doubt)
+        return ServiceProgress(text, ProgressState.READY)
+    if ended:
+        return ServiceProgress(f"{text}, {len(ended)} completed", ProgressState.READY)
+    return ServiceProgress(f"{text}: converged", ProgressState.READY)
 
 
 def _with_reason(tasks: Sequence[Task], reason: Reason) -> Task | None:
@@ -397,8 +419,7 @@ def update_wait_reason(service: Service) -> str:
     status = service.update_status
     if status is None or status.reason not in (*UPDATE_HELD, Reason.TASK_UNPLACED):
         return ""
-    # The first word is "update" or "rollback".
-    return status.message.partition(" ")[2] if update.is_in_progress(service) else ""
+    return status.message if update.is_in_progress(service) else ""
 
 
 def tasks_not_restarted(tasks: Sequence[Task]) -> list[Task]:

@@ -10,7 +10,7 @@ from common.model.task import Task
 from common.readiness_verdict import Verdict, VerdictState
 from manager.store.store import Store, View
 from manager.verdicts.failure_tracker import FailureTracker
-from manager.verdicts.progress import ServiceProgress, is_scaled_to_zero
+from manager.verdicts.progress import ProgressState, ServiceProgress, is_scaled_to_zero
 
 POLL_S = 0.1
 # The pause after a look, for each task that it has read. So large services are checked less often.
@@ -44,18 +44,22 @@ class RolloutEvaluator:
 
     def evaluate(self, found: ProgressByService, now: dt.datetime) -> VerdictResult:
         for name, one in found.items():
-            if one.failure:
-                return VerdictResult(VerdictState.FAILED, f"{name}: {one.failure}", one.task)
+            if one.state is ProgressState.FAILED:
+                return VerdictResult(VerdictState.FAILED, f"{name}: {one.reason}", one.task)
         if failure := self._tracker.observe(found.values(), now):
             return VerdictResult(VerdictState.FAILED, *failure)
-        if any(one.state is VerdictState.WAITING for one in found.values()):
+        if any(one.verdict is VerdictState.WAITING for one in found.values()):
             return VerdictResult(VerdictState.WAITING)
         ready = filter(None, (one.service for one in found.values() if one.is_ready))
         ids = [one.id for one in ready if not (one.spec.mode.is_job or is_scaled_to_zero(one))]
         routes = Verdict(VerdictState.READY)
         if ids and self._routes is not None:
             routes = self._routes.verdict(self._key, ids)
-        doubts = [f"{name}: {one.doubt}" for name, one in found.items() if one.doubt]
+        doubts = [
+            f"{name}: {one.reason}"
+            for name, one in found.items()
+            if one.state is ProgressState.UNVERIFIED
+        ]
         if doubts and routes.state in (VerdictState.READY, VerdictState.UNVERIFIED):
             return VerdictResult(VerdictState.UNVERIFIED, doubts[0])
         return (

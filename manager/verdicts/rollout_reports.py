@@ -25,7 +25,7 @@ from manager.specs import defaults, extensions
 from manager.store.store import Store, View
 from manager.verdicts import progress
 from manager.verdicts.failure_tracker import FailureTracker
-from manager.verdicts.progress import ServiceProgress
+from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
 
 # A report is repeated this often, so that the client can tell a long wait from a lost leader.
@@ -71,9 +71,9 @@ async def stream_reports(
         }
 
     def describe(name: str, one: ServiceProgress) -> ServiceReport:
-        count = tracker.max_slot_failures(one) if one.state is VerdictState.WAITING else 0
+        count = tracker.max_slot_failures(one) if one.verdict is VerdictState.WAITING else 0
         attempts = f" ({count} failed attempt{'s' * (count > 1)})" if count else ""
-        return ServiceReport(name=name, verdict=one.state, status=one.text + attempts)
+        return ServiceReport(name=name, verdict=one.verdict, status=one.text + attempts)
 
     looks = RolloutEvaluator(routes, tracker).stream_verdicts(store, clock, read)
     async with contextlib.aclosing(looks):
@@ -98,10 +98,10 @@ def _of_change(
     service = view.get(Service, id)
     if service is None or service.pending_delete:
         return ServiceProgress(
-            "removed", failure="the service was removed before all its tasks ran"
+            "removed", ProgressState.FAILED, "the service was removed before all its tasks ran"
         )
     if not forced and extensions.parse_stored(service.spec).schedule is not None:
-        return ServiceProgress(progress.describe_idle_job(service), is_ready=True)
+        return ServiceProgress(progress.describe_idle_job(service), ProgressState.READY)
     if progress.is_scaled_to_zero(service) and (left := _count_processes(view, service)):
         # The user's next command may copy or remove the files that they still write.
         return ServiceProgress(f"waiting for {left} task{'s' * (left > 1)} to stop")
@@ -111,13 +111,13 @@ def _of_change(
         return progress.evaluate_rollback(view, service, changed_at or since)
     found = progress.evaluate_service(view, service, now, since)
     if found.is_ready and status is not None and update.has_failed_rebalance(service):
-        return dataclasses.replace(found, is_ready=False, failure=status.message)
+        return found.with_state(ProgressState.FAILED, status.message)
     if found.is_ready and not rollback and _lacks_new_replicas(service, found):
-        return dataclasses.replace(found, is_ready=False, doubt="")
+        return found.with_state(ProgressState.WAITING)
     if found.is_ready and service.spec.mode.global_job and (left := _count_lost(view, found.tasks)):
         nodes = f"{left} node{'s' * (left > 1)} (down or drained)"
         failure = f"the job has not completed on {nodes}; see: shoal node ls"
-        return ServiceProgress("not completed", failure=failure)
+        return ServiceProgress("not completed", ProgressState.FAILED, failure)
     if progress.update_wait_reason(service) or any(
         t.waits_for for t in found.tasks if should_run(t)
     ):
@@ -145,7 +145,7 @@ def _lacks_new_replicas(service: Service, found: ServiceProgress) -> bool:
     is_scaled = spec.mode.name == "replicated" and (
         before is None
         or defaults.replicas(spec) > defaults.replicas(before)
-        or (replace(before, mode=spec.mode) == spec and not found.doubt)
+        or (replace(before, mode=spec.mode) == spec and found.state is ProgressState.READY)
     )
     return is_scaled and any(should_run(task) and is_unassigned(task) for task in found.tasks)
 

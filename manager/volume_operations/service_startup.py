@@ -12,6 +12,7 @@ from manager.orchestrator import dependencies, graceful_drain
 from manager.store.store import Store, View
 from manager.verdicts import progress
 from manager.verdicts.failure_tracker import FailureTracker
+from manager.verdicts.progress import ProgressState
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
 from manager.volume_operations import change_state
 from manager.volume_operations.change_types import Change
@@ -69,17 +70,18 @@ def _progress(
 ) -> progress.ServiceProgress:
     """Return the progress of `service`. What the change has no part in does not make it fail."""
     found = progress.evaluate_service(view, service, now, since, is_restart=True)
-    if found.failure and change and found.task and found.task.updated_at < since:
-        return progress.ServiceProgress(found.text, doubt=found.failure)
+    has_failed = found.state is ProgressState.FAILED
+    if has_failed and change and found.task and found.task.updated_at < since:
+        return progress.ServiceProgress(found.text, ProgressState.UNVERIFIED, found.reason)
     tasks = change_state.affected_tasks(view, service, change) if change else found.tasks
     left = list(filter(_is_starting, tasks))
     waits = dependencies.wait_reasons(view, service).tasks
     if left and waits and not any(graceful_drain.can_start(view, service, task) for task in left):
         # Such as a database whose volume the user moves next.
-        return progress.ServiceProgress(found.text, doubt=waits)
+        return progress.ServiceProgress(found.text, ProgressState.UNVERIFIED, waits)
     lacks_node = any(_is_starting(t) and not t.node_id and t.status.err for t in found.tasks)
-    if lacks_node and not left and found.state is VerdictState.WAITING:  # another replica does
-        return progress.ServiceProgress(found.text, doubt=found.text)
+    if lacks_node and not left and found.verdict is VerdictState.WAITING:  # another replica does
+        return progress.ServiceProgress(found.text, ProgressState.UNVERIFIED, found.text)
     return found
 
 

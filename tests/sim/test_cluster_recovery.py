@@ -303,5 +303,5 @@ async def test_a_service_with_a_paused_update_is_awaited_until_it_runs(state: Ta
     objects = build.node("n1"), web, build.task(web, node="n1", state=state)
     await store.update(lambda tx: [tx.put(one) for one in objects])
     left = progress_by_service(store.view(), START + dt.timedelta(minutes=1), START)
-    assert left["web"].state == ("unverified" if state is TaskState.RUNNING else "waiting")
+    assert left["web"].verdict == ("unverified" if state is TaskState.RUNNING else "waiting")
     await store.close()

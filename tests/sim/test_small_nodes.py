@@ -251,7 +251,7 @@ async def test_the_old_release_comes_back_if_the_new_one_fails(new_leader_after:
             assert images(cluster, "web") == ["app:400"]
             service = cluster.service("web")
             verdict = progress.evaluate_rollback(cluster.store.view(), service, service.created_at)
-            assert STOPPED_FIRST in verdict.failure
+            assert STOPPED_FIRST in verdict.reason
         assert not cluster.kills
 
 
@@ -267,8 +267,8 @@ async def test_the_old_release_comes_back_if_the_new_one_answers_500(new_leader_
         assert images(cluster, "web") == ["app:400"]
         service = cluster.service("web")
         verdict = progress.evaluate_rollback(cluster.store.view(), service, service.created_at)
-        assert "answers 500" in verdict.failure
-        assert STOPPED_FIRST in verdict.failure
+        assert "answers 500" in verdict.reason
+        assert STOPPED_FIRST in verdict.reason
         assert not cluster.kills
         # With the mark, an old release whose route has always answered 500 would be held back, too.
         assert not cluster.serving("web")[0].stops_first

@@ -19,6 +19,7 @@ from manager.dispatcher.assignments.endpoint_entries import is_serving
 from manager.orchestrator import job_time_limit
 from manager.scheduler.scheduler import Scheduler
 from manager.verdicts import progress
+from manager.verdicts.progress import ProgressState
 from manager.verdicts.rollout_reports import stream_reports
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_operations.service_startup import StartupMonitor
@@ -74,7 +75,7 @@ class Cluster(World):
     def state(self):
         return progress.evaluate_service(
             self.store.view(), self.services.get("web"), LoopClock().now()
-        ).state
+        ).verdict
 
 
 @pytest.fixture
@@ -257,11 +258,11 @@ async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
     while not seen or not seen[-1].is_ready:
         view = cluster.store.view()
         seen.append(progress.evaluate_service(view, cluster.services.get("web"), LoopClock().now()))
-        if seen[-1].is_live:
+        if seen[-1].state is ProgressState.LIVE:
             images = [task.spec.container_spec.image for task in running(view.find(Task))]
             assert images == ["new"] * 3
         await asyncio.sleep(0.05)
-    assert (seen[0].is_live, seen[-2].is_live) == (False, True)
+    assert (seen[0].state, seen[-2].state) == (ProgressState.WAITING, ProgressState.LIVE)
 
 
 async def test_an_absent_node_does_not_excuse_replicas_that_were_just_asked_for(cluster):

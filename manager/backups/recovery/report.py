@@ -38,7 +38,7 @@ async def wait_and_summarize(
         return {
             name: one
             for name, one in progress_by_service(view, now, began).items()
-            if not one.failure
+            if one.verdict is not VerdictState.FAILED
         }
 
     looks = RolloutEvaluator(routes, FailureTracker(began)).stream_verdicts(store, clock, read)
@@ -53,7 +53,7 @@ async def wait_and_summarize(
     if (recovery := require_backup_plan(view).recovery) is not None:
         for line in summary_lines(view, recovery):
             await say(line)
-    errors = [*_lacks(view), *(f"{n}: {p.failure or p.text}" for n, p in sorted(left.items()))]
+    errors = [*_lacks(view), *(f"{n}: {p.reason or p.text}" for n, p in sorted(left.items()))]
     if not errors and result.state is VerdictState.UNVERIFIED:
         raise Unverified(f"The cluster is restored, but {result.reason}")
     if errors or result.state is not VerdictState.READY:

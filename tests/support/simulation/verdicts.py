@@ -44,7 +44,7 @@ def record_false_successes(patch: pytest.MonkeyPatch) -> list[str]:
     def judge(view, service, now, *more, **named):
         result = of_service(view, service, now, *more, **named)
         # Without a time, it is the diagnosis that asks.
-        if now is not None and result.state is VerdictState.READY:
+        if now is not None and result.verdict is VerdictState.READY:
             found.extend(errors_of(view, service))
         return result
 
@@ -53,7 +53,7 @@ def record_false_successes(patch: pytest.MonkeyPatch) -> list[str]:
         if index % SAMPLE == 0:
             view = store.view()
             for service in view.all(Service):
-                if progress.evaluate_service(view, service, None).state is VerdictState.READY:
+                if progress.evaluate_service(view, service, None).verdict is VerdictState.READY:
                     found.extend(errors_of(view, service))
 
     patch.setattr(progress, "evaluate_service", judge)

@@ -220,8 +220,8 @@ async def test_such_a_release_is_killed_once_and_its_error_names_the_way_out(sho
         verdict = progress.evaluate_service(view, service, shop.now, since)
     else:
         verdict = progress.evaluate_rollback(view, service, since)
-    assert "beside the old one" in verdict.failure
-    assert "{order: stop-first, failure_action: rollback}" in verdict.failure
+    assert "beside the old one" in verdict.reason
+    assert "{order: stop-first, failure_action: rollback}" in verdict.reason
 
 
 async def test_why_first_offers_to_delete_files_in_the_volume_that_a_task_has_filled(shop):
