@@ -49,6 +49,8 @@ class Reason(enum.StrEnum):
     RESTARTING = enum.auto()  # its node has started it again, and it is not up yet
     FAILING_CHECK = enum.auto()  # it is stateful and unhealthy, and gets time to recover
     CHECK_IGNORED = enum.auto()  # it is a worker that has never passed its image's check
+    BOOTING = enum.auto()  # it is a worker that has been using the CPU since its start
+    BUSY = enum.auto()  # it never stopped BOOTING, so it is at work; this stays after a shutdown
 
     # A task could not start.
     BAD_COMMAND = enum.auto()
@@ -83,6 +85,7 @@ class Reason(enum.StrEnum):
 
     # Problems
     MEMORY_LEAK = enum.auto()  # a warning that alerts report
+    BAD_RELEASE = enum.auto()  # alerts also tell its remedy
 
     # Certificates
     WRONG_ADDRESS = enum.auto()  # the name does not lead to this cluster

@@ -32,6 +32,7 @@ from manager.control.loop import Loop
 from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
 from manager.deployments.deployer import Deployer
+from manager.deployments.late_failures import ReleaseWatcher
 from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
@@ -114,6 +115,7 @@ class ManagerComponents:
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterUpgrader(),
             RecoveryGate(Deployer(self.api.deployments, route_checks)),
+            RecoveryGate(ReleaseWatcher()),
             RecoveryGate(CronJobs(), in_drills=True),
             BackupJobs(self._ids),
             ConstraintEnforcer(),

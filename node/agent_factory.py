@@ -25,7 +25,7 @@ from node.worker import Worker
 from worker.agent.agent import Agent, AgentComponents, AgentEnvironment
 from worker.agent.container_config import oom_score
 from worker.agent.exec_runner import Process
-from worker.agent.executor import EngineExecutor, is_host_path_in_use
+from worker.agent.executor import EngineExecutor
 from worker.agent.image_peers import ImagePeerLookup
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_images import TaskImages
@@ -186,7 +186,7 @@ def _handlers(
         paths=worker.networks.check_paths,
         files=TaskSecrets(),
         volumes=ClusterVolumes(
-            worker.cluster_volumes, plugins, partial(is_host_path_in_use, worker.engine)
+            worker.cluster_volumes, plugins, partial(_is_host_path_in_use, worker)
         ),
         local_volumes=VolumeRequestHandler(
             worker.engine.volumes,
@@ -224,3 +224,12 @@ def _other_managers(state: NodeIdentity, rng: random.Random) -> list[ImagePeer]:
     others = [one for one in state.managers if one.node_id != state.node_id]
     rng.shuffle(others)
     return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]
+
+
+def _is_host_path_in_use(worker: Worker, path: str) -> bool:
+    """Whether a running container uses the file, directory or device at `path` of this node."""
+    return any(
+        any(point.source == path for point in container.record.mounts)
+        or any(device.path_on_host == path for device in container.record.host_config.devices or ())
+        for container in worker.engine.list()
+    )

@@ -30,6 +30,7 @@ class DeploymentStep(Model, frozen=True, kw_only=True):
     name: str
     is_changed: bool = False
     is_one_time: bool = False  # True: a job that runs in this deployment
+    was_crashing: bool = False  # it is unchanged, and was in a crash loop before
     awaits: tuple[str, ...] = ()
     applied_at: dt.datetime | None = None
     service_id: str = ""
@@ -47,7 +48,7 @@ class DeploymentStep(Model, frozen=True, kw_only=True):
 
 
 class Deployment(Object, frozen=True, kw_only=True):
-    """One deployment of a stack. Only the leader writes its outcome, and only once.
+    """One deployment of a stack. Only the leader writes its outcome.
 
     `packed` has the whole stack, compressed (`manager/deployments/contents.py`). `files` and
     `images` name what it needs for a rollback, so that these are kept.
@@ -70,8 +71,14 @@ class Deployment(Object, frozen=True, kw_only=True):
     rollback_to: int = 0  # for a rollback: the deployment whose specs it has
     rolled_back_by: int = 0  # the rollback that its failure has started
     finished_at: dt.datetime | None = None
+    failed_at: dt.datetime | None = None  # set if it had succeeded first (`late_failures.py`)
     error: str = ""
     failed_task: str = ""  # id of the task whose log may have the cause
+
+    @property
+    def has_served(self) -> bool:
+        """Whether it has succeeded, even if it has failed afterwards. Its data is then real."""
+        return self.state == SUCCEEDED or self.failed_at is not None
 
     @property
     def verdict(self) -> VerdictState:

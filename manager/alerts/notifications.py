@@ -122,9 +122,16 @@ class ErrorTracker:
             for key in keys
             if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
         )
-        lines = [f"{one.severity} {one.name}: {one.text}" for one in new.values()]
+        lines = [line for problem in new.values() for line in _lines(problem)]
         lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
         return Notification(tuple(lines), tuple(kept), new)
+
+
+def _lines(problem: Problem) -> list[str]:
+    lines = [f"{problem.severity} {problem.name}: {problem.text}"]
+    if problem.reason_code == Reason.BAD_RELEASE:
+        lines.append(f"  {problem.remedy}")
+    return lines
 
 
 def format_message(sender: str, lines: Sequence[str]) -> str:

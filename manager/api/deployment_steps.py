@@ -23,7 +23,7 @@ from manager.queries import pull_credentials
 from manager.queries.stacks import StackObject, is_being_removed, stack_objects
 from manager.specs import revisions
 from manager.store.view import Tx, View
-from manager.verdicts import progress
+from manager.verdicts import crash_loops, progress
 
 # In the order of their removal
 _KINDS: dict[str, type[StackObject]] = {
@@ -35,7 +35,7 @@ _KINDS: dict[str, type[StackObject]] = {
 
 
 def plan_steps(
-    view: View,
+    view: Tx,
     asked: StackSpec,
     stack: StackSpec,
     parts: StackChanges,
@@ -66,6 +66,9 @@ def plan_steps(
     awaits = service_order.prerequisites(
         specs, old, changed=changing, runs=one_time, started=started
     )
+    # If nothing else differs, the crashing services are all that the deployment is about.
+    unchanged = old.keys() - changed if differs else set()
+    crashing = {name for name in unchanged if _is_crashing(view, old[name], view.now)}
     before = {
         step.name: latest.number if step.is_ready else step.before
         for step in (latest.steps if latest is not None else ())
@@ -76,12 +79,20 @@ def plan_steps(
             _seen(DeploymentStep(name=spec.name), old.get(spec.name)),
             is_changed=spec.name in changed,
             is_one_time=spec.name in one_time,
+            was_crashing=spec.name in crashing,
             awaits=awaits[spec.name] if runs else (),
             before=before.get(spec.name, 0),
             auth=asked.credentials.get(spec.name),
         )
         for spec in specs
     ]
+
+
+def _is_crashing(view: View, service: Service, now: dt.datetime) -> bool:
+    if service.spec.mode.is_job:
+        return False
+    tasks = progress.evaluate_service(view, service, None).tasks
+    return crash_loops.is_crashing(service, tasks, now)
 
 
 def _has_started(view: View, service: Service) -> bool:

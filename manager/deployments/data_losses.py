@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from common.compose.renamed_volumes import RENAMED_VOLUMES, encode_renames
-from common.model.deployment import FAILED, SUCCEEDED, Loss
+from common.model.deployment import FAILED, Loss
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
 from common.model.task import Task, TaskState
@@ -107,12 +107,14 @@ class _Comparison:
         ]
 
     @functools.cached_property
-    def _deployments(self) -> list[tuple[str, StackData]]:
-        """The state and the mounts of each stored deployment, newest first."""
+    def _deployments(self) -> list[tuple[bool, StackData]]:
+        """For each stored deployment whether it has served, and its mounts; newest first."""
         described = []
         for deployment in history.list_deployments(self._view, self._stack):
             stack = contents.unpack(deployment).stack
-            described.append((deployment.state, describe_stack_data(stack.services, stack.labels)))
+            described.append(
+                (deployment.has_served, describe_stack_data(stack.services, stack.labels))
+            )
         return described
 
     @property
@@ -287,13 +289,13 @@ class _Comparison:
 
     def _is_left_by_failure(self, volume: str) -> bool:
         """Whether only failed deployments had `volume`, so that it never replaced the old one."""
-        states = {
-            state
-            for state, data in self._deployments
+        served = {
+            has_served
+            for has_served, data in self._deployments
             if any(mount.record == volume for mount in data.mounts)
         }
         is_left = all(mount.record != volume for mount in self._before.mounts)
-        return is_left and bool(states) and SUCCEEDED not in states
+        return is_left and served == {False}
 
     def _is_unused(self, volume: str) -> bool:
         """Whether no service mounts `volume`, neither now nor after the deployment."""

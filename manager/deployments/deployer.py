@@ -8,10 +8,12 @@ import datetime as dt
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from common.errors import ShoalError
 from common.model import extension_labels
 from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deployment
-from common.model.service import Service
+from common.model.service import Service, UpdateStatus
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from manager.store.store import Event, Tx, View
@@ -119,7 +121,9 @@ class Deployer:
         if state is not VerdictState.WAITING:
             outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
             self._writes.finish(tx, deployment, outcome, RolloutFailure(reason, task))
-        elif names := _due(deployment, found):
+            return
+        _resume_updates(tx, found.values(), now)
+        if names := _due(deployment, found):
             try:
                 self._writes.apply_steps(tx, deployment, names)
             except ShoalError as error:
@@ -128,6 +132,13 @@ class Deployer:
     def _drop(self, stack: str) -> None:
         if (followed := self._followed.pop(stack, None)) is not None:
             self._routes.forget(followed.id)
+
+
+def _resume_updates(tx: Tx, services: Iterable[ServiceProgress], now: dt.datetime) -> None:
+    status = UpdateStatus(state="updating", started_at=now, message="update in progress")
+    for paused in services:
+        if paused.state is ProgressState.RECOVERED and paused.service is not None:
+            tx.put(replace(paused.service, update_status=status))
 
 
 def _due(deployment: Deployment, found: dict[str, ServiceProgress]) -> list[str]:

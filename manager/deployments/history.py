@@ -57,7 +57,7 @@ def last_successful(history: Sequence[Deployment]) -> Deployment | None:
         return None
     by_number = {one.number: one for one in history}
     latest = history[0]
-    if latest.state != SUCCEEDED:
+    if not latest.has_served:
         return by_number.get(latest.rollback_to) or next(
             iter(successful_deployments(history)), None
         )
@@ -104,7 +104,7 @@ def last_other_release(history: Sequence[Deployment]) -> Deployment | None:
     if not history:
         return None
     latest = history[0]
-    if latest.rollback_to and latest.state != SUCCEEDED:
+    if latest.rollback_to and not latest.has_served:
         return last_successful(history)
     releases = _releases(history)
     good = successful_deployments(history)
@@ -142,7 +142,7 @@ def _text(deployment: Deployment) -> str:
 def before_unsuccessful_variables(history: Sequence[Deployment]) -> Deployment | None:
     """Return the last good deployment, if only `stack env` has followed, and without success."""
     for deployment, previous in itertools.pairwise(history):
-        if deployment.state == SUCCEEDED or not sets_variables(deployment, previous):
+        if deployment.has_served or not sets_variables(deployment, previous):
             break
         if previous.state == SUCCEEDED:
             return previous

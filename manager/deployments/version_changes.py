@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.cluster import Cluster
-from common.model.deployment import SUCCEEDED, Deployment
+from common.model.deployment import Deployment
 from common.model.extension_labels import DATA_VERSION, STACK
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
@@ -200,7 +200,7 @@ class _Comparison:
 
     def _past_servers(self) -> Iterator[_Server]:
         for deployment in history.list_deployments(self._view, self._stack.name):
-            if deployment.state == SUCCEEDED:
+            if deployment.has_served:
                 specs = contents.unpack(deployment).stack.services
                 yield from filter(None, map(self._server, specs))
 

@@ -20,7 +20,11 @@ from manager.diagnosis.certificate_problems import (
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.connectivity_problems import affects_service_network, connectivity_problems
 from manager.diagnosis.crash_problems import crash_problems
-from manager.diagnosis.deployment_problems import deployment_problems, file_conflict_problems
+from manager.diagnosis.deployment_problems import (
+    deployment_problems,
+    file_conflict_problems,
+    release_error_problems,
+)
 from manager.diagnosis.manager_problems import manager_problems
 from manager.diagnosis.node_problems import host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
@@ -87,6 +91,12 @@ async def diagnose(
     found += probed
     if traffic is not None:
         found += traffic_problems(view, routed, traffic, probed + errors, snapshot.now)
+        releases = release_error_problems(view, traffic, snapshot.now)
+        found += [
+            release
+            for release in releases
+            if not only or release.name == only.spec.labels.get(STACK)
+        ]
     found.sort(key=lambda problem: problem.severity)
     return put_shortages_first(view, found, snapshot.now)
 

@@ -1,20 +1,26 @@
-"""Finds stacks whose last deployment has not taken effect.
+"""Finds stacks whose last deployment has not taken effect, or has turned out badly.
 
 A failed deployment leaves the old services running, so none of them need have a problem.
 """
 
 import datetime as dt
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
 from common.model.extension_labels import STACK
 from common.model.project_mounts import FileConflict, Side
 from common.model.remedy import OR, Remedy, command, join_remedies
+from common.model.routes import CHECK_OFF
 from common.model.service import Service
 from common.protocol.problem import Problem
-from manager.deployments import file_conflicts, history
-from manager.diagnosis.advice import format_names
+from common.reason_codes import Reason
+from manager.deployments import contents, file_conflicts, history
+from manager.deployments.late_failures import WATCH
+from manager.diagnosis.advice import REASONS_MAX, format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.queries.stacks import stack_objects
+from manager.routes.listing import service_routes
+from manager.routes.traffic_history import KEPT, STEP, TrafficHistory, jump_share
 from manager.store.view import View
 from manager.verdicts import progress
 from manager.verdicts.progress import ProgressState
@@ -50,20 +56,27 @@ def _problems(
     if latest.state == FAILED:
         # It may have come to run by itself, or somebody has replaced all that it had changed.
         ready = {step.name for step, service in steps if service.is_ready}
+        if latest.failed_at is not None:  # a slow crash loop leaves a service unverified
+            ready -= {
+                step.name
+                for step, service in steps
+                if step.is_changed and service.state is ProgressState.UNVERIFIED
+            }
         is_mended = not held and len(ready | overtaken) == len(steps)
         is_replaced = bool(changed) and changed <= overtaken
         if is_replaced or (is_mended and changed.isdisjoint(overtaken)):
             return
     elif latest.state != RUNNING and not held:
         return
+    if latest.failed_at is not None:
+        yield _bad_release(
+            latest, good, "has failed since its release", [latest.error], latest.failed_at
+        )
+        return
     again = "deploy again, adding the same -f options as before: " + command(
         "stack", "deploy", latest.stack
     )
-    back = (
-        [f"go back to deployment {good.number}: " + command("stack", "rollback", latest.stack)]
-        if good
-        else []
-    )
+    back = [_way_back(good)] if good else []
     reasons = [latest.error or format_names(left), held and f"not deployed: {format_names(held)}"]
     state = {RUNNING: "has not ended", FAILED: "has failed"}.get(latest.state, "was overtaken")
     yield Problem(
@@ -76,6 +89,79 @@ def _problems(
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
         remedy=join_remedies(OR, [*back, "correct the cause, and " + again]),
     )
+
+
+def release_error_problems(
+    view: View, traffic: TrafficHistory, now: dt.datetime
+) -> Iterator[Problem]:
+    """Find the releases after which a route has begun to give clearly more errors than before."""
+    recent = (
+        past for past in view.all(Deployment) if past.finished_at and now - past.finished_at < KEPT
+    )
+    for stack in sorted({deployment.stack for deployment in recent}):
+        deployments = history.list_deployments(view, stack)
+        release = deployments[0]
+        if release.state != SUCCEEDED or release.finished_at is None or len(deployments) == 1:
+            continue
+        routes = [
+            route.name
+            for service in stack_objects(view, stack, Service)
+            for route in service_routes(service)
+            if route.check != CHECK_OFF
+        ]
+        jumps = [
+            jump
+            for route in routes
+            if (jump := _error_jump(traffic, route, release.created_at, release.finished_at, now))
+        ]
+        if jumps:
+            good = history.last_successful(deployments)
+            what = "is followed by a jump in errors"
+            yield _bad_release(release, good, what, jumps[:REASONS_MAX], release.finished_at)
+
+
+def _error_jump(
+    traffic: TrafficHistory, route: str, began: dt.datetime, ended: dt.datetime, now: dt.datetime
+) -> str:
+    """Describe the errors that have begun while a release was watched, and still last; or ""."""
+    before = traffic.total(route, began - WATCH, began - STEP)
+    share = jump_share(before)
+    after = traffic.persistent_errors(route, ended, now, share)
+    watched_until = min(now, ended + WATCH)
+    if after is None or not traffic.persistent_errors(route, ended, watched_until, share):
+        return ""
+    text = f"{after.errors} of {after.requests} recent requests for {route} got a 5xx status"
+    if not before.requests:
+        return f"{text}; none were counted before the deployment"
+    return f"{text}, against {before.errors} of {before.requests} before the deployment"
+
+
+def _bad_release(
+    release: Deployment,
+    good: Deployment | None,
+    what: str,
+    reasons: Sequence[str],
+    since: dt.datetime,
+) -> Problem:
+    name = f"deployment {release.number}"
+    if author := contents.unpack(release).author or release.by:
+        name += f" by {author}"
+    remedy = "correct the cause, and deploy again: " + command("stack", "deploy", release.stack)
+    return Problem(
+        severity="error",
+        kind="stack",
+        id=release.id,
+        name=release.stack,
+        text=f"{name} {what}",
+        since=since,
+        reasons=tuple(reasons),
+        remedy=_way_back(good) if good else remedy,
+        reason_code=Reason.BAD_RELEASE.value,
+    )
+
+
+def _way_back(good: Deployment) -> Remedy:
+    return f"go back to deployment {good.number}: " + command("stack", "rollback", good.stack)
 
 
 def file_conflict_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:

@@ -48,6 +48,13 @@ def _mark_restart(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     return msgspec.structs.replace(new, state=old.state, reason_code=Reason.RESTARTING.value)
 
 
+def _with_run_time(old: TaskStatus, new: TaskStatus) -> TaskStatus:
+    ran_s = 0.0
+    if old.state is TaskState.RUNNING and new.state in _UNPLANNED_ENDS:
+        ran_s = max((new.timestamp - old.timestamp).total_seconds(), 0.0)
+    return msgspec.structs.replace(new, ran_s=ran_s)
+
+
 def store_statuses(
     tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
 ) -> list[str]:
@@ -73,7 +80,7 @@ def store_statuses(
                 # stored.
                 reason = old.reason if old.reason in RUN_STOPPED else Reason.OTHER
                 status = status.with_cause(Cause(reason, old.err))
-            tx.put(msgspec.structs.replace(task, status=status))
+            tx.put(msgspec.structs.replace(task, status=_with_run_time(old, status)))
     return []
 
 

@@ -364,7 +364,9 @@ class Orchestrator:
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
             is_overdue = old.status.reason is not task.status.reason in START_FAILED
-            if is_overdue or (task.leaving and not old.leaving):
+            was_booting = old.status.reason is Reason.BOOTING
+            has_booted = was_booting and task.status.reason is not Reason.BOOTING
+            if is_overdue or has_booted or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
             if task.status.image_env != old.status.image_env:
@@ -374,6 +376,8 @@ class Orchestrator:
                 return
             if state.has_ended and not before.has_ended:
                 began = old.status if before is TaskState.RUNNING else task.status
+                if was_booting and state is TaskState.FAILED:
+                    began = task.status  # the time of monitoring counts from the end of a boot
                 ran = self._ran.setdefault(task.service_id, {})
                 ran[task.id] = task.status.timestamp - began.timestamp
             if task.desired_state is old.desired_state and not frees:

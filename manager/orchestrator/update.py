@@ -43,7 +43,7 @@ from common.reason_codes import (
     Cause,
     Reason,
 )
-from manager.orchestrator import restart, tight_updates
+from manager.orchestrator import restart, task_watch, tight_updates
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -422,16 +422,17 @@ def _serving(slot: Slot) -> list[Task]:
 def _finish(
     context: ServiceContext, task_plan: TaskPlan, slots: list[Slot], service: Service
 ) -> Service:
-    """Complete the update, unless the monitoring time of its last new task has not ended yet.
-
-    In this case, request another pass for the end of that time.
-    """
+    """Complete the update, or request another pass for when its new tasks have been watched."""
     since = _started(service)
-    new = [task for slot in slots for task in _clean(context, slot) if task.created_at >= since]
-    up = [task.updated_at for task in new if task.status.state is TaskState.RUNNING]
-    end = unexpired_deadline(context.now, max(up, default=since), _rules(service).monitor)
-    if up and end is not None:
-        task_plan.schedule_wakeup(end)
+    monitor = _rules(service).monitor
+    ends = [
+        task_watch.watch_end(service, task, slot.tasks, monitor, context.now)
+        for slot in slots
+        for task in _clean(context, slot)
+        if task.created_at >= since and task.status.state is TaskState.RUNNING
+    ]
+    if any(ends):
+        task_plan.schedule_wakeup(max(filter(None, ends)))
         return service
     rolled_back = _state(service) == "rollback_started"
     return _with_status(

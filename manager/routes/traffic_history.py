@@ -12,6 +12,8 @@ KEPT = dt.timedelta(hours=1)
 # Errors last if there are enough of them within `WINDOW`, in several steps, and some are `RECENT`.
 WINDOW, RECENT = dt.timedelta(minutes=2), 2 * STEP
 ERRORS_MIN, SHARE_MIN, STEPS_MIN = 10, 0.1, 3
+_WELL_KNOWN = 100  # so many requests show a route's usual share of errors
+_JUMP_MIN = 0.02
 
 
 class TrafficSample(NamedTuple):
@@ -57,17 +59,29 @@ class TrafficHistory:
             self._verified[route] = self._read_at
 
     def persistent_errors(
-        self, route: str, since: dt.datetime, now: dt.datetime
+        self, route: str, since: dt.datetime, now: dt.datetime, share: float = SHARE_MIN
     ) -> TrafficSample | None:
-        """Return the sums from the first bad step after `since` on, if the errors last."""
+        """Return the sums from the first bad step after `since` on, if the errors last at `now`."""
         since = max(since, now - WINDOW, self._verified.get(route, since))
-        steps = [one for one in self.samples.get(route, ()) if one.at > since]
-        bad = [one.at for one in steps if one.errors >= SHARE_MIN * one.requests]
+        steps = [step for step in self.samples.get(route, ()) if since < step.at <= now]
+        bad = [step.at for step in steps if step.errors >= share * step.requests]
         if len(bad) < STEPS_MIN or now - (bad[-1] + STEP) > RECENT:
             return None
-        if sum(one.requests for one in steps if one.at > bad[-1]) >= ERRORS_MIN / SHARE_MIN:
+        if sum(step.requests for step in steps if step.at > bad[-1]) >= ERRORS_MIN / share:
             return None  # a busy route shows its recovery sooner
-        steps = [one for one in steps if one.at >= bad[0]]
-        requests, errors = sum(one.requests for one in steps), sum(one.errors for one in steps)
-        is_enough = errors >= max(ERRORS_MIN, SHARE_MIN * requests)
-        return TrafficSample(bad[0], requests, errors) if is_enough else None
+        total = self.total(route, bad[0], now)
+        return total if total.errors >= max(ERRORS_MIN, share * total.requests) else None
+
+    def total(self, route: str, start: dt.datetime, end: dt.datetime) -> TrafficSample:
+        """Return the sums of the steps that have begun from `start` to `end`."""
+        steps = [step for step in self.samples.get(route, ()) if start <= step.at <= end]
+        requests = sum(step.requests for step in steps)
+        return TrafficSample(start, requests, sum(step.errors for step in steps))
+
+
+def jump_share(before: TrafficSample) -> float:
+    """Return the share of errors that is clearly more than in `before`."""
+    usual = before.errors / max(before.requests, 1)
+    if before.requests < _WELL_KNOWN:
+        return 2 * usual + SHARE_MIN
+    return 2 * usual + _JUMP_MIN

@@ -83,7 +83,10 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("recovery.is_drill", "0.5.0", "drills"),
     ),
     BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
-    Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
+    Deployment: (
+        NewField("id", "0.4.0", "deployments of stacks"),
+        NewField("failed_at", "0.6.0", "failures after a release"),
+    ),
     Stack: (
         NewField("inputs", "0.5.0", "variables of stacks"),
         NewField("inputs.options", "0.6.0", "remembered options of stacks"),

@@ -1,4 +1,4 @@
-"""Finds slots whose tasks keep crashing, although one runs now."""
+"""Finds slots whose tasks keep crashing, although one may run now."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -8,10 +8,12 @@ from typing import NamedTuple
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, has_exited
-from manager.specs.long_running_services import must_keep_running
+from manager.orchestrator.task_watch import has_crashed
+from manager.specs import defaults
 
 CRASHES = 3  # so many in a row, in one slot and within `WINDOW`, are a crash loop
 WINDOW = dt.timedelta(hours=1)
+_NEXT_START = dt.timedelta(minutes=1)  # a task may take so long to start, or to be found unhealthy
 
 
 class CrashLoop(NamedTuple):
@@ -33,17 +35,30 @@ def find(service: Service, tasks: Sequence[Task], now: dt.datetime) -> CrashLoop
     return None
 
 
+def repeated_crash(service: Service, tasks: Sequence[Task], count: int) -> Task | None:
+    """Return the last crash of a slot whose last `count` tasks have crashed, whatever runs now."""
+    for slot in TaskPlan(tasks).slots().values():
+        ended = [task for task in slot.tasks if task.status.state.has_ended][-count:]
+        if len(ended) == count and all(has_crashed(service, task) for task in ended):
+            return ended[-1]
+    return None
+
+
+def is_crashing(service: Service, tasks: Sequence[Task], now: dt.datetime) -> bool:
+    """Say whether a slot has crashed twice in a row, and so lately that it may do so again."""
+    crash = repeated_crash(service, tasks, 2)
+    if crash is None:
+        return False
+    pause = defaults.restart_rules(crash.spec).delay + _NEXT_START
+    return (now - crash.updated_at - pause).total_seconds() < 2 * crash.status.ran_s
+
+
 def _have_crashed(service: Service, tasks: Sequence[Task]) -> bool:
     """Whether the last of `tasks` runs, and all others have crashed not long before."""
     *earlier, last = tasks
-    crashes = (
-        (TaskState.FAILED, TaskState.COMPLETE)
-        if must_keep_running(service)
-        else (TaskState.FAILED,)
-    )
     return (
         last.status.state is last.desired_state is TaskState.RUNNING
-        and all(task.status.state in crashes and task.spec == last.spec for task in earlier)
+        and all(has_crashed(service, task) and task.spec == last.spec for task in earlier)
         and last.created_at - tasks[1].created_at < WINDOW
     )
 

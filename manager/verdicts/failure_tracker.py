@@ -12,7 +12,7 @@ from typing import NamedTuple
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import START_OVERDUE, UPDATE_HELD, Reason
-from manager.orchestrator import update
+from manager.orchestrator import task_watch, update
 from manager.orchestrator.reconcile_state import SlotKey, has_exited, should_run, slot_key
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.specs import defaults
@@ -76,9 +76,10 @@ class FailureTracker:
         ]
         # A dependency that runs has yet to complete.
         states += [(TaskActivity.TRYING, "", of) for one, of in left if one.is_ready]
-        if not states:
+        if not left:
             self._moved_at = now
             return None
+        states.append((TaskActivity.IDLE, "", left[0][1]))
         activity, reason, service = max(states, key=lambda state: (state[0], bool(state[1])))
         if activity >= TaskActivity.STARTING:
             self._starting_at = now
@@ -109,7 +110,11 @@ class FailureTracker:
         must_run = not service.spec.mode.is_job and condition == "any"
         for task in tasks:
             is_bad = has_exited(task) and (must_run or task.status.state is not TaskState.COMPLETE)
-            if is_bad and task.updated_at >= since:
+            if (
+                is_bad
+                and task.updated_at >= since
+                and not task_watch.has_done_its_round(service, task)
+            ):
                 seen, _ = self._failures.setdefault((service.id, slot_key(task)), (set(), now))
                 if task.id not in seen:
                     seen.add(task.id)
@@ -119,7 +124,10 @@ class FailureTracker:
         """Return how often the slot of `task` has failed, or 0 if it may still succeed."""
         seen, since = self._failures[service.id, slot_key(task)]
         has_limit = defaults.restart_rules(task.spec).max_attempts
-        if len(seen) < timeouts.ATTEMPTS or (service.spec.mode.is_job and has_limit):
+        attempts = timeouts.ATTEMPTS
+        if task.status.ran_s >= task_watch.STABLE.total_seconds() and not service.spec.mode.is_job:
+            attempts = timeouts.LONG_ATTEMPTS
+        if len(seen) < attempts or (service.spec.mode.is_job and has_limit):
             return 0
 
         def past(other: dt.datetime) -> float:
@@ -147,7 +155,8 @@ class FailureTracker:
             yield TaskActivity.BLOCKED, NO_NODE
         for task in filter(should_run, tasks):
             state, reason = task.status.state, task.status.err
-            if state is TaskState.COMPLETE or (task.status.is_up and not mode.is_job):
+            has_started = task.status.is_up and task.status.reason is not Reason.BOOTING
+            if state is TaskState.COMPLETE or (has_started and not mode.is_job):
                 continue
             if not state.has_node and reason:
                 yield timeouts.classify_waiting_task(

@@ -23,36 +23,37 @@ from manager.control.chunked_iteration import by_age
 from manager.orchestrator import (
     dependencies,
     job_time_limit,
+    task_watch,
     tight_updates,
     unavailable_nodes,
     update,
 )
 from manager.orchestrator.global_services import accepts_new_task
 from manager.orchestrator.reconcile_state import (
+    TaskPlan,
     has_completed,
     has_exited,
     node_is_down,
     should_run,
     slot_key,
-    unexpired_deadline,
 )
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import defaults, extensions, revisions
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
-from manager.verdicts import crash_loops
+from manager.verdicts import crash_loops, successors, timeouts
 from manager.volume_rules import homes
 
-# A task without a health check has to run for so long, as in the docker command.
-STABLE = dt.timedelta(seconds=5)
 _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
+_BOOTING = "still booting, as its CPU use shows"
 NO_NODE = "no node is available that matches the service's constraints"
 
 
 class ProgressState(enum.Enum):
     WAITING = enum.auto()
     BLOCKED = enum.auto()  # a task that it needs is not even created
+    RECOVERED = enum.auto()  # its update is paused by a crash that has been outlived
     LIVE = enum.auto()  # all its tasks run with the new spec, but they are still watched
     READY = enum.auto()
     UNVERIFIED = enum.auto()  # waiting will not show whether it works
@@ -74,7 +75,7 @@ class ServiceProgress:
 
     text: str
     state: ProgressState = ProgressState.WAITING
-    reason: str = ""  # why it is blocked, unverified, failed or overtaken
+    reason: str = ""  # why it is in this state, if that is worth telling
     task: Task | None = None  # the one that shows the failure
     service: Service | None = None
     tasks: Sequence[Task] = ()  # those that count
@@ -122,6 +123,10 @@ def evaluate_deploy_step(
     if service.spec.mode.is_job and not step.is_one_time:
         return ServiceProgress(describe_idle_job(service), ProgressState.READY)
     found = evaluate_service(view, service, now, since=step.applied_at)
+    if not has_ended and _is_still_crashing(step, found, now):
+        return _unchanged_but(found, "its tasks keep failing, as they did before")
+    if not has_ended and successors.is_paused_by_single_crashes(service, found.tasks):
+        return _second_attempt(found, service, now)
     if found.verdict is not VerdictState.WAITING:
         return found
     cause = _absent_home(view, service, "it")
@@ -133,6 +138,26 @@ def evaluate_deploy_step(
         return found if is_own else found.with_state(ProgressState.BLOCKED, cause)
     # The deployment has no part in this, and a rollback would not help.
     return _unchanged_but(found, cause)
+
+
+def _is_still_crashing(step: DeploymentStep, progress: ServiceProgress, now: dt.datetime) -> bool:
+    """An old crash loop gets some time, because the deployment may have mended its cause."""
+    if not step.was_crashing or step.applied_at is None or progress.state is ProgressState.READY:
+        return False
+    return (now - step.applied_at).total_seconds() >= timeouts.CRASHING_S
+
+
+def _second_attempt(paused: ServiceProgress, service: Service, now: dt.datetime) -> ServiceProgress:
+    """Return the progress of an update that goes on if its crashed tasks are outlived."""
+    for succession in successors.unproven(service, paused.tasks, paused.since or now, now):
+        reason = _outliving(succession)
+        waiting = paused.with_state(ProgressState.WAITING, reason)
+        return dataclasses.replace(waiting, text=f"{paused.text}: {reason}")
+    return paused.with_state(ProgressState.RECOVERED)
+
+
+def _outliving(succession: successors.Succession) -> str:
+    return f"{task_status_reason(succession.crashed)}; watching whether the next task runs longer"
 
 
 def _unchanged_but(progress: ServiceProgress, cause: str) -> ServiceProgress:
@@ -220,6 +245,8 @@ def evaluate_service(
             tasks = [task for task in tasks if task.node_id in places]
         judged = replace(service, update_status=None) if takes_old else service
         found = _evaluate_long_running(view, judged, tasks, everything, now)
+        if since is not None and now is not None:
+            found = _unless_crashed(found, service, tasks, since, now)
         if takes_old and found.is_ready:
             state = "is stopped, and" if is_scaled_to_zero(service) else "runs, but"
             found = found.with_state(
@@ -233,6 +260,30 @@ def evaluate_service(
     if since is not None and any(task.stops_first and task.created_at >= since for task in tasks):
         found = dataclasses.replace(found, text=f"{found.text} ({tight_updates.STOPS_FIRST})")
     return dataclasses.replace(found, service=service, tasks=tasks, since=since)
+
+
+def _unless_crashed(
+    progress: ServiceProgress,
+    service: Service,
+    tasks: Sequence[Task],
+    since: dt.datetime,
+    now: dt.datetime,
+) -> ServiceProgress:
+    """Return `progress`, unless the service runs only because a crashed task was replaced."""
+    if not (progress.is_ready or progress.state is ProgressState.LIVE):
+        return progress
+    for succession in successors.unproven(service, tasks, since, now):
+        if not succession.successor.status.is_up:
+            continue
+        ran_s = succession.crashed.status.ran_s
+        if ran_s <= successors.RAN_MAX_S:
+            reason = _outliving(succession)
+            return ServiceProgress(f"a task has crashed: {reason}", ProgressState.LIVE, reason)
+        if progress.is_ready:
+            reason = task_status_reason(succession.crashed)
+            doubt = f"a task crashed after {ran_s / 60:.0f} minutes, and may do so again: {reason}"
+            progress = ServiceProgress(doubt, ProgressState.UNVERIFIED, doubt)
+    return progress
 
 
 def is_scaled_to_zero(service: Service) -> bool:
@@ -290,13 +341,14 @@ def _evaluate_long_running(
             return ServiceProgress(text)
         waits = update_wait_reason(service)
         text = f"{text}: {waits}" if waits else _with_task_error(text, tasks)
-        if len(running) == serving == wanted:
-            return ServiceProgress(text, ProgressState.LIVE)
-        return ServiceProgress(text)
+        if not len(running) == serving == wanted:
+            return ServiceProgress(text)
+        if _with_reason(running, Reason.BOOTING):
+            return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
+        return ServiceProgress(text, ProgressState.LIVE)
     ended = tasks_not_restarted(tasks)
     if bad := [task for task in ended if is_exit_a_failure(service, task)]:
-        failure = f"a task ended and will not be restarted: {task_status_reason(bad[-1])}"
-        return ServiceProgress(text, ProgressState.FAILED, failure, bad[-1])
+        return ServiceProgress(text, ProgressState.FAILED, describe_last_exit(bad[-1]), bad[-1])
     if is_global and not wanted:
         return ServiceProgress(f"{text}: {NO_NODE}")
     if is_global and (blocked := _kept_by_pause(view, service, everything)):
@@ -304,13 +356,12 @@ def _evaluate_long_running(
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
         return ServiceProgress(_with_task_error(text, tasks))
-    unchecked = () if _has_check(service) else (t for t in running if not _is_healthy(t))
-    if now is not None and any(
-        unexpired_deadline(now, task.updated_at, STABLE) for task in unchecked
-    ):
-        return ServiceProgress(
-            f"{text}; waiting {STABLE.seconds} s to see that they stay up", ProgressState.LIVE
-        )
+    watched = _watched(service, running, everything, now) if now is not None else []
+    if _with_reason(watched, Reason.BOOTING):
+        return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
+    if watched:
+        text = f"{text}; waiting {task_watch.STABLE.seconds} s to see that they stay up"
+        return ServiceProgress(text, ProgressState.LIVE)
     if excused:
         text = f"{text}, {excused} waiting for a node that is away"
         if doubt := _missing_files(view, service, tasks):
@@ -319,6 +370,25 @@ def _evaluate_long_running(
     if ended:
         return ServiceProgress(f"{text}, {len(ended)} completed", ProgressState.READY)
     return ServiceProgress(f"{text}: converged", ProgressState.READY)
+
+
+def _watched(
+    service: Service, running: Sequence[Task], everything: Sequence[Task], now: dt.datetime
+) -> list[Task]:
+    """Return the tasks without a health check that have yet to show that they stay up."""
+    if _has_check(service):
+        return []
+    slots = TaskPlan(everything).slots()
+    return [
+        task
+        for task in running
+        if not _is_healthy(task)
+        and task_watch.watch_end(service, task, slots[slot_key(task)].tasks, task_watch.STABLE, now)
+    ]
+
+
+def describe_last_exit(task: Task) -> str:
+    return f"a task ended and will not be restarted: {task_status_reason(task)}"
 
 
 def _with_reason(tasks: Sequence[Task], reason: Reason) -> Task | None:

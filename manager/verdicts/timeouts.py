@@ -5,6 +5,7 @@ import enum
 from common.reason_codes import DEPENDENCIES, Reason
 
 ATTEMPTS = 3  # a slot must fail at least this often
+LONG_ATTEMPTS = 2  # the same if its tasks run for a while first
 REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
 # Seconds for which the tasks of a slot must have crashed while no other task was starting. An app
 # may crash until its database accepts connections, which is some time after the database's start.

@@ -23,6 +23,7 @@ from common.model.task import (
 from common.readiness_verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
+from manager.deployments.late_failures import ReleaseWatcher
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.orchestrator.garbage_collector import GarbageCollector
@@ -75,7 +76,12 @@ class Cluster(World):
         self.leader = Leader(
             self.store,
             IdGenerator(random.Random(2)),
-            lambda: [Allocator(), Deployer(self.deployments, NoRoutes()), GarbageCollector()],
+            lambda: [
+                Allocator(),
+                Deployer(self.deployments, NoRoutes()),
+                ReleaseWatcher(),
+                GarbageCollector(),
+            ],
         )
         self.migrated = set()  # versions whose migration has completed
         self.too_early = []

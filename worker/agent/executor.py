@@ -25,6 +25,7 @@ from common.model import project_mounts, route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
+from common.probes.boot_watch import CpuSample
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
@@ -178,6 +179,10 @@ class Executor(Protocol):
 
     async def usage(self, task_id: str) -> TaskUsage | None:
         """Return the CPU time and memory that the task uses, or None if it does not run."""
+        ...
+
+    async def cpu_sample(self, task_id: str) -> CpuSample | None:
+        """Return what shows whether the task is booting, or None if it does not run."""
         ...
 
     async def exec(self, request: ExecRequest) -> Process:
@@ -535,6 +540,10 @@ class EngineExecutor:
             return None
         return task_resource_usage(task_id, sample) if sample["memory_stats"] else None
 
+    async def cpu_sample(self, task_id: str) -> CpuSample | None:
+        container = self._find(task_id)
+        return None if container is None else await self._engine.statistics.cpu_sample(container)
+
     async def exec(self, request: ExecRequest) -> Process:
         if isinstance(request.transfer, BackupDownload):
             assert self._download is not None
@@ -660,15 +669,6 @@ def _last_check(container: "Container") -> str:
     last = container.probes[-1]
     text = " ".join(last.output.split())
     return text[-CHECK_MAX:] if text else f"the check ended with exit code {last.exit_code}"
-
-
-def is_host_path_in_use(engine: "Engine", path: str) -> bool:
-    """Whether a running container uses the file, directory or device at `path` of this node."""
-    return any(
-        any(point.source == path for point in container.record.mounts)
-        or any(device.path_on_host == path for device in container.record.host_config.devices or ())
-        for container in engine.list()
-    )
 
 
 def host_port_status(opened: Iterable["HostPort"]) -> PortStatus:

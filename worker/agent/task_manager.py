@@ -9,6 +9,7 @@ both states anew, and the pure function `next_step` chooses one step.
 """
 
 import asyncio
+import datetime as dt
 import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
@@ -21,7 +22,8 @@ from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe_error, error_reason_code
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
-from common.probes import health_rules
+from common.probes import boot_watch, health_rules
+from common.probes.boot_watch import BootWatch
 from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from common.waiting import at_most, wait_for_event
@@ -116,6 +118,9 @@ class TaskManager:
         self._kept_files = status.kept_files
         self._listen_since: float | None = None  # when the wait for the routed ports has begun
         self._check_since: float | None = None  # the same for a good response
+        self._boot: BootWatch | None = None
+        if status.reason is Reason.BOOTING:  # the daemon has restarted meanwhile
+            self._boot = BootWatch(asyncio.get_running_loop().time(), Reason.BOOTING)
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
         self._started = asyncio.Event()
@@ -210,6 +215,8 @@ class TaskManager:
                 await self._report_running(seen)
             case TaskStep.WAIT if seen is not None and (delay_s := self._restart_delay_s()):
                 await self._restart_without_leader(seen, delay_s)
+            case TaskStep.WATCH if seen and self._boot and self.status.is_up:
+                await self._watch_boot(self._boot, seen)
             case TaskStep.WATCH | TaskStep.WAIT if seen is not None:
                 if self.status.state is TaskState.READY:
                     self._report_wait(self.task.waits_for, seen)  # the leader holds the task back
@@ -221,7 +228,8 @@ class TaskManager:
             case TaskStep.REPORT_SHUTDOWN:
                 # Before the report, after which the volumes may be moved.
                 await self._executor.keep_journals(self.task)
-                self._set_state(TaskState.SHUTDOWN, "shutdown", seen)
+                reason = Reason.BUSY if self.status.reason is Reason.BUSY else Reason.NONE
+                self._set_state(TaskState.SHUTDOWN, "shutdown", seen, "", reason)
             case TaskStep.REPORT_EXITED:
                 assert seen is not None
                 await self._executor.keep_journals(self.task)
@@ -366,6 +374,9 @@ class TaskManager:
                 await self._unless(self._stopping, self._report_if_answering(seen))
             else:
                 self._set_state(TaskState.RUNNING, "started", seen)
+            is_unchecked = self.status.reason is not Reason.HEALTHY
+            if is_new and is_unchecked and boot_watch.is_worker(self.task):
+                self._boot = BootWatch(now)
             return
         message, err = (
             (not_listening_status.OVERDUE, reason)
@@ -376,6 +387,29 @@ class TaskManager:
             code = Reason.NOT_LISTENING if is_overdue else Reason.AWAITING_PORT
             self._set_state(TaskState.STARTING, message, seen, err, code)
         await wait_for_event(self._news, poll_interval_s(waited_s))
+
+    async def _watch_boot(self, boot: BootWatch, seen: ObservedContainer) -> None:
+        """Take the next sample of a worker's CPU use, and report if its boot shows or ends."""
+        now = asyncio.get_running_loop().time
+        if seen.health == "healthy":
+            boot.record(None, now())
+        else:
+            async with at_most(boot.due_s - now()):
+                await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+                return
+            sample = await self._executor.cpu_sample(self.task.id)
+            if self._executor.container_state(self.task.id) != seen:
+                return  # a crash is no end of the boot
+            boot.record(sample, now())
+        if boot.is_over:
+            self._boot = None
+        if (boot.reason is Reason.BOOTING) == (self.status.reason is Reason.BOOTING):
+            return
+        reason = boot.reason
+        if reason is Reason.BUSY and seen.health:
+            reason = Reason.CHECK_IGNORED
+        # Managers take the time of a running task's status for that of its start.
+        self._set_state(TaskState.RUNNING, "started", seen, "", reason, at=self.status.timestamp)
 
     async def _report_if_answering(self, seen: ObservedContainer) -> None:
         """Report that the task runs, unless it answers worse than those that have the requests."""
@@ -482,6 +516,8 @@ class TaskManager:
         seen: ObservedContainer | None,
         err: str = "",
         reason: Reason = Reason.NONE,
+        *,
+        at: dt.datetime | None = None,
     ) -> None:
         before = self.status
         if (
@@ -503,7 +539,7 @@ class TaskManager:
             )
             address, ports = seen.node_address, seen.ports
         self.status = TaskStatus(
-            timestamp=self._clock.now(),
+            timestamp=at or self._clock.now(),
             state=state,
             message=message,
             err=err,

@@ -3,6 +3,7 @@
 Its functions block: call them in a thread.
 """
 
+import contextlib
 import datetime as dt
 import os
 import pwd
@@ -14,6 +15,7 @@ from typing import Any
 
 from common import subprocesses
 from common.errors import Invalid, NotSupported
+from common.probes.boot_watch import CpuSample
 from worker.engine.inspect import format_time
 from worker.runtime.cgroups import CgroupUsage, Hierarchy
 from worker.runtime.cgroups.machine_memory import machine_memory
@@ -116,6 +118,22 @@ def top(hierarchy: Hierarchy, cgroup: str, now: dt.datetime) -> dict[str, Any]:
     rows = [row for pid in hierarchy.pids(cgroup) if (row := _process(pid, now)) is not None]
     titles = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
     return {"Titles": titles, "Processes": rows}
+
+
+def cpu_sample(hierarchy: Hierarchy, cgroup: str) -> CpuSample:
+    """Return what a container has used of the CPU, and whether it wants more. Raises OSError."""
+    used_s = hierarchy.usage(cgroup).cpu_ns / 1e9
+    return CpuSample(used_s, any(map(_has_runnable_thread, hierarchy.pids(cgroup))))
+
+
+def _has_runnable_thread(pid: int) -> bool:
+    """A thread has state R also while it is throttled or waits for a CPU, and D for a disk."""
+    with contextlib.suppress(OSError):  # it has just ended
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            stat = _text(f"/proc/{pid}/task/{thread}/stat")
+            if stat.rpartition(")")[2].lstrip().startswith(("R", "D")):
+                return True
+    return False
 
 
 def are_safe_ps_options(arguments: str) -> bool:

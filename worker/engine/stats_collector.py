@@ -7,6 +7,7 @@ from typing import Any
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import Conflict
+from common.probes.boot_watch import CpuSample
 from worker.engine import stats_and_top
 from worker.engine.container_table import ContainerTable
 from worker.engine.container_usage import ContainerUsage, RunningContainer, measure_usage
@@ -64,6 +65,13 @@ class StatsCollector:
             "preread": before["read"] if before else "0001-01-01T00:00:00Z",
             "precpu_stats": before["cpu_stats"] if before else empty,
         }
+
+    async def cpu_sample(self, container: Container) -> CpuSample | None:
+        """Return the CPU use of a container, or None if it has ended."""
+        cgroup = self._bundles.cgroup_path(container)
+        with contextlib.suppress(OSError):
+            return await read_in_thread(stats_and_top.cpu_sample, self._hierarchy, cgroup)
+        return None
 
     async def container_usages(self) -> Sequence[ContainerUsage]:
         """Return the resources that each running container uses."""

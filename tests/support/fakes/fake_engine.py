@@ -16,6 +16,7 @@ from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
 from common.model.task import Task
 from common.model.task_template import build_template_context, expand
+from common.probes.boot_watch import CpuSample
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key, table_digest
 from common.protocol.exec import ExecRequest
@@ -68,6 +69,7 @@ class FakeEngine:
         self.memory = 0
         self.health = ""  # health of containers that have just started
         self.bad_response: BadResponse | Unavailable | None = None
+        self.cpu_use: Callable[[], CpuSample | None] = lambda: None
         self.closed_port = ""  # why proxies cannot reach the tasks
 
     def task_ids(self) -> list[str]:
@@ -152,6 +154,9 @@ class FakeEngine:
 
     async def release_project_files(self, task_id: str) -> None:
         """Do nothing: these containers have no project files."""
+
+    async def cpu_sample(self, task_id: str) -> CpuSample | None:
+        return self.cpu_use()
 
     async def open_routed_ports(self, task: Task) -> str:
         return self.closed_port

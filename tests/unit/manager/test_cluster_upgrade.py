@@ -143,6 +143,7 @@ WRITTEN_AGAIN = {
     ("node", "Description.Addresses4"),
     ("task", "Status.ImageVolumes"),
     ("task", "Status.ImageEnv"),  # like `ImageVolumes`
+    ("task", "Status.RanS"),  # without it, a deployment is judged as by the last release
     ("task", "Status.ReasonCode"),
     ("task", "Status.ReasonSubject"),
     ("node", "Status.ReasonCode"),

@@ -1,6 +1,7 @@
 """Tests when a node stops an unhealthy task of a stack from a compose file, and what it reports."""
 
 import asyncio
+import itertools
 import random
 
 import pytest
@@ -8,7 +9,8 @@ from msgspec.structs import replace
 
 from common.model.base import Version
 from common.model.mounts import Mount
-from common.model.task import ContainerSpec, TaskState
+from common.model.task import ContainerSpec, PortConfig, TaskState
+from common.probes.boot_watch import CpuSample
 from common.probes.health_rules import COMPOSE, WORKER
 from common.protocol.timeouts import WORK_S
 from common.reason_codes import Reason
@@ -163,3 +165,83 @@ async def test_a_job_that_never_passes_its_own_check_is_judged_by_its_exit_code(
     node.engine.change(node.task.id, state="exited")
     await asyncio.sleep(1)
     assert node.status.state is TaskState.COMPLETE
+
+
+def boot(node, seconds, share=1.0, *, is_runnable=True, health=""):
+    """Let the next container want the CPU for so long, and get `share` of it."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+
+    def sample():
+        age = clock() - began
+        return CpuSample(share * min(age, seconds), is_runnable and age < seconds)
+
+    node.engine.health = health
+    node.engine.cpu_use = sample
+
+
+async def reasons_at(node, *seconds):
+    """Return the reasons so long after the container's start, which was a second ago."""
+    reasons = []
+    for before, second in itertools.pairwise((1, *seconds)):
+        await asyncio.sleep(second - before)
+        reasons.append(node.status.reason)
+    return reasons
+
+
+async def test_a_quick_start_is_not_reported(node):
+    boot(node, 2)
+    await node.start(SERVER)
+    status = node.status
+    await asyncio.sleep(60)
+    assert node.status is status
+
+
+@pytest.mark.parametrize(("share", "is_runnable"), [(1, True), (4, True), (0.2, False), (0, True)])
+@pytest.mark.parametrize(
+    ("health", "last"), [("", Reason.NONE), ("starting", Reason.CHECK_IGNORED)]
+)
+async def test_a_boot_is_reported_until_it_ends(node, share, is_runnable, health, last):
+    boot(node, 30, share, is_runnable=is_runnable, health=health)
+    await node.start(SERVER, WORKER)
+    began = node.status.timestamp
+    assert await reasons_at(node, 4, 30, 33) == [Reason.BOOTING, Reason.BOOTING, last]
+    assert node.status.timestamp == began
+
+
+@pytest.mark.parametrize(("share", "limit"), [(1, 60), (0.5, 120), (0.01, 180)])
+async def test_a_program_that_never_rests_is_busy_later_if_it_is_starved(node, share, limit):
+    boot(node, 3600, share)
+    await node.start(SERVER)
+    assert await reasons_at(node, limit - 1, limit + 4) == [Reason.BOOTING, Reason.BUSY]
+    await node.kill_daemon()
+    node.task = replace(node.task, desired_state=TaskState.SHUTDOWN)
+    await node.start_daemon()
+    await asyncio.sleep(30)
+    assert (node.status.state, node.status.reason) == (TaskState.SHUTDOWN, Reason.BUSY)
+
+
+async def test_the_watch_of_a_boot_outlasts_the_daemon(node):
+    boot(node, 20)
+    await node.start(SERVER)
+    await asyncio.sleep(5)
+    await node.kill_daemon()
+    await node.start_daemon()
+    assert await reasons_at(node, 10, 20) == [Reason.BOOTING, Reason.NONE]
+
+
+async def test_a_passed_check_ends_a_boot(node):
+    boot(node, 3600, health="starting")
+    await node.start(SERVER, WORKER)
+    assert await reasons_at(node, 5) == [Reason.BOOTING]
+    assert await node.after("healthy") == HEALTHY
+    assert await reasons_at(node, 300) == [Reason.HEALTHY]
+
+
+@pytest.mark.parametrize(
+    "fields", [{"ports": (PortConfig(target_port=80),)}, {"job_iteration": Version(index=1)}]
+)
+async def test_servers_and_jobs_are_not_watched(node, fields):
+    boot(node, 3600)
+    await node.start(SERVER, **fields)
+    assert await reasons_at(node, 10) == [Reason.NONE]

@@ -1,0 +1,61 @@
+"""Decides how long updates and verdicts watch a new task for a crash. Does no I/O."""
+
+import datetime as dt
+from collections.abc import Sequence
+
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.probes import boot_watch
+from common.reason_codes import Reason
+from manager.orchestrator.reconcile_state import unexpired_deadline
+from manager.specs.long_running_services import must_keep_running
+
+# A task without a health check has to run for so long, as in the docker command.
+STABLE = dt.timedelta(seconds=5)
+_BOOT_LIMIT = dt.timedelta(seconds=boot_watch.STARVED_MAX_S)  # also if its node falls silent
+# If the previous release never came to rest either, the CPU says little about a boot.
+_BOOT_LIMIT_IF_BUSY = dt.timedelta(seconds=20)
+
+
+def has_crashed(service: Service, task: Task) -> bool:
+    """Say whether `task` has failed, or has ended although it has to answer."""
+    if task.status.state is TaskState.COMPLETE:
+        return must_keep_running(service)
+    return task.status.state is TaskState.FAILED
+
+
+def has_done_its_round(service: Service, task: Task) -> bool:
+    """Say whether `task` has worked for a while, and then ended as its program is meant to."""
+    if task.status.state is not TaskState.COMPLETE or must_keep_running(service):
+        return False
+    return task.status.ran_s >= STABLE.total_seconds()
+
+
+def predecessor(task: Task, slot_tasks: Sequence[Task]) -> Task | None:
+    """Return the task before `task` among those of its slot, which are sorted by age."""
+    place = [other.id for other in slot_tasks].index(task.id)
+    return slot_tasks[place - 1] if place else None
+
+
+def running_since(task: Task) -> dt.datetime:
+    """Return when `task` began to run. Its node's clock counts only within the leader's times."""
+    earliest = task.start_after or task.created_at
+    return min(max(task.status.timestamp, earliest), task.updated_at)
+
+
+def watch_end(
+    service: Service, task: Task, slot_tasks: Sequence[Task], watch: dt.timedelta, now: dt.datetime
+) -> dt.datetime | None:
+    """Return when the running `task` will have been up for `watch` after its boot; None if it has.
+
+    The report of the boot's end is the last change of `task`.
+    """
+    before = predecessor(task, slot_tasks)
+    if before is not None and before.spec == task.spec and has_done_its_round(service, before):
+        return None
+    if task.status.reason is not Reason.BOOTING:
+        return unexpired_deadline(now, task.updated_at, watch)
+    limit = _BOOT_LIMIT
+    if before is not None and before.status.reason is Reason.BUSY:
+        limit = _BOOT_LIMIT_IF_BUSY
+    return unexpired_deadline(now, running_since(task), max(limit, watch))

@@ -1,0 +1,294 @@
+"""Deploys workers that boot, crash and end as their programs say, and reads the outcomes."""
+
+import asyncio
+import datetime as dt
+import os
+import random
+from collections import Counter
+from typing import NamedTuple
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.deployment import Deployment
+from common.model.service import UpdateConfig
+from common.model.stack import StackSpec
+from common.model.task import RestartPolicy, Task, TaskState
+from common.protocol.usage_history import RouteTraffic
+from common.reason_codes import Reason
+from manager.alerts.notifications import ErrorTracker, format_message
+from manager.deployments import history
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
+from manager.dispatcher import status_updates
+from manager.routes.listing import all_routes
+from manager.routes.traffic_history import STEP, TrafficHistory
+from tests.sim.deployment_cluster import cluster
+from tests.support import build
+from tests.support.fakes.fake_agents import image_of
+from tests.support.fakes.memory_proposer import LoopClock
+
+__all__ = ["cluster"]
+
+SEEDS = int(os.environ.get("RELEASE_SEEDS", "20"))
+FOREVER = 10**6
+
+
+class Program(NamedTuple):
+    boots_s: float = 0
+    ends_s: float = FOREVER
+    times: int = FOREVER  # so many of its tasks end in each slot
+    exit_code: int = 1
+
+
+class Site:
+    """Lets the running tasks of a cluster report what their nodes would."""
+
+    def __init__(self, cluster, group):
+        self.cluster = cluster
+        self.programs = {}  # by image
+        self._group = group
+        self._starts = Counter()
+        self.players = [group.create_task(self._follow())]
+
+    async def _follow(self):
+        known = set()
+        async for event in self.cluster.store.events():
+            task = event.object
+            if isinstance(task, Task) and task.status.is_up and task.id not in known:
+                known.add(task.id)
+                self.players.append(self._group.create_task(self._play(task)))
+
+    async def _play(self, task):
+        program = self.programs.get(image_of(task), Program())
+        self._starts[image_of(task), task.slot] += 1
+        ends_s = program.ends_s
+        if self._starts[image_of(task), task.slot] > program.times:
+            ends_s = FOREVER
+        end = {"state": TaskState.COMPLETE}
+        if program.exit_code:
+            end = {"state": TaskState.FAILED, "err": "exit 1", "reason_code": Reason.CRASHED.value}
+        reports = []
+        if program.boots_s > 3:
+            reports.append((3, {"reason_code": Reason.BOOTING.value}))
+            last = Reason.BUSY if program.boots_s > 60 else Reason.NONE
+            reports.append((min(program.boots_s + 2, 62), {"reason_code": last.value}))
+        began = task.status.timestamp
+        end["timestamp"] = began + dt.timedelta(seconds=ends_s)
+        for at_s, fields in [*(report for report in reports if report[0] < ends_s), (ends_s, end)]:
+            await asyncio.sleep(at_s - (LoopClock().now() - began).total_seconds())
+            news = {task.id: replace(task.status, **fields)}, {task.id: task.node_id}
+            await self.cluster.store.update(
+                lambda tx, news=news: status_updates.store_statuses(tx, *news)
+            )
+
+    def stack(self, version, program=None, *, other=1, **spec):
+        if program:
+            self.programs[f"jobs:{version}"] = program
+        jobs = build.service("s_jobs", image=f"jobs:{version}", **spec).spec
+        return StackSpec(name="s", services=(jobs, build.service("s_db", image=f"db:{other}").spec))
+
+    async def deploy(self, *stack, goes_back=False, other=1, **spec):
+        stack = self.stack(*stack, other=other, **spec)
+        return await self.cluster.deploy(stack, rollback_on_failure=goes_back, author="Ann")
+
+    async def change_leader(self):
+        await self.cluster.leader.kill()
+        self.cluster.leader.start()
+
+    def problems(self):
+        snapshot = ClusterSnapshot(self.cluster.store.view(), LoopClock().now())
+        return list(deployment_problems(snapshot))
+
+
+@pytest.fixture
+async def site(cluster):
+    async with asyncio.TaskGroup() as group:
+        site = Site(cluster, group)
+        yield site
+        for player in site.players:
+            player.cancel()
+
+
+def took_s(deployment):
+    return (deployment.finished_at - deployment.created_at).total_seconds()
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_a_release_fails_exactly_if_its_crashes_repeat(site, seed):
+    rng = random.Random(seed)
+    boots_s = rng.choice([0, 4, 12, 40])
+    ends_s = boots_s + rng.choice([0.5, 2, 4])
+    crashes = rng.choice([0, 1, FOREVER])
+    order = rng.choice(["start-first", "stop-first"])
+    spec = {"replicas": rng.choice([1, 3]), "update": UpdateConfig(order=order)}
+    is_first = rng.random() < 0.3
+    if not is_first:
+        await site.deploy(1, **spec)
+    stack = site.stack(2, Program(boots_s, ends_s, crashes), **spec)
+    begun = await site.cluster.start(stack, rollback_on_failure=not is_first)
+    for _ in range(rng.randrange(3)):
+        await asyncio.sleep(rng.random() * ends_s)
+        await site.change_leader()
+    ended = await site.cluster.ended(begun.number)
+    assert ended.verdict == ("failed" if crashes > 1 else "ready"), ended.error
+    if crashes > 1 and is_first:
+        return
+    await asyncio.sleep(700)
+    version = 1 if crashes > 1 else 2
+    assert site.cluster.serving("jobs") == [f"jobs:{version}"] * spec["replicas"]
+    assert site.problems() == []
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_a_converged_service_may_still_fail_while_another_is_awaited(site, is_first):
+    if not is_first:
+        await site.deploy(1)
+    site.programs["db:2"] = Program(boots_s=20)
+    ended = await site.deploy(2, Program(ends_s=12), other=2)
+    assert ended.state == "failed"
+    assert ended.error.startswith("s_jobs: a task failed")
+
+
+async def test_an_app_may_crash_for_as_long_as_its_database_boots(site):
+    site.programs["db:1"] = Program(boots_s=35)
+    assert (await site.deploy(1, Program(ends_s=1, times=7))).verdict == "ready"
+
+
+async def test_a_crash_in_the_boot_is_rolled_back_if_the_service_asks_for_that(site):
+    update = UpdateConfig(failure_action="rollback")
+    await site.deploy(1, update=update)
+    assert (await site.deploy(2, Program(12, 12), update=update)).state == "failed"
+    await asyncio.sleep(30)
+    assert site.cluster.serving("jobs") == ["jobs:1"]
+
+
+async def test_only_a_slow_boot_makes_a_deployment_longer(site):
+    assert took_s(await site.deploy(1)) < 6
+    assert took_s(await site.deploy(2)) < 7
+    assert 25 < took_s(await site.deploy(3, Program(boots_s=20))) < 29
+
+
+async def test_a_program_that_is_always_busy_is_awaited_in_full_only_once(site):
+    first = await site.deploy(1, Program(boots_s=FOREVER), update=UpdateConfig(order="start-first"))
+    assert (first.verdict, took_s(first) < 70) == ("ready", True)
+    await site.cluster.start(site.stack(2, Program(FOREVER)))
+    await asyncio.sleep(2)
+    [old] = [task for task in site.cluster.store.view().all(Task) if image_of(task) == "jobs:1"]
+    await site.cluster.put(replace(old, status=replace(old.status, reason_code=Reason.BUSY.value)))
+    second = await site.cluster.ended(2)
+    assert (second.verdict, took_s(second) < 25) == ("ready", True)
+
+
+@pytest.mark.parametrize(("boots_s", "ends_s"), [(0, 8), (7, 7), (4, 9), (30, 30)])
+async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
+    for version in (1, 2):
+        site.programs[f"db:{version}"] = Program(boots_s=50)
+        program = Program(boots_s, ends_s, exit_code=0)
+        assert (await site.deploy(version, program, other=version)).verdict == "ready"
+    await asyncio.sleep(700)
+    assert (await site.cluster.ended(2)).state == "succeeded"
+
+
+@pytest.mark.parametrize("ends_s", [1, 12])
+async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_else(site, ends_s):
+    await site.deploy(1, Program(ends_s, ends_s))
+    await asyncio.sleep(100)
+    ended = await site.deploy(1, other=2, goes_back=True)
+    assert (ended.verdict, ended.rolled_back_by) == ("unverified", 0)
+    assert ended.error == "s_jobs: its tasks keep failing, as they did before"
+    assert (await site.deploy(1, other=2)).verdict != "ready"
+
+
+@pytest.mark.parametrize("restart", [None, RestartPolicy(condition="none")])
+@pytest.mark.parametrize("has_leader", [True, False])
+async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, has_leader):
+    for version in (1, 2):
+        await site.deploy(version, restart=restart)
+    ended = await site.deploy(3, Program(ends_s=30), goes_back=True, restart=restart)
+    assert ended.state == "succeeded"
+    if not has_leader:
+        await asyncio.sleep(50)
+        await site.cluster.leader.kill()
+        await asyncio.sleep(50)
+        site.cluster.leader.start()
+    await asyncio.sleep(120)
+    alerts = ErrorTracker(0, ())
+    for second in range(0, 90, 3):
+        assert len(site.problems()) == 1
+        alerts.record_problems(site.problems(), second)
+        await asyncio.sleep(3)
+    assert format_message("m1", alerts.build_notification(()).lines).splitlines()[1:3] == [
+        "error s: deployment 3 by Ann has failed since its release",
+        "  go back to deployment 2: shoal stack rollback s",
+    ]
+    latest = history.list_deployments(site.cluster.store.view(), "s")[0]
+    assert (latest.number, latest.state, latest.rolled_back_by) == (3, "failed", 0)
+    assert (await site.cluster.roll_back()).rollback_to == 2
+    assert site.problems() == []
+    assert (await site.cluster.roll_back()).rollback_to == 1
+
+
+async def test_a_release_that_failed_later_is_no_way_back_and_its_image_is_spare(site):
+    digests = [f"sha256:{number:064}" for number in range(3)]
+    for number, digest in enumerate(digests):
+        await site.deploy(f"1@{digest}", Program(ends_s=30 if number == 1 else FOREVER))
+        await asyncio.sleep(200)
+        if number == 1:
+            assert history.old_release_images(site.cluster.store.view(), digests[:2]) == []
+    assert (await site.cluster.deployments.history("s")).rollback_to == 1
+    await site.deploy(f"1@{digests[2]}", replicas=2)
+    assert digests[1] in history.old_release_images(site.cluster.store.view(), digests)
+
+
+async def test_after_a_rollback_that_failed_later_the_next_goes_further_back(site):
+    for version in (1, 2, 3):
+        await site.deploy(version)
+    site.programs["jobs:2"] = Program(ends_s=30)
+    await site.cluster.roll_back()
+    await asyncio.sleep(200)
+    assert (await site.cluster.ended(4)).state == "failed"
+    assert (await site.cluster.roll_back()).rollback_to == 1
+
+
+@pytest.mark.parametrize("program", [Program(ends_s=30, times=2), Program(ends_s=400)])
+async def test_few_or_late_crashes_leave_a_release_good(site, program):
+    await site.deploy(1, program)
+    await asyncio.sleep(1500)
+    assert [past.state for past in site.cluster.store.view().all(Deployment)] == ["succeeded"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "delay_s", "is_jump"),
+    [
+        (0, 5, 0, True),
+        (0, 50, 400, True),
+        (20, 25, 0, False),
+        (20, 90, 0, True),
+        (0, 50, 700, False),
+    ],
+)
+async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, is_jump):
+    labels = {"shoal.route": "shop.test:80"}
+    await site.deploy(1, labels=labels)
+    [route] = all_routes(site.cluster.store.view())
+    traffic = TrafficHistory()
+    counts = Counter()
+
+    async def serve(seconds, percent):
+        for _ in range(seconds // STEP.seconds):
+            await asyncio.sleep(STEP.seconds)
+            counts.update(requests=100, errors=percent)
+            counters = [RouteTraffic(route=route.name, latency_s=0, **counts)]
+            traffic.record({"n1": counters}, {route.name}, LoopClock().now())
+        return list(release_error_problems(site.cluster.store.view(), traffic, LoopClock().now()))
+
+    await serve(300, before)
+    await site.deploy(2, labels=labels)
+    assert await serve(delay_s, before) == []
+    for seconds in (60, 900):
+        problems = [(problem.text, problem.remedy) for problem in await serve(seconds, after)]
+        text = "deployment 2 by Ann is followed by a jump in errors"
+        assert problems == [(text, "go back to deployment 1: shoal stack rollback s")] * is_jump
+    assert await serve(60, before) == []
+    assert (await site.cluster.ended(2)).state == "succeeded"
