@@ -55,19 +55,14 @@ class ReleaseWatcher:
             return
         # Only the last one: after the next, nobody knows which of them is the cause.
         for release in history.list_deployments(tx, stack)[:1]:
-            if _is_watched(release, now):
-                _mark_if_failing(tx, release, now)
+            ended_at = release.finished_at
+            if release.state == SUCCEEDED and ended_at and now - ended_at <= WATCH:
+                _mark_if_failing(tx, release, ended_at, now)
 
 
-def _is_watched(release: Deployment, now: dt.datetime) -> bool:
-    if release.state != SUCCEEDED or release.finished_at is None:
-        return False
-    return now - release.finished_at <= WATCH
-
-
-def _mark_if_failing(tx: Tx, release: Deployment, now: dt.datetime) -> None:
+def _mark_if_failing(tx: Tx, release: Deployment, ended_at: dt.datetime, now: dt.datetime) -> None:
     for step in release.steps:
-        failure = _failure(tx, step, now)
+        failure = _failure(tx, step, ended_at, now)
         if failure is None or failure.task is None:
             continue
         failed = replace(release, state=FAILED, failed_at=now)
@@ -75,7 +70,9 @@ def _mark_if_failing(tx: Tx, release: Deployment, now: dt.datetime) -> None:
         return
 
 
-def _failure(view: View, step: DeploymentStep, now: dt.datetime) -> RolloutFailure | None:
+def _failure(
+    view: View, step: DeploymentStep, ended_at: dt.datetime, now: dt.datetime
+) -> RolloutFailure | None:
     """Return how the new tasks of `step` fail, unless somebody has changed the service since."""
     if not step.is_changed or step.applied_at is None:
         return None
@@ -84,6 +81,8 @@ def _failure(view: View, step: DeploymentStep, now: dt.datetime) -> RolloutFailu
     if service is None or service.spec.mode.is_job:
         return None
     new = [task for task in current.tasks if task.created_at >= step.applied_at]
+    # The deployment has judged the crashes before its end.
+    new = [task for task in new if task.updated_at >= ended_at]
     if task := crash_loops.repeated_crash(service, new, crash_loops.CRASHES):
         reason = progress.task_status_reason(task)
         return RolloutFailure(f"{step.name}: its tasks keep failing: {reason}", task)

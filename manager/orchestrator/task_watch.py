@@ -43,6 +43,13 @@ def running_since(task: Task) -> dt.datetime:
     return min(max(task.status.timestamp, earliest), task.updated_at)
 
 
+def has_proved_its_spec(task: Task, now: dt.datetime) -> bool:
+    """Say whether the running `task` is well past its boot."""
+    if task.status.reason is Reason.BOOTING:
+        return False
+    return (now - running_since(task)).total_seconds() >= boot_watch.BOOT_MAX_S
+
+
 def watch_end(
     service: Service, task: Task, slot_tasks: Sequence[Task], watch: dt.timedelta, now: dt.datetime
 ) -> dt.datetime | None:

@@ -36,6 +36,7 @@ from manager.orchestrator.reconcile_state import (
     node_is_down,
     should_run,
     slot_key,
+    unexpired_deadline,
 )
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import defaults, extensions, revisions
@@ -378,12 +379,19 @@ def _watched(
     """Return the tasks without a health check that have yet to show that they stay up."""
     if _has_check(service):
         return []
+    unchecked = [task for task in running if not _is_healthy(task)]
+    if any(task_watch.has_proved_its_spec(task, now) for task in unchecked):
+        # Replicas are added when there is much work, which would look like a long boot.
+        return [
+            task
+            for task in unchecked
+            if unexpired_deadline(now, task_watch.running_since(task), task_watch.STABLE)
+        ]
     slots = TaskPlan(everything).slots()
     return [
         task
-        for task in running
-        if not _is_healthy(task)
-        and task_watch.watch_end(service, task, slots[slot_key(task)].tasks, task_watch.STABLE, now)
+        for task in unchecked
+        if task_watch.watch_end(service, task, slots[slot_key(task)].tasks, task_watch.STABLE, now)
     ]
 
 

@@ -15,6 +15,7 @@ from manager.orchestrator.reconcile_state import TaskPlan, has_exited, unexpired
 
 LONGER = 1.5  # the next boot can take so much longer on a busy machine
 RAN_MAX_S = 180.0  # nobody waits for the successor of a task that has run longer
+_DELAY_MAX = dt.timedelta(seconds=30)  # nor does a paused update for a later second attempt
 
 
 class Succession(NamedTuple):
@@ -65,5 +66,7 @@ def is_paused_by_single_crashes(service: Service, tasks: Sequence[Task]) -> bool
 def _is_second_attempt(slot_tasks: Sequence[Task]) -> bool:
     *earlier, latest = slot_tasks
     if latest.status.state > TaskState.RUNNING or not latest.desired_state.to_run:
+        return False
+    if latest.start_after and latest.start_after - latest.created_at > _DELAY_MAX:
         return False
     return [task.status.reason for task in earlier] == [Reason.CRASHED]

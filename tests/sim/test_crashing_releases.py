@@ -153,6 +153,21 @@ async def test_a_converged_service_may_still_fail_while_another_is_awaited(site,
 async def test_an_app_may_crash_for_as_long_as_its_database_boots(site):
     site.programs["db:1"] = Program(boots_s=35)
     assert (await site.deploy(1, Program(ends_s=1, times=7))).verdict == "ready"
+    await site.change_leader()
+    await asyncio.sleep(60)
+    assert (await site.cluster.ended(1)).verdict == "ready"
+
+
+async def test_no_second_attempt_is_awaited_if_it_would_come_late(site):
+    restart = RestartPolicy(delay=3600 * 10**9)
+    await site.deploy(1, restart=restart)
+    assert (await site.deploy(2, Program(ends_s=1), restart=restart)).state == "failed"
+
+
+async def test_more_replicas_of_a_busy_worker_are_not_taken_for_booting(site):
+    await site.deploy(1)
+    await asyncio.sleep(100)
+    assert 5 <= took_s(await site.deploy(1, Program(boots_s=FOREVER), replicas=3)) < 7
 
 
 async def test_a_crash_in_the_boot_is_rolled_back_if_the_service_asks_for_that(site):

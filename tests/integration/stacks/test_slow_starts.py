@@ -1,5 +1,7 @@
 """Deploys a real PostgreSQL with a slow setup, and services whose image has a server's check."""
 
+import json
+
 import pytest
 
 from lab import images, stand_ins
@@ -129,3 +131,19 @@ def test_a_migration_and_a_worker_ignore_the_check_of_their_image(cluster, shell
 
     (shell.home / "server.yaml").write_text("services: {web: {image: app, restart: 'no'}}")
     assert "healthcheck: {disable: true}" in shell.run(f"{DEPLOY} -f server.yaml server", 1)
+
+
+def test_a_worker_that_crashes_after_its_boot_is_rolled_back(cluster, shell):
+    def deploy(script, exit_code):
+        worker = {"image": "jobs", "command": ["sh", "-c", script], "restart": "unless-stopped"}
+        (shell.home / "jobs.yaml").write_text(json.dumps({"services": {"worker": worker}}))
+        return shell.run(f"{DEPLOY} -f jobs.yaml --rollback-on-failure jobs", exit_code)
+
+    config = {"StopSignal": "KILL"}
+    layers = [images.base_layer()]
+    cluster.load(images.archive(cluster.directory / "jobs.tar", "jobs:latest", layers, config))
+    boot = "(while :; do :; done) & sleep 7; kill $$!"
+    deploy("sleep 999", 0)
+    said = deploy(f"{boot}; exit 7", 1)
+    assert "still booting" in said
+    assert "The stack runs deployment 1 again" in said
