@@ -289,6 +289,10 @@ project-finder: setup ## look for deployments that lose files or variables: make
 role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make role-finder MINUTES=20, or one: SEED=7 (root)
 	@$(BIN)/python -m tests.support.finders.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
 
+.PHONY: release-finder
+release-finder: packages setup ## look for wrong verdicts on broken and odd releases: make release-finder SEEDS=200, or SEEDS=500-599 (root)
+	@$(BIN)/python -m tests.support.finders.release_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
+
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@./tests/support/install/newest_docker.sh

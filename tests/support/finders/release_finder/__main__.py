@@ -1,0 +1,68 @@
+"""Runs a range of seeds on one lab, and prints what has happened in those that disagree."""
+
+# ruff: noqa: T201
+
+import argparse
+import os
+import sys
+import time
+from concurrent.futures import as_completed
+
+from lab.cluster import Cluster
+from tests.support.finders.release_finder.case import Case, draw, parse
+from tests.support.finders.release_finder.runs import Finding, running
+
+_SLOW_CHANGES = ("wrong-port", "loopback", "wrong-route", "hang")  # they wait for long time limits
+
+
+def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
+    """Return the cases by their titles. Raises ValueError."""
+    if texts:
+        return {f"case {number}": parse(text) for number, text in enumerate(texts.split(";"), 1)}
+    first, _, last = seeds.rpartition("-")
+    numbers = range(int(first), int(last) + 1) if first else range(int(last))
+    return {f"seed {seed}": draw(seed) for seed in numbers}
+
+
+def _count_findings(cluster: Cluster, cases: dict[str, Case], args: argparse.Namespace) -> int:
+    titles = sorted(cases, key=lambda title: cases[title].change not in _SLOW_CHANGES)
+    findings = 0
+    with running(cluster, [cases[title] for title in titles], args.stacks) as results:
+        titles_by_result = dict(zip(results, titles, strict=True))
+        for result in as_completed(results):
+            title = titles_by_result[result]
+            try:
+                log = result.result()
+            except Finding as finding:
+                findings += 1
+                print(f"{title} ({cases[title]}) disagrees: {finding}\n", flush=True)
+            else:
+                print(f"{title} ({cases[title]}) agrees", flush=True)
+                if args.case or args.verbose:
+                    print(log, flush=True)
+    return findings
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="make release-finder ARGS=", description=__doc__)
+    parser.add_argument("--seeds", default="30", help="a number of seeds, or FIRST-LAST")
+    parser.add_argument("--case", help="run these cases, with semicolons between them")
+    parser.add_argument("--stacks", type=int, default=30, help="cases that run at the same time")
+    parser.add_argument("--verbose", action="store_true", help="also print the cases that agree")
+    args = parser.parse_args()
+    try:
+        cases = _cases(args.seeds, args.case)
+    except ValueError as error:
+        parser.error(str(error))
+    began_s = time.monotonic()
+    cluster = Cluster(f"release-finder-{os.getpid()}")
+    try:
+        findings = _count_findings(cluster, cases, args)
+    finally:
+        cluster.down()
+    print(f"{findings} of {len(cases)} cases disagree, in {time.monotonic() - began_s:.0f} s")
+    return int(findings > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

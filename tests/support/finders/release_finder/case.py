@@ -1,0 +1,155 @@
+"""Draws cases. A case is one line of text, such as `routed 403 cpu-boot replicas volume`."""
+
+import random
+from dataclasses import dataclass
+
+ROUTED, PUBLISHED, WORKER, NGINX = KINDS = "routed", "published", "worker", "nginx"
+_WEB = (ROUTED, PUBLISHED, NGINX)
+_WITH_ROUTE = (ROUTED, NGINX)
+
+# `sleep` is longer than the five seconds for which the command watches a task, and `short-sleep`
+# is shorter. `trigger` lasts until the command has ended.
+AT_ONCE, CPU_BOOT, SHORT_SLEEP = "at-once", "cpu-boot", "short-sleep"
+SLEEP, TRIGGER = "sleep", "trigger"
+_BOOTS = (AT_ONCE, CPU_BOOT, SHORT_SLEEP, SLEEP)
+_DELAY_WEIGHTS = {AT_ONCE: 5, CPU_BOOT: 2, SHORT_SLEEP: 1, SLEEP: 2, TRIGGER: 1}
+DELAYS = tuple(_DELAY_WEIGHTS)
+
+_OPTIONS = ("replicas", "volume", "rollback")
+
+
+@dataclass(frozen=True)
+class Change:
+    """What the second release does, and with which kinds of service and delays that is drawn.
+
+    With `is_late`, the program works during a sleep, and changes after it. Otherwise, a sleep is
+    part of its boot. `before` is what the first release does.
+    """
+
+    kinds: tuple[str, ...]
+    delays: tuple[str, ...] = _BOOTS
+    weight: int = 1
+    is_late: bool = False
+    before: str = "styles"
+
+
+_STATUS = Change(_WEB, DELAYS, weight=3, is_late=True)
+BROKEN = {
+    "500": _STATUS,
+    "400": _STATUS,
+    "403": _STATUS,
+    "404": _STATUS,
+    "crash": Change(KINDS, DELAYS, weight=6, is_late=True),
+    "hang": Change(KINDS, DELAYS, weight=3, is_late=True),
+    "wrong-port": Change(KINDS, weight=2),  # a worker misses its queue, and exits
+    "loopback": Change(_WEB, weight=2),
+    "daemonize": Change(KINDS, (AT_ONCE,)),  # exits with 0
+    "broken-login": Change(_WITH_ROUTE, (AT_ONCE,)),  # redirects to a page with status 500
+    "broken-checkout": Change(_WITH_ROUTE, (TRIGGER,), is_late=True),  # the first page works
+    "wrong-route": Change((ROUTED,), (AT_ONCE,)),  # only the label changes
+    "still-500": Change(_WITH_ROUTE, (AT_ONCE,), before="500"),
+}
+HEALTHY = {
+    "styles": Change(KINDS, weight=4),  # as in all releases, the files have new fingerprints
+    "same-403": Change(_WEB, before="403"),
+    "same-404": Change(_WEB, before="404"),
+    "wanted-404": Change(_WEB, (AT_ONCE,)),  # with --no-compare
+    "password": Change((ROUTED,)),  # on the route
+    "login": Change(_WEB),  # the program answers 401 without a cookie
+    "redirect": Change(_WEB),
+    "one-crash": Change(KINDS, weight=3, is_late=True),
+    "busy": Change((WORKER,), (AT_ONCE,), before="busy"),
+    "no-head": Change(_WEB, (AT_ONCE,)),
+    "slow-first-page": Change((ROUTED,), (AT_ONCE,)),
+    "warm-up": Change((ROUTED,), (AT_ONCE,)),
+    "maintenance": Change((ROUTED,), (AT_ONCE,)),
+    "other-path": Change(_WITH_ROUTE, (AT_ONCE,)),  # the first page fails by design
+    "repair": Change(_WITH_ROUTE, (AT_ONCE,), before="500"),
+}
+CHANGES = BROKEN | HEALTHY
+
+
+@dataclass(frozen=True)
+class Case:
+    """A second release. With `replicas`, the service has two."""
+
+    kind: str
+    change: str
+    delay: str = AT_ONCE
+    replicas: bool = False
+    volume: bool = False
+    rollback: bool = False
+
+    def __str__(self) -> str:
+        options = [option for option in _OPTIONS if getattr(self, option)]
+        return " ".join([self.kind, self.change, self.delay, *options])
+
+    @property
+    def is_broken(self) -> bool:
+        return self.change in BROKEN
+
+    @property
+    def was_broken(self) -> bool:
+        """Whether the first release breaks after its deployment."""
+        return CHANGES[self.change].before == "500"
+
+    @property
+    def works_first(self) -> bool:
+        """Whether the new tasks work during their delay."""
+        return CHANGES[self.change].is_late and self.delay not in (AT_ONCE, CPU_BOOT)
+
+    @property
+    def has_route(self) -> bool:
+        return self.kind in _WITH_ROUTE
+
+    @property
+    def flags(self) -> list[str]:
+        """The flags of the second deployment."""
+        flags = ["--rollback-on-failure"] if self.rollback else []
+        if self.change == "wanted-404":
+            flags.append("--no-compare")
+        return flags
+
+    @property
+    def path(self) -> str:
+        """The page that visitors load."""
+        return {"broken-checkout": "/pay/", "other-path": "/up/"}.get(self.change, "/")
+
+    def intended_status(self, release: int) -> int:
+        """Return the status that the authors of `release` want visitors to get."""
+        statuses = {"same-403": 403, "same-404": 404}
+        if release == 2:
+            statuses |= {"wanted-404": 404, "maintenance": 503}
+        return statuses.get(self.change, 200)
+
+
+def draw(seed: int) -> Case:
+    """Return the case of `seed`."""
+    chance = random.Random(seed)
+    [kind] = chance.choices(KINDS, [4, 2, 2, 2])
+    changes = {name: change for name, change in CHANGES.items() if kind in change.kinds}
+    [name] = chance.choices(list(changes), [change.weight for change in changes.values()])
+    delays = changes[name].delays
+    [delay] = chance.choices(delays, [_DELAY_WEIGHTS[delay] for delay in delays])
+    return Case(
+        kind,
+        name,
+        delay,
+        replicas=chance.random() < 0.5,
+        volume=chance.random() < 0.3,
+        rollback=chance.random() < 0.5,
+    )
+
+
+def parse(text: str) -> Case:
+    """Return the case that prints as `text`. Raises ValueError."""
+    words = text.split()
+    if len(words) < 3 or not set(words[3:]) <= set(_OPTIONS):
+        raise ValueError(f"{text!r}: give a kind, a change, a delay, and any of {_OPTIONS}")
+    kind, name, delay, *options = words
+    if name not in CHANGES:
+        raise ValueError(f"{text!r}: the change has to be one of {tuple(CHANGES)}")
+    change = CHANGES[name]
+    if kind not in change.kinds or delay not in change.delays:
+        raise ValueError(f"{text!r}: {name} needs one of {change.kinds} and of {change.delays}")
+    return Case(kind, name, delay, **dict.fromkeys(options, True))

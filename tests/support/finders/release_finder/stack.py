@@ -1,0 +1,134 @@
+"""Makes the image, and the compose files of a case's two releases."""
+
+import hashlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lab import images, stand_ins
+from lab.cluster import Cluster
+from tests.support.finders.release_finder import job_queue
+from tests.support.finders.release_finder.case import (
+    AT_ONCE,
+    CHANGES,
+    NGINX,
+    PUBLISHED,
+    ROUTED,
+    TRIGGER,
+    WORKER,
+    Case,
+)
+
+LOGIN = "ann:a-long-password"  # the commands have it in the variable LOGIN
+_IMAGE = "release-finder:1"
+_PORT = 8000
+_NGINX = """echo 'server { listen 8000; location / { proxy_pass http://app:8000; } }' \
+>/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"""
+_BEHAVIOURS = {"same-403": "403", "same-404": "404", "wanted-404": "404", "still-500": "500"}
+
+
+def load_images(cluster: Cluster) -> None:
+    """Give each machine the images that the stacks need."""
+    programs = {"bin/app": "app.sh", "www/cgi-bin/index.cgi": "page.sh"}
+    files = {
+        path: images.File(Path(__file__).with_name(source).read_bytes(), 0o755)
+        for path, source in programs.items()
+    }
+    layers = [images.base_layer(), images.layer(files, ("www/assets",))]
+    app = images.archive(cluster.directory / "app.tar", _IMAGE, layers, {"Cmd": ["/bin/app"]})
+    cluster.load(app, stand_ins.cached(stand_ins.nginx(), stand_ins.cache_directory()))
+
+
+@dataclass(frozen=True)
+class Stack:
+    """The stack of a case. Its `number` is unique in the lab."""
+
+    case: Case
+    number: int
+    queue_address: str
+
+    @property
+    def name(self) -> str:
+        return f"s{self.number}"
+
+    @property
+    def host(self) -> str:
+        return f"{self.name}.test"
+
+    @property
+    def public_port(self) -> int:
+        return 10_000 + self.number if self.case.kind == PUBLISHED else 80
+
+    def compose_file(self, release: int) -> str:
+        """Return the compose file of release 1 or 2."""
+        case = self.case
+        app = self._app(release)
+        file: dict[str, Any] = {"services": {"app": app}}
+        if case.volume:
+            app["volumes"] = ["uploads:/uploads"]
+            file["volumes"] = {"uploads": {}}
+        if case.kind == ROUTED:
+            app["deploy"]["labels"] = self._route_labels(release)
+        if case.kind == PUBLISHED:
+            app["ports"] = [f"{self.public_port}:{_PORT}"]
+        if case.kind == NGINX:
+            file["services"]["web"] = {
+                "image": stand_ins.nginx().name,
+                "command": ["sh", "-c", _NGINX],
+                "depends_on": ["app"],
+                "deploy": {"labels": self._route_labels(release)},
+            }
+        if case.change == "password" and release == 2:
+            file["secrets"] = {"login": {"environment": "LOGIN"}}
+        return json.dumps(file)
+
+    def _app(self, release: int) -> dict[str, Any]:
+        if self.case.change == "wrong-route":
+            release = 1
+        app: dict[str, Any] = {
+            "image": _IMAGE,
+            "restart": "unless-stopped",
+            "environment": self._environment(release),
+            "deploy": {"replicas": 1 + self.case.replicas},
+        }
+        # Nothing else can tell a worker that hangs from one that waits for a job.
+        if self.case.kind == WORKER and self.case.change == "hang":
+            test = ["CMD", "test", "-e", "/tmp/working"]
+            app["healthcheck"] = {"test": test, "interval": "3s"}
+        return app
+
+    def _environment(self, release: int) -> dict[str, str]:
+        case = self.case
+        if release == 2:
+            behaviour = _BEHAVIOURS.get(case.change, case.change)
+            delay = case.delay
+            works_first = case.works_first
+        else:
+            behaviour = CHANGES[case.change].before
+            delay = TRIGGER if case.was_broken else AT_ONCE
+            works_first = case.was_broken
+        digest = hashlib.sha256(f"{self.name} {release}".encode()).hexdigest()
+        return {
+            "STACK": self.name,
+            "KIND": case.kind,
+            "RELEASE": str(release),
+            "BEHAVIOUR": behaviour,
+            "DELAY": delay,
+            "WORKS_FIRST": "yes" if works_first else "",
+            "QUEUE": self.queue_address,
+            "QUEUE_PORT": str(job_queue.PORT),
+            "STYLESHEET": f"/assets/application-{digest}.css",  # as Rails names it
+            "SCRIPT": f"/assets/index-Bx{release}{digest[:4]}Q.js",  # as Vite does
+        }
+
+    def _route_labels(self, release: int) -> dict[str, str]:
+        labels = {"shoal.route": f"{self.host}:{_PORT}"}
+        changed_labels = {
+            "wrong-route": {"shoal.route": f"{self.host}:{_PORT + 1}"},
+            "password": {"shoal.route.password": "login"},
+            "other-path": {"shoal.route.check": self.case.path},
+        }
+        if release == 2:
+            labels |= changed_labels.get(self.case.change, {})
+        return labels
