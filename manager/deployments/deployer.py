@@ -25,6 +25,7 @@ from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, p
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
 STEPS_PER_PASS = 50
+_LONG_AGO = dt.datetime.min.replace(tzinfo=dt.UTC)
 
 
 class DeploymentWriter(Protocol):
@@ -97,7 +98,8 @@ class Deployer:
         return min(filter(None, (one.due_at for one in self._followed.values())), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
-        due = [(one.due_at or now, stack) for stack, one in self._followed.items()]
+        # A new deployment comes first: on a busy leader, some other one is always overdue.
+        due = [(one.due_at or _LONG_AGO, stack) for stack, one in self._followed.items()]
         at, stack = min(due, default=(None, ""))
         if at is None or at > now:
             return
