@@ -84,6 +84,7 @@ class Reason(enum.StrEnum):
     MANAGER_PAUSED = enum.auto()  # its disk is full, too
 
     # Problems
+    NO_ANSWER = enum.auto()  # at a route or port, although the tasks run
     MEMORY_LEAK = enum.auto()  # a warning that alerts report
     BAD_RELEASE = enum.auto()  # alerts also tell its remedy
 

@@ -45,7 +45,7 @@ class LeaderComponents(msgspec.Struct, frozen=True):
     restores: "RestoreCoordinator"
     returns: "VolumeReverts"
     notifier: "Notifier"  # its `run` needs the manager's history
-    routes: "RouteChecks"  # its `count_requests` needs the manager's connections to nodes
+    routes: "RouteChecks"  # its monitor needs the manager's connections to nodes
     backups: "BackupRunner"
     plans: "BackupPlans"
 

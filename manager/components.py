@@ -47,6 +47,7 @@ from manager.orchestrator.volume_drain import VolumeEnforcer
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode
+from manager.routes.monitor import RouteMonitor
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from manager.volume_operations.abandoned_copies import AbandonedCopies
@@ -110,7 +111,8 @@ class ManagerComponents:
         scheduler = Scheduler(dispatcher.resources)
         own = (one.node_id for one in list_managers(self._raft.status) if one.leader)
         own_id = next(own, "")
-        route_checks = RouteChecks(self._store, own_id)
+        monitor = RouteMonitor(self._store, self._clock, own_id, dispatcher.ports)
+        route_checks = RouteChecks(self._store, self._clock, monitor)
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterUpgrader(),
@@ -172,7 +174,7 @@ class ManagerComponents:
             clock=self._clock,
             managers=lambda: list_managers(self._raft.status),
             call=partial(webhook.call, self._proxies),
-            traffic=route_checks.traffic,
+            monitor=monitor,
             port_faults=dispatcher.ports.faults,
             resources=lambda: dispatcher.resources.by_node,
             pressure=dispatcher.shortages.pressure.copy,

@@ -142,6 +142,15 @@ class DiagnosisEvent(_Report):
     Count: NotRequired[int]
 
 
+class Diagnosis(TypedDict):
+    """What concerns one service, stack or node."""
+
+    Stack: str
+    Problems: list[Problem]
+    Incidents: list[dict[str, Any]]
+    Events: list[DiagnosisEvent]
+
+
 class StackObjectChange(TypedDict):
     """An object of a stack, and what a deployment does with it."""
 

@@ -16,8 +16,8 @@ RouteJson = dict[str, Any]
 
 def fetch_route_statuses(client: Client, stack: str) -> list[RouteJson]:
     """Return the stack's routes with their present answers."""
-    found: list[RouteJson] = client.get("/shoal/routes", stack=stack, **{"try": True})
-    if found:
+    found: list[RouteJson] = client.get("/shoal/routes", stack=stack, recent=True, **{"try": True})
+    if found and found[0].get("HasFailedProxies", True):  # leaders before 0.6.0 do not say
         _warn_of_failed_proxies(client)
     return _with_answers(found, {one["Name"]: one["Answer"] for one in found})
 
@@ -74,7 +74,9 @@ def show_routes(routes: list[RouteJson], certificates: Mapping[str, str]) -> Non
             )
             if route.get("Maintenance"):
                 text = f"WARNING: {scheme}://{route['Name']} is in maintenance"
-            elif (status >= 500 or route.get("RedirectLoop")) and check != CHECK_OFF:
+            elif (
+                status >= 500 or route.get("RedirectLoop") or route.get("Refused")
+            ) and check != CHECK_OFF:
                 text = f"WARNING: {scheme}://{route['Name']} fails"
             text += f" (status {status}{where})"
         if route["Answer"] not in _SCHEMES:

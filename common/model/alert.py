@@ -74,6 +74,7 @@ class IncidentKind(enum.Enum):
     NO_LEADER = "no-quorum"
     NO_TASK = "no-task"
     SERVER_ERRORS = "server-errors"
+    NO_ANSWER = "no-answer"  # to the probes of a route or port; since 0.6.0
     TASK_FAILED = "task-failed"
     OUT_OF_MEMORY = "out-of-memory"
     SHORTAGE = "shortage"  # a node ran out of memory or disk space

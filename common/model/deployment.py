@@ -68,6 +68,7 @@ class Deployment(Object, frozen=True, kw_only=True):
     request_id: str = ""
     notes: tuple[str, ...] = ()
     rollback_on_failure: bool = False
+    no_compare: bool = False  # pages and ports need not answer as they did before
     rollback_to: int = 0  # for a rollback: the deployment whose specs it has
     rolled_back_by: int = 0  # the rollback that its failure has started
     finished_at: dt.datetime | None = None
@@ -137,6 +138,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     stack: StackSpec = msgspec.field(default_factory=StackSpec)
     prune: bool = True
     rollback_on_failure: bool = False
+    no_compare: bool = False
     notes: tuple[str, ...] = ()
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
 

@@ -11,11 +11,15 @@ from typing import NamedTuple
 from urllib.parse import urljoin
 
 from common.model import routes
+from common.model.extension_labels import ROUTE_CHECK
 from common.wire import transport_compat
 
 RESPONSE_S = 15.0  # a page that takes longer counts as down
 ROUTES_PER_PORT = 4  # so many are judged; a program with one thread could not answer 100 in time
 HEAD_MAX = 1 << 17  # more than the proxy lets through
+REFUSALS = (400, 403, 404)  # errors, but only for a page that gave 2xx or 3xx before
+WARM_UP_S = 60.0  # a program may need this long to warm up, or to reach its database
+ERROR_S = 30.0  # for a status that is rarely a warm-up
 _REDIRECTS_MAX = 3
 _BODY_S, _BODY_MAX = 0.2, 1 << 20
 _STATUS = re.compile(r"HTTP/1\.[01] ([1-9][0-9][0-9])\s")
@@ -31,10 +35,24 @@ class ProbeResponse(NamedTuple):
     length: int = _BODY_MAX
     sets_cookie: bool = False
     is_loop: bool = False  # a redirect that a browser would follow endlessly
+    is_refused: bool = False  # one of `REFUSALS` in place of a page
 
     @property
     def is_healthy(self) -> bool:
-        return 0 < self.status < 500 and not self.is_loop
+        return 0 < self.status < 500 and not (self.is_loop or self.is_refused)
+
+
+def grace_s(status: int) -> float:
+    """Return for how long a new release may give `status` in place of a good response."""
+    return ERROR_S if status in (*REFUSALS, 500) else WARM_UP_S
+
+
+def if_intended(status: int, *, has_stack: bool) -> str:
+    """Say how to get a release through that gives `status` on purpose."""
+    way = f"set the label {ROUTE_CHECK} to another path or to off"
+    if has_stack and status in REFUSALS:
+        way = f"deploy once with --no-compare, or {way}"
+    return f"if that is intended, {way}"
 
 
 def parse_response(head: bytes) -> ProbeResponse:
@@ -57,8 +75,11 @@ def parse_response(head: bytes) -> ProbeResponse:
     )
 
 
-def describe_status(path: str, status: int, *, is_loop: bool) -> str:
-    got = f"status {status}" if status else f"no HTTP response within {RESPONSE_S:g} s"
+def describe_status(path: str, status: int, *, is_loop: bool, waited_s: float = RESPONSE_S) -> str:
+    """Describe a bad response."""
+    got = f"status {status}" if status else f"no HTTP response within {waited_s:.0f} s"
+    if status in REFUSALS:
+        got += " instead of the page that it gave before"
     return f"GET {path} got {got}" + " in a redirect loop" * is_loop
 
 

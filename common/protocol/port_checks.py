@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 
 FAULTS_MAX = 2000  # in one report
+PORTS_MAX = 16  # of one task in one check
 LISTENERS_MAX = 5  # in one fault
 
 CLOSED = "closed"  # the program does not listen at the address to which the port leads
@@ -19,6 +20,7 @@ class TargetPorts(msgspec.Struct, frozen=True):
 
     tcp: frozenset[int]
     udp: frozenset[int] = frozenset()
+    expected: frozenset[int] = frozenset()  # those of `tcp` at which the service has answered
 
 
 class PortCheck(msgspec.Struct, frozen=True, kw_only=True, tag="port-check"):
@@ -39,5 +41,15 @@ class PortFault(msgspec.Struct, frozen=True, kw_only=True):
     listeners: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=LISTENERS_MAX)] = ()
 
 
+class TriedPorts(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the last check of a task. Ports that open on demand are left out."""
+
+    task_id: _Text
+    is_open: Annotated[dict[int, bool], msgspec.Meta(max_length=PORTS_MAX)]
+    listeners: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=LISTENERS_MAX)] = ()
+
+
 class PortReport(msgspec.Struct, frozen=True, kw_only=True, tag="port-report"):
     faults: Annotated[tuple[PortFault, ...], msgspec.Meta(max_length=FAULTS_MAX)]
+    # Nodes before 0.6.0 report only faults.
+    tried: Annotated[tuple[TriedPorts, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()

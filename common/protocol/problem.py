@@ -26,6 +26,7 @@ class Problem(Model, frozen=True, kw_only=True):
     remedy: Words = msgspec.field(default_factory=str)
     remedy_parts: tuple[RemedyPart, ...] = ()
     waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
+    nodes: tuple[str, ...] = ()  # ids of the nodes that have a part in it, besides `id`
     reason_code: str = ""  # only where a decision depends on it
 
     def __post_init__(self) -> None:
@@ -55,3 +56,10 @@ class Problem(Model, frozen=True, kw_only=True):
             tried=tried,
             remedy=remedy,
         )
+
+
+class HttpsProblem(Model, frozen=True):
+    """Why visitors cannot use a host name."""
+
+    reason: str
+    remedy: Words

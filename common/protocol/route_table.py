@@ -30,6 +30,8 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # servers travel in this field, which these nodes ignore too.
     guarded_servers: tuple[str, ...] = ()
     check: str = CHECK_OFF  # the label shoal.route.check; leaders before 0.5.0 expect no check
+    # With these, its page has given 2xx or 3xx, and has to go on doing so.
+    page_schemes: tuple[str, ...] = ()
     has_own_certificate: bool = False  # by the label shoal.route.cert
     # During an update: the servers of each release, the newest first. Some of them may be missing
     # from `servers`, and get only requests for files (`worker/proxy/file_requests.py`).

@@ -120,7 +120,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     DeploymentRequest: FieldPermissions(
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
-        " overwrite_env"
+        " overwrite_env no_compare"
     ),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
     RunConfig: FieldPermissions("service cmd entrypoint env user working_dir tty console_size"),

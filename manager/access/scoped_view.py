@@ -25,7 +25,7 @@ from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
-from common.model.service import Service, ServiceSize
+from common.model.service import Service, ServiceBaseline, ServiceSize
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
@@ -73,7 +73,7 @@ class ScopedView(View):
             return replace(object, layer_data=own) if is_shown else None
         if isinstance(object, Incident) and object.shortage is not None:
             return cast("O | None", _redact_shortage(object, object.shortage, caller))
-        if isinstance(object, ServiceSize):
+        if isinstance(object, ServiceSize | ServiceBaseline):
             return object if self.get(Service, object.id) else None
         if isinstance(object, Incident):
             return object if object.stack is None or caller.can_access_stack(object.stack) else None

@@ -14,8 +14,8 @@ from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.routes import WILDCARD
 from common.model.secret import Secret
 from common.model.service import Service
+from common.protocol.problem import HttpsProblem
 from manager.acme import renewal_schedule
-from manager.acme.https_checks import HttpsProblem
 from manager.acme.remedies import suggest_remedy
 from manager.routes.listing import all_routes, certificate_secret
 from manager.store.view import View

@@ -3,13 +3,17 @@
 A certificate can be valid and each proxy can answer, while all visitors get an error.
 """
 
-from collections.abc import Container
+import asyncio
+import contextlib
+from collections.abc import Container, Iterable
+from functools import partial
 
 from yarl import URL
 
 from common.model import extension_labels, routes
-from common.model.base import Model
-from common.model.remedy import OR, Words, command
+from common.model.remedy import OR, command
+from common.probes import http_probe
+from common.protocol.problem import HttpsProblem
 from manager.acme.dns_lookup import DnsLookupError, resolve_host
 from manager.acme.redirect_follower import (
     CDN_NO_TLS,
@@ -19,43 +23,45 @@ from manager.acme.redirect_follower import (
 )
 from manager.acme.remedies import ORIGIN
 from manager.routes.listing import ServiceRoute, all_routes
-from manager.routes.probes import probe_all
+from manager.routes.monitor import RouteMonitor
+from manager.routes.probes import ended_within, loop_time
 from manager.routes.status import proxy_nodes
 from manager.store.view import View
 
-VISITS_S = 4.0  # for all together
+VISIT_S = 4.0
 _STRICT = 'set the CDN\'s encryption mode to "Full (strict)"'
 
 
-class HttpsProblem(Model, frozen=True):
-    """Why visitors cannot use a host name."""
-
-    reason: str
-    remedy: Words
-
-
-async def find_https_problems(whole: View, services: Container[str]) -> dict[str, HttpsProblem]:
-    """Visit the host names of the services with these names. Return the troubles by host name."""
-    if not proxy_nodes(whole):
+def start_visits(
+    monitor: RouteMonitor, whole: View, wanted: Iterable[ServiceRoute], since: float
+) -> dict[str, asyncio.Task[HttpsProblem | None]]:
+    """Visit the shortest path of each host name. See `SharedProbes.start`."""
+    shortest = {r.host: r for r in sorted(wanted, key=lambda route: route.path, reverse=True)}
+    if not (shortest and proxy_nodes(whole)):
         return {}
-    every = all_routes(whole)
-    hosts = {route.host for route in every}
-    # The shortest path of each host name
-    wanted = {one.host: one for one in reversed(every) if one.service.spec.name in services}
-    found = await probe_all([*wanted.values()], lambda route: _visit(route, hosts), VISITS_S)
-    return {route.host: trouble for route, trouble in found}
+    hosts = {route.host for route in all_routes(whole)}
+    visits = {host: partial(visit, route, hosts) for host, route in shortest.items()}
+    return monitor.visits.start(visits, since)
 
 
-async def _visit(route: ServiceRoute, hosts: Container[str]) -> HttpsProblem | None:
-    host = route.host.replace("*", "shoal-probe")  # one of the names of a wildcard
-    try:
-        address = (await resolve_host(host))[0]
-    except DnsLookupError:
-        return None
+async def find_https_problems(
+    monitor: RouteMonitor, whole: View, wanted: Iterable[ServiceRoute]
+) -> dict[str, HttpsProblem]:
+    """Visit these routes now. Return the troubles by host name."""
+    answers = await ended_within(start_visits(monitor, whole, wanted, loop_time()), VISIT_S)
+    return {host: trouble for host, trouble in answers.items() if trouble}
+
+
+async def visit(route: ServiceRoute, hosts: Container[str]) -> HttpsProblem | None:
+    """Visit the route from outside, and follow its redirects among the cluster's `hosts`."""
+    host = http_probe.hostname_to_probe(route.host)
     url = URL.build(scheme="https", host=host, path=route.path or "/")
-    return diagnose_response(
-        await follow_redirects("HEAD", url, address, VISITS_S, hosts.__contains__)
-    )
+    with contextlib.suppress(DnsLookupError, OSError, EOFError, asyncio.LimitOverrunError):
+        async with asyncio.timeout(VISIT_S):
+            address = (await resolve_host(host))[0]
+            reply = await follow_redirects("HEAD", url, address, VISIT_S, hosts.__contains__)
+            return diagnose_response(reply)
+    return None
 
 
 def diagnose_response(reply: FinalResponse) -> HttpsProblem | None:

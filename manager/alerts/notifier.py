@@ -25,7 +25,7 @@ from manager.diagnosis.checks import diagnose
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
-from manager.routes.traffic_history import TrafficHistory
+from manager.routes.monitor import RouteMonitor
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -58,12 +58,12 @@ class Notifier:
         clock: Clock,
         managers: Managers,
         call: Call,
-        traffic: TrafficHistory | None = None,
+        monitor: RouteMonitor | None = None,
         port_faults: Callable[[], Sequence[PortFault]] = tuple,
         resources: Callable[[], Mapping[str, ResourceReport]] = dict,
         pressure: Callable[[], Mapping[str, NodePressure]] = dict,
     ) -> None:
-        self._traffic = traffic
+        self._monitor = monitor or RouteMonitor(store, clock, "")
         self._port_faults = port_faults
         self._resources = resources
         self._pressure = pressure
@@ -115,7 +115,7 @@ class Notifier:
                     self._resources(),
                     self._pressure(),
                 )
-                return await diagnose(snapshot, view, self._own_id(), traffic=self._traffic)
+                return await diagnose(snapshot, view, self._monitor, is_hurried=False)
         except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")
             return None

@@ -401,7 +401,9 @@ class Deployments:
         _authorize(tx, rehearsal.wanted, spec.name, untrusted)
         if request.rollback_on_failure:
             self._check_way_back(rehearsal.wanted, earlier)
-        if earlier and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
+        # Only a running deployment can give up what its services have answered.
+        may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
+        if may_reuse and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
             return self._reuse(tx, earlier[0], rehearsal, request)
         return self._store_new(tx, earlier, rehearsal, request, target.number if target else 0)
 
@@ -430,7 +432,8 @@ class Deployments:
         if latest.state != SUCCEEDED:
             latest = deployment_steps.apply_registry_auth(tx, latest, rehearsal.spec)
             goes_back = latest.rollback_on_failure or request.rollback_on_failure
-            latest = tx.put(replace(latest, rollback_on_failure=goes_back))
+            no_compare = latest.no_compare or request.no_compare
+            latest = tx.put(replace(latest, rollback_on_failure=goes_back, no_compare=no_compare))
             return _StartResult(latest, rehearsal.parts, rehearsal.wanted)
         parts = self._stacks.write_objects(tx, rehearsal.spec, prune=request.prune)
         stored = contents.unpack(latest)
@@ -458,6 +461,7 @@ class Deployments:
             request_id=request.request_id,
             notes=request.notes,
             rollback_on_failure=request.rollback_on_failure,
+            no_compare=request.no_compare,
             rollback_to=rollback_to,
         )
         if latest is not None and latest.state == RUNNING:
@@ -642,7 +646,7 @@ def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt
         desired = contents.unpack(latest)
         # The running deployment removes these objects only in its last step, so they still exist.
         leaving = {part.id for part in desired.parts if part.action == "remove"}
-        is_same = _sorted(desired.stack) == _sorted(rehearsal.stack) and all(
+        is_same = contents.are_same(desired.stack, rehearsal.stack) and all(
             part.kind == "service" or part.id in leaving for part in changed
         )
         return is_same and not any(contents.drift_since(view, latest))
@@ -652,16 +656,6 @@ def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt
         return False
     services = stack_objects(view, latest.stack, Service)
     return all(deployment_steps.is_converged(view, service, now) for service in services)
-
-
-def _sorted(stack: StackSpec) -> StackSpec:
-    """Sort by name. In a copy, new objects are in the order of a rehearsal's random ids."""
-    return replace(
-        stack,
-        networks=tuple(sorted(stack.networks, key=lambda one: one.name)),
-        secrets=tuple(sorted(stack.secrets, key=lambda one: one.name)),
-        configs=tuple(sorted(stack.configs, key=lambda one: one.name)),
-    )
 
 
 def _with_contents(view: View, deployment: Deployment, desired: DeploymentContents) -> Deployment:

@@ -254,3 +254,17 @@ def secrets_and_configs(view: View, stack: str) -> list[Secret | Config]:
 def spec_image(spec: ServiceSpec) -> str:
     container = spec.task_template.container_spec
     return container.image if container is not None else ""
+
+
+def are_same(first: StackSpec, second: StackSpec) -> bool:
+    return _sorted(first) == _sorted(second)
+
+
+def _sorted(stack: StackSpec) -> StackSpec:
+    """Sort by name. In a copy, new objects are in the order of a rehearsal's random ids."""
+    return replace(
+        stack,
+        networks=tuple(sorted(stack.networks, key=lambda one: one.name)),
+        secrets=tuple(sorted(stack.secrets, key=lambda one: one.name)),
+        configs=tuple(sorted(stack.configs, key=lambda one: one.name)),
+    )

@@ -1,63 +1,56 @@
-"""Tries the routes of services whose tasks all run, and compares with the time before the change.
+"""Judges the routes and published ports of services whose tasks all run, by the monitor's results.
 
-What a route answered before is only in the leader's memory. For a new leader, a service's own
+What worked right before a change is only in the leader's memory. For a new leader, a service's own
 route has to work, and another failing route of its stack leaves the change unverified.
 """
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+import datetime as dt
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 
 from common.clock import Clock
 from common.model import routes
-from common.model.deployment import RUNNING, Deployment
-from common.model.extension_labels import ROUTE, ROUTE_CHECK, STACK
-from common.model.node import Node
+from common.model.deployment import Deployment
+from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
-from common.protocol.usage_history import RouteTraffic
+from common.probes import http_probe
 from common.readiness_verdict import Verdict, VerdictState
-from manager.routes import traffic_history
-from manager.routes.listing import ServiceRoute, all_routes
-from manager.routes.status import (
-    RouteStatus,
-    probe_routes,
-    proxy_nodes,
-    route_statuses,
-    sample_routes,
-)
+from manager.routes import baselines, port_status
+from manager.routes.listing import service_routes
+from manager.routes.monitor import RouteMonitor
+from manager.routes.port_status import PortStatus
+from manager.routes.probes import loop_time
+from manager.routes.status import RouteStatus, route_statuses, sample_routes
 from manager.specs import defaults
-from manager.store.store import Event, Store, View
-from manager.store.watch import WatchLagged
+from manager.store.store import Store, View
 
-WAIT_S = 60.0  # a program may need this long to listen, to warm up, or to reach its database
-SHORT_WAIT_S = 20.0  # for results that are unlikely to change
 PAUSE_S = 0.25
-SETTLE_S = 5.0  # for so long after a change of a route's labels, a proxy may use the old ones
+PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
 _READY = Verdict(VerdictState.READY, "")
-
-ReadCounters = Callable[[list[Node]], Awaitable[Mapping[str, Sequence[RouteTraffic]]]]
+_WORST_FIRST = (VerdictState.FAILED, VerdictState.WAITING, VerdictState.UNVERIFIED)
 
 
 class RouteChecks:
-    """Sends requests to routes for the leader's loops, which cannot wait for them."""
+    """Waits for the monitor on behalf of the leader's loops, which cannot wait."""
 
-    def __init__(self, store: Store, own_id: str) -> None:
-        self.traffic = traffic_history.TrafficHistory()
+    def __init__(self, store: Store, clock: Clock, monitor: RouteMonitor) -> None:
+        self.monitor = monitor
         self._store = store
-        self._own_id = own_id
+        self._clock = clock
         self._asked: dict[str, Collection[str]] = {}  # key -> ids of services; not started yet
         self._verdicts: dict[str, Verdict] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}
-        self._worked: dict[str, bool] = {}  # by route: before the last change of its stack
-        self._settled_at: dict[str, float] = {}  # by service id; see `SETTLE_S`
         self._news = asyncio.Event()
 
     def verdict(self, key: str, service_ids: Collection[str]) -> Verdict:
-        """Judge the routes of these services. The first call with `key` starts the requests."""
+        """Judge the answers of these services. The first call with `key` starts the requests."""
         if key not in self._verdicts:
-            if not self._affected_routes(self._store.view(), service_ids):
+            view = self._store.view()
+            has_routes = any(map(service_routes, _affected(view, service_ids)))
+            if not has_routes and not self._judged_ports(view, service_ids):
                 return _READY
-            self._verdicts[key] = Verdict(VerdictState.WAITING, "trying its routes")
+            self._verdicts[key] = Verdict(VerdictState.WAITING, "trying its routes and ports")
             self._asked[key] = service_ids
             self._news.set()
         return self._verdicts[key]
@@ -70,7 +63,7 @@ class RouteChecks:
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow_changes(group))
+            group.create_task(self.monitor.run())
             while True:
                 await self._news.wait()
                 self._news.clear()
@@ -78,133 +71,151 @@ class RouteChecks:
                     key, ids = self._asked.popitem()
                     self._checks[key] = group.create_task(self._check(key, ids))
 
-    async def count_requests(self, read: ReadCounters, clock: Clock) -> None:
-        """Fill `traffic_history` until cancelled."""
-        while True:
-            view = self._store.view()
-            names = {route.name for route in all_routes(view)}
-            self.traffic.record(await read(proxy_nodes(view)) if names else {}, names, clock.now())
-            await asyncio.sleep(traffic_history.STEP.total_seconds())
-
-    async def _follow_changes(self, group: asyncio.TaskGroup) -> None:
-        """Try a stack's routes as soon as a change is stored, while the old tasks still answer."""
-        probes: dict[str, asyncio.Task[None]] = {}
-        with self._store.watch(kinds=frozenset({Deployment, Service})) as watcher:
-            while await watcher.wait():
-                view, events = self._store.view(), list[Event]()
-                with contextlib.suppress(WatchLagged):
-                    events = watcher.take_events()
-                now = asyncio.get_running_loop().time()
-                self._settled_at = {id: at for id, at in self._settled_at.items() if at > now}
-                for event in filter(_changes_routes, events):
-                    self._settled_at[event.object.id] = now + SETTLE_S
-                changed = {_changed_scope(view, event) for event in events} - {""}
-                probes = {scope: task for scope, task in probes.items() if not task.done()}
-                for scope in sorted(changed):
-                    if scope in probes:
-                        probes[scope].cancel()
-                    probes[scope] = group.create_task(self._record_baseline(view, scope))
-
-    async def _record_baseline(self, view: View, scope: str) -> None:
-        own = route_statuses(
-            view, (one for one in all_routes(view) if _scope(one.service) == scope)
-        )
-        if not own:
-            return
-        found = await probe_routes(view, sample_routes(own), self._own_id)
-        others = {one.name for one in all_routes(self._store.view())} - {one.name for one in own}
-        self._worked = {name: did for name, did in self._worked.items() if name in others}
-        for one in found:
-            if one.answer not in ("", routes.NO_ROUTE):
-                self._worked[one.name] = one.is_working
-
-    def _affected_routes(self, view: View, ids: Collection[str]) -> list[ServiceRoute]:
-        """Return the services' own routes, and those of their stacks, which may depend on them."""
-        services = filter(None, (view.get(Service, id) for id in ids))
-        scopes = {
-            _scope(one)
-            for one in services
-            if one.spec.mode.replicated is None or defaults.replicas(one.spec)
-        }
-        return [
-            one
-            for one in all_routes(view)
-            if one.service.id in ids or _scope(one.service) in scopes
-        ]
-
-    def _judge(self, route: RouteStatus, ids: Collection[str], waited_s: float) -> Verdict:
-        worked = self._worked.get(route.name)
-        found = route_verdict(route, worked, waited_s)
-        if found.state is VerdictState.FAILED and not worked and route.service_id not in ids:
-            return found._replace(state=VerdictState.UNVERIFIED)
-        return found
-
     async def _check(self, key: str, ids: Collection[str]) -> None:
-        clock = asyncio.get_running_loop().time
-        settled_at = max((self._settled_at.get(id, 0.0) for id in ids), default=0.0)
-        await asyncio.sleep(max(settled_at - clock(), 0))
-        start, answers = clock(), dict[str, RouteStatus]()  # by the route's name
+        settled_at = max(map(self.monitor.settled_at, ids), default=0.0)
+        await asyncio.sleep(max(settled_at - loop_time(), 0))
+        start = loop_time()
+        proofs = _Proofs()
         while True:
             view = self._store.view()
-            own = route_statuses(view, self._affected_routes(view, ids))
-            if left := _unproven(own, answers):
-                found = await probe_routes(view, left, self._own_id)
-                answers |= {one.name: one for one in found if one.answer}
-            left = [answers.get(one.name, one) for one in _unproven(own, answers)]
-            verdicts = [self._judge(one, ids, clock() - start) for one in left]
-            order = (VerdictState.FAILED, VerdictState.WAITING, VerdictState.UNVERIFIED)
-            worst = min(verdicts, key=lambda one: order.index(one.state), default=_READY)
+            services = _affected(view, ids)
+            listed = route_statuses(view, (r for each in services for r in service_routes(each)))
+            answers, _ = await asyncio.gather(
+                self.monitor.probe(view, proofs.unproven(listed), start),
+                self.monitor.probe_ports(port for _, port in self._judged_ports(view, ids)),
+            )
+            proofs.record(answers)
+            view = self._store.view()
+            verdicts = [
+                self._judge_route(view, route, ids, start) for route in proofs.unproven(listed)
+            ]
+            verdicts += self._judge_ports(view, ids, start)
+            worst = min(verdicts, key=lambda each: _WORST_FIRST.index(each.state), default=_READY)
             self._verdicts[key] = worst
+            if worst.state is VerdictState.READY:
+                self.monitor.mark_verified(view, _affected(view, ids))
             if worst.state is not VerdictState.WAITING:
-                break
-            await asyncio.sleep(max(PAUSE_S, (clock() - start) / 20))
-        for one in own if worst.state is VerdictState.READY else ():
-            self._worked[one.name] = True
-            self.traffic.mark_verified(one.name)
+                return
+            if not proofs.is_recovering:
+                await asyncio.sleep(max(PAUSE_S, (loop_time() - start) / 20))
+
+    def _judge_route(
+        self, view: View, route: RouteStatus, ids: Collection[str], start: float
+    ) -> Verdict:
+        if route.is_working:
+            return Verdict(VerdictState.WAITING, f"route {route.name} answers again")
+        worked = self.monitor.has_worked(route.service_id, route.name)
+        service = view.get(Service, route.service_id)
+        has_stack = service is not None and STACK in service.spec.labels
+        verdict = route_verdict(route, worked, loop_time() - start, has_stack=has_stack)
+        if verdict.state is VerdictState.FAILED and not worked and route.service_id not in ids:
+            return verdict._replace(state=VerdictState.UNVERIFIED)
+        return verdict
+
+    def _judged_ports(self, view: View, ids: Collection[str]) -> list[tuple[Service, PortStatus]]:
+        """Return the ports that have answered before, and all those of a new service."""
+        judged = []
+        for service in filter(None, (view.get(Service, id) for id in ids)):
+            answers = baselines.stored_answers(view, service.id)
+            ports = self.monitor.port_statuses(view, service)
+            if answers or not _is_first_release(view, service):
+                ports = [port for port in ports if port.name in answers]
+            judged += [(service, port) for port in ports]
+        return judged
+
+    def _judge_ports(self, view: View, ids: Collection[str], start: float) -> Iterator[Verdict]:
+        judged = self._judged_ports(view, ids)
+        serving = {service.id for service, port in judged if port.is_open}
+        for service, port in judged:
+            age = self._clock.now() - port.task.updated_at
+            is_expected = port.name in baselines.stored_answers(view, service.id)
+            if port.is_open is None or port.reported_at < start:
+                if is_expected:
+                    yield _untried_port_verdict(service, port, loop_time() - start)
+            elif is_expected and not port.is_open:
+                worked = self.monitor.has_worked(service.id, port.name)
+                yield closed_port_verdict(service, port, worked, age)
+            elif service.id not in serving and _listens_elsewhere(port):
+                yield new_port_verdict(service, port, age)
 
 
-def _scope(service: Service) -> str:
-    return service.spec.labels.get(STACK) or service.id
+class _Proofs:
+    """The answers of routes during one check."""
+
+    def __init__(self) -> None:
+        self._answers: dict[str, RouteStatus] = {}
+        self._lacking = Counter[str]()  # how many good answers each route has yet to give
+        self.is_recovering = False  # whether the next requests need no pause
+
+    def record(self, answers: Sequence[RouteStatus]) -> None:
+        for route in answers:
+            if route.answer:
+                self._answers[route.name] = route
+            if route.is_working:
+                self._lacking[route.name] -= 1
+            elif route.answer not in ("", routes.NO_ROUTE, routes.NO_TASK):
+                self._lacking[route.name] = PROOFS
+        self.is_recovering = bool(answers) and all(route.is_working for route in answers)
+
+    def unproven(self, listed: Sequence[RouteStatus]) -> list[RouteStatus]:
+        """Return the routes with tasks that are not known to work. The proxy has to know each."""
+        judged = {route.name for route in sample_routes(listed)}
+
+        def is_proven(route: RouteStatus) -> bool:
+            if route.name in judged:
+                return route.is_working and self._lacking[route.name] <= 0
+            return route.answer not in ("", routes.NO_ROUTE)
+
+        answered = (route.with_answer(self._answers.get(route.name)) for route in listed)
+        return [route for route in answered if route.tasks and not is_proven(route)]
 
 
-def _changes_routes(event: Event) -> bool:
-    new, old = event.object, event.old
-    if not (isinstance(new, Service) and isinstance(old, Service)):
+def _affected(view: View, ids: Collection[str]) -> list[Service]:
+    """Return the services, and the others of their stacks, whose routes may depend on them."""
+    services = {id: service for id in ids if (service := view.get(Service, id))}
+    stacks = {
+        service.spec.labels.get(STACK, "")
+        for service in services.values()
+        if service.spec.mode.replicated is None or defaults.replicas(service.spec)
+    }
+    for stack in sorted(stacks):
+        services |= {other.id: other for other in view.find(Service, stack=stack)}
+    return list(services.values())
+
+
+def _is_first_release(view: View, service: Service) -> bool:
+    """Whether a deployment adds `service`, and visitors have no other way to it than its ports."""
+    ports = service.endpoint.ports
+    if not ports or ROUTE in service.spec.labels or any(port.protocol != "tcp" for port in ports):
         return False
-    return any(
-        name.startswith(ROUTE) for name, _ in new.spec.labels.items() ^ old.spec.labels.items()
+    running = baselines.running_deployment(view, service)
+    if running is None or running.no_compare:
+        return False
+    return not any(
+        step.service_id == service.id
+        for deployment in view.find(Deployment, stack=running.stack)
+        if deployment.verdict is VerdictState.READY
+        for step in deployment.steps
     )
 
 
-def _changed_scope(view: View, event: Event) -> str:
-    """Return the stack, or the id of a service without one, whose change begins with `event`."""
-    new, old = event.object, event.old
-    if isinstance(new, Deployment):
-        return new.stack if event.action == "create" else ""
-    if not isinstance(new, Service) or (isinstance(old, Service) and old.spec == new.spec):
-        return ""
-    is_step = any(one.state == RUNNING for one in view.find(Deployment, stack=_scope(new)))
-    return "" if is_step else _scope(new)
+def _listens_elsewhere(port: PortStatus) -> bool:
+    return bool(port.listeners) and port.target not in port_status.DEBUGGER_PORTS
 
 
-def _unproven(own: list[RouteStatus], answers: Mapping[str, RouteStatus]) -> list[RouteStatus]:
-    """Return the routes with tasks that are not known to work. The proxy has to know each name."""
-    judged = {one.name for one in sample_routes(own)}
-    proven = {
-        name
-        for name, one in answers.items()
-        if (one.is_working if name in judged else one.answer != routes.NO_ROUTE)
-    }
-    return [one for one in own if one.tasks and one.name not in proven]
-
-
-def route_verdict(route: RouteStatus, worked: bool | None, waited_s: float) -> Verdict:
+def route_verdict(
+    route: RouteStatus, worked: bool | None, waited_s: float, *, has_stack: bool
+) -> Verdict:
     """Judge a route that does not work yet. `worked`: whether it did before, if that is known."""
-    state, limit_s, about, hint = VerdictState.FAILED, WAIT_S, route.service, ""
+    state = VerdictState.FAILED
+    limit_s = http_probe.WARM_UP_S
+    about = route.service
+    hint = ""
     if not route.proxies:
-        text, about = "does not answer: no proxy runs", routes.PROXY
+        text = "does not answer: no proxy runs"
+        about = routes.PROXY
     elif not route.answer:
-        state, limit_s = VerdictState.UNVERIFIED, SHORT_WAIT_S
+        state = VerdictState.UNVERIFIED
         text = "could not be tried: the leader reaches no proxy"
     elif route.answer == routes.NO_ROUTE:
         text = "does not answer: the proxy has not loaded it"
@@ -212,12 +223,62 @@ def route_verdict(route: RouteStatus, worked: bool | None, waited_s: float) -> V
         text = f"does not answer: the proxy cannot connect to port {route.port} of the tasks"
     else:
         text = f"fails: {route.result_text}"
-        hint = f"; if that is intended, set the label {ROUTE_CHECK} to another path or to off"
+        hint = f"; {http_probe.if_intended(route.status, has_stack=has_stack)}"
         if worked is False:
-            state, limit_s = VerdictState.UNVERIFIED, SHORT_WAIT_S
+            state = VerdictState.UNVERIFIED
             text += ", and it failed before this change, too"
-        elif worked and route.status == 500:
-            limit_s = SHORT_WAIT_S
+        elif worked or route.refused:
+            limit_s = http_probe.grace_s(route.status)
+    if state is VerdictState.UNVERIFIED:
+        limit_s = http_probe.ERROR_S
     if waited_s < limit_s:
         return Verdict(VerdictState.WAITING, f"route {route.name} {text}")
     return Verdict(state, f"route {route.name} {text}{hint}; see: shoal why {about}")
+
+
+def closed_port_verdict(
+    service: Service, port: PortStatus, worked: bool | None, age: dt.timedelta
+) -> Verdict:
+    """Judge a port that has answered in an earlier release. `age` is that of the task."""
+    state = VerdictState.FAILED
+    text = f"no longer answers: {_port_cause(port)}"
+    if worked is False:
+        state = VerdictState.UNVERIFIED
+        text += ", and it failed before this change, too"
+    if age < port_status.start_limit(port.target, port.listeners):
+        state = VerdictState.WAITING
+    return _port_verdict(service, port, state, text)
+
+
+def new_port_verdict(service: Service, port: PortStatus, age: dt.timedelta) -> Verdict:
+    """Judge a port of a new service whose program listens, but at none of its published ports.
+
+    At another port, it may only be starting, as a program is that opens its metrics first.
+    """
+    state = VerdictState.UNVERIFIED
+    if port_status.is_bound(port.target, port.listeners):
+        state = VerdictState.FAILED
+    if age < port_status.START_IF_LISTENING:
+        state = VerdictState.WAITING
+    return _port_verdict(service, port, state, f"does not answer: {_port_cause(port)}")
+
+
+def _untried_port_verdict(service: Service, port: PortStatus, waited_s: float) -> Verdict:
+    state = VerdictState.WAITING if waited_s < http_probe.ERROR_S else VerdictState.UNVERIFIED
+    return _port_verdict(service, port, state, "could not be tried: its node gives no result")
+
+
+def _port_cause(port: PortStatus) -> str:
+    if {f"0.0.0.0:{port.target}", f"[::]:{port.target}"}.isdisjoint(port.listeners):
+        return port_status.describe_closed(port.target, port.listeners)
+    return f"its program takes no connections at port {port.target}"
+
+
+def _port_verdict(service: Service, port: PortStatus, state: VerdictState, text: str) -> Verdict:
+    text = f"published port {port.published} of {service.spec.name} {text}"
+    if state is VerdictState.WAITING:
+        return Verdict(state, text)
+    way = "stop publishing it"
+    if STACK in service.spec.labels:
+        way = f"deploy once with --no-compare, or {way}"
+    return Verdict(state, f"{text}; if that is intended, {way}; see: shoal why {service.spec.name}")

@@ -1,19 +1,15 @@
 """Finds routes whose certificate or CDN fails, and client certificates that expire soon."""
 
 import datetime as dt
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from common.model.access_control import Access
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.remedy import OR, command
-from common.model.service import Service
 from common.protocol.problem import Problem
 from manager.acme import remedies, renewal_schedule
 from manager.acme.host_certificates import describe_certificate, routed_hosts
-from manager.acme.https_checks import find_https_problems
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from manager.routes.listing import service_routes
-from manager.store.view import View
 
 CLIENT_NOTICE = dt.timedelta(days=14)
 _ENABLE = command("certificate", "enable")
@@ -65,22 +61,6 @@ def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
                 else "",
                 remedy=remedy,
             )
-
-
-async def probe_public_hosts(whole: View, services: Sequence[Service]) -> list[Problem]:
-    """Visit the host names of `services`. Return a problem for each service of one that fails."""
-    found = await find_https_problems(whole, {service.spec.name for service in services})
-    return [
-        Problem.for_service(
-            service,
-            text=f"visitors cannot open https://{host}",
-            reasons=(trouble.reason,),
-            remedy=trouble.remedy,
-        )
-        for service in services
-        for host in sorted({route.host for route in service_routes(service)})
-        if (trouble := found.get(host))
-    ]
 
 
 def _format_time(moment: dt.datetime) -> str:

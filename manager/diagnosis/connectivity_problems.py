@@ -3,7 +3,7 @@
 `manager/dispatcher/requests/connectivity_checks.py` stores the facts.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from common.model.cluster import Cluster
@@ -110,6 +110,7 @@ def _blocked_port(pairs: Sequence[_NodePair], port: int) -> Problem:
     return _problem(
         "error",
         NETWORK,
+        _ends(pairs),
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
         [f"no packet passes {pair}" for pair in pairs],
         f"open {port}/udp between these addresses, in both directions: at your provider, "
@@ -130,6 +131,7 @@ def _refused(pairs: Sequence[_NodePair], port: int) -> Problem:
     return _problem(
         "error",
         NETWORK,
+        _ends(pairs),
         f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
         "no node has",
         reasons,
@@ -147,6 +149,7 @@ def _mtu_too_small(pairs: Sequence[_NodePair], port: int) -> Problem:
     return _problem(
         "error",
         NETWORK,
+        _ends(pairs),
         f"large packets to {port}/udp are lost between some nodes, so large answers hang",
         [f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs],
         f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
@@ -156,7 +159,7 @@ def _mtu_too_small(pairs: Sequence[_NodePair], port: int) -> Problem:
 def _lossy(nodes: Sequence[Node]) -> Iterator[Problem]:
     places = {node.id: _place(node) for node in nodes}
     if pairs := {
-        " and ".join(sorted((places[node.id], places[id])))
+        " and ".join(sorted((places[node.id], places[id]))): (node.id, id)
         for node in nodes
         for id in (node.checks.lossy if node.checks else ())
         if id in places
@@ -164,6 +167,7 @@ def _lossy(nodes: Sequence[Node]) -> Iterator[Problem]:
         yield _problem(
             "warning",
             NETWORK,
+            (id for ends in pairs.values() for id in ends),
             "there is packet loss between some nodes, so requests may be slow",
             [f"some packets are lost between {pair}" for pair in sorted(pairs)],
             "see whether their links are saturated, or tell your provider. To find the place, run "
@@ -178,6 +182,7 @@ def _conntrack(nodes: Sequence[Node]) -> Iterator[Problem]:
         yield _problem(
             "error",
             NETWORK,
+            (node.id for node, _ in full),
             "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
             "connections",
             [f"{hostname_or_id(node)} has room for {size} connections" for node, size in full],
@@ -198,6 +203,7 @@ def _clocks(nodes: Sequence[Node]) -> Iterator[Problem]:
         yield _problem(
             "warning",
             "clocks",
+            (node.id for node, offset in offsets if offset),
             "the clocks of the nodes differ: logs are out of order, and new certificates may be "
             "refused",
             reasons,
@@ -209,21 +215,33 @@ def _clocks(nodes: Sequence[Node]) -> Iterator[Problem]:
 def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
     releases = [(node, node.description.engine.engine_version[:40]) for node in nodes]
     newest = max((release for _, release in releases), key=parse_release, default="")
-    if reasons := [
-        f"{hostname_or_id(node)} has {release}"
+    if older := {
+        node.id: f"{hostname_or_id(node)} has {release}"
         for node, release in releases
         if release and parse_release(release) < parse_release(newest)
-    ]:
+    }:
         yield _problem(
             "warning",
             "releases",
+            older,
             f"some nodes have an older release than {newest}, and lack its features",
-            reasons,
+            list(older.values()),
             f"install release {newest} on them, one after the other: first managers, then workers",
         )
 
 
-def _problem(severity: str, name: str, text: str, reasons: Sequence[str], remedy: Words) -> Problem:
+def _ends(pairs: Sequence[_NodePair]) -> list[str]:
+    return [node.id for pair in pairs for node in (pair.near, pair.far)]
+
+
+def _problem(
+    severity: str,
+    name: str,
+    node_ids: Iterable[str],
+    text: str,
+    reasons: Sequence[str],
+    remedy: Words,
+) -> Problem:
     if (more := len(reasons) - _NAMED_MAX) > 0:
         reasons = [*reasons[:_NAMED_MAX], f"and {more} more"]
     return Problem(
@@ -233,6 +251,7 @@ def _problem(severity: str, name: str, text: str, reasons: Sequence[str], remedy
         text=text,
         reasons=tuple(reasons),
         remedy=remedy,
+        nodes=tuple(sorted(set(node_ids))),
     )
 
 

@@ -3,6 +3,8 @@
 import datetime as dt
 from collections.abc import Collection, Iterator
 
+from msgspec.structs import replace
+
 from common.model.alert import Incident
 from common.model.cluster import Cluster
 from common.model.remedy import command
@@ -40,7 +42,9 @@ def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         else:
             continue
         text, tried = "its tasks keep failing", "each failure was followed by a new task"
-        yield Problem.for_service(service, text, advice.remedy, advice.reasons, tried=tried)
+        problem = Problem.for_service(service, text, advice.remedy, advice.reasons, tried=tried)
+        crashed = (task.node_id for task in tasks if task.status.state is TaskState.FAILED)
+        yield replace(problem, nodes=tuple(sorted(set(crashed) - {""})))
 
 
 def _loop_of_deleted_tasks(

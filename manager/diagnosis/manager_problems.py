@@ -73,6 +73,7 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         severity="warning" if spare > 0 else "error",
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
         reasons=tuple(reasons),
+        nodes=tuple(lost_ids),
         remedy=", and ".join(ways)
         + OR
         + "promote other nodes in their place, after: "

@@ -30,6 +30,7 @@ def host_name_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             name="host names",
             text=f"{names[name]} nodes are called {name}, so commands need their ids",
             remedy="give each machine a host name of its own, and restart shoald there",
+            nodes=tuple(node.id for node in snapshot.nodes if hostname_or_id(node) == name),
         )
 
 

@@ -4,6 +4,8 @@ import datetime as dt
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from common.model import route_label, routes
 from common.model.node import Node, NodeState
 from common.model.remedy import Words, command
@@ -11,19 +13,17 @@ from common.model.service import Service
 from common.model.task import Task
 from common.protocol.port_checks import CLOSED, STALLED, UNREACHABLE, PortFault
 from common.protocol.problem import Problem
+from common.reason_codes import Reason
 from manager.diagnosis.advice import Advice, format_count, format_names, service_update_command
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.dispatcher.requests.port_checks import published_ports
 from manager.queries.nodes import hostname_or_id
-
-START = dt.timedelta(minutes=2)  # so long may a program take to open its port
-START_IF_LISTENING = dt.timedelta(seconds=30)  # if it has opened this port, at any address
-_DEBUGGER_PORTS = (2345, 5005, 5678, 9003, 9229)  # Delve, JDWP, debugpy, Xdebug, Node.js
+from manager.routes import baselines, port_status
 
 
 class _Finding(NamedTuple):
     published: int
-    node: str
+    node: Node
     fault: PortFault
 
 
@@ -36,46 +36,47 @@ def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         if task is None or (service := view.get(Service, task.service_id)) is None:
             continue
         node = view.get(Node, task.node_id)
-        if (
-            node is None
-            or node.status.state is NodeState.DOWN
-            or _is_left_to_routes(fault, service, task)
-        ):
+        published = published_ports(task, service).get(fault.port)
+        if node is None or node.status.state is NodeState.DOWN or not published:
             continue
-        if published := published_ports(task, service).get(fault.port):
-            age = snapshot.now - task.updated_at
-            key = service.id, _is_starting(fault, age), _may_be_unused(fault, service)
-            finding = _Finding(published, hostname_or_id(node), fault)
-            alike.setdefault(key, (service, []))[1].append(finding)
+        name = baselines.port_name(service, published, fault.port)
+        is_expected = name in baselines.stored_answers(view, service.id)
+        if _is_left_to_routes(fault, service, task, is_expected=is_expected):
+            continue
+        is_optional = not is_expected and _may_be_unused(fault, service)
+        key = service.id, _is_starting(fault, snapshot.now - task.updated_at), is_optional
+        alike.setdefault(key, (service, []))[1].append(_Finding(published, node, fault))
     for (_, is_starting, is_optional), (service, found) in alike.items():
         ports = format_names(str(one.published) for one in found)
         text = f"does not answer at published port {ports}" + " yet" * is_starting
         ways = ("wait until its program has started",) * is_starting + _ways(
             service, found[0].fault
         )
-        yield Advice(_reasons(found), ways).to_problem(
+        problem = Advice(_reasons(found), ways).to_problem(
             service, text, severity="warning" if is_starting or is_optional else "error"
         )
+        nodes = tuple(sorted({finding.node.id for finding in found}))
+        yield replace(problem, nodes=nodes, reason_code=Reason.NO_ANSWER.value)
 
 
-def _is_left_to_routes(fault: PortFault, service: Service, task: Task) -> bool:
+def _is_left_to_routes(
+    fault: PortFault, service: Service, task: Task, *, is_expected: bool
+) -> bool:
     """Whether the probes of routes find this fault, or visitors use a route instead of the port."""
     if fault.kind == UNREACHABLE:  # route probes use the overlay network, and would miss this
         return False
     routed = route_label.target_ports(service.spec.labels)
     if routed and fault.kind == CLOSED and not fault.was_open:
-        return not _is_bound(fault)  # bound to the overlay address, only the route works
+        is_missed = is_expected and fault.port not in routed
+        # Bound to the overlay address, only the route works.
+        return not (is_missed or port_status.is_bound(fault.port, fault.listeners))
     return routes.is_proxy_task(task) or fault.port in routed
-
-
-def _is_bound(fault: PortFault) -> bool:
-    return str(fault.port) in (one.rpartition(":")[2] for one in fault.listeners)
 
 
 def _may_be_unused(fault: PortFault, service: Service) -> bool:
     if fault.kind != CLOSED:
         return False
-    is_debugger = fault.port in _DEBUGGER_PORTS
+    is_debugger = fault.port in port_status.DEBUGGER_PORTS
     if fault.was_open:  # JDWP stops listening while a client is attached
         return is_debugger and bool(fault.listeners)
     return is_debugger or fault.is_optional or bool(route_label.target_ports(service.spec.labels))
@@ -84,13 +85,13 @@ def _may_be_unused(fault: PortFault, service: Service) -> bool:
 def _is_starting(fault: PortFault, age: dt.timedelta) -> bool:
     if fault.kind == UNREACHABLE or (fault.kind == CLOSED and fault.was_open):
         return False
-    return age < (START_IF_LISTENING if _is_bound(fault) else START)
+    return age < port_status.start_limit(fault.port, fault.listeners)
 
 
 def _reasons(found: list[_Finding]) -> tuple[str, ...]:
     nodes: dict[str, list[str]] = {}
     for one in found:
-        nodes.setdefault(_cause(one.fault), []).append(one.node)
+        nodes.setdefault(_cause(one.fault), []).append(hostname_or_id(one.node))
     return tuple(
         f"{cause} ({format_count(len(names), 'task')} on {format_names(sorted(names))})"
         for cause, names in nodes.items()
@@ -106,8 +107,7 @@ def _cause(fault: PortFault) -> str:
         return f"the node cannot connect to port {port} of the container{although}"
     if fault.was_open:
         return f"its program runs, but has stopped listening at port {port}"
-    only = f", only at {listeners}" if listeners else ""
-    return f"its program does not listen at 0.0.0.0:{port}{only}"
+    return port_status.describe_closed(port, fault.listeners)
 
 
 def _ways(service: Service, fault: PortFault) -> tuple[Words, ...]:

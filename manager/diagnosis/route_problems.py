@@ -3,69 +3,103 @@
 Tasks that do not run are reported with their service, and so are those of the proxy.
 """
 
-import asyncio
 import datetime as dt
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from common.model import extension_labels, routes
+from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.remedy import OR, Words, command, guess
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.probes.http_probe import RESPONSE_S
+from common.probes import http_probe
 from common.protocol.problem import Problem
-from common.waiting import at_most
+from common.reason_codes import Reason
 from manager.diagnosis.advice import REASONS_MAX, format_names, service_update_command
+from manager.diagnosis.route_probes import PAUSE_S, QUICK_S, concerns_proxy
 from manager.queries.nodes import hostname_or_id
 from manager.routes import proxy_service
 from manager.routes.listing import service_routes
-from manager.routes.status import (
-    RouteStatus,
-    probe_routes,
-    route_statuses,
-    sample_routes,
-    unresponsive_proxies,
-)
+from manager.routes.monitor import FAILURES_MIN, RouteMonitor
+from manager.routes.probes import R, SharedProbes, loop_time
+from manager.routes.status import RouteStatus, proxy_nodes, sample_services
 from manager.routes.traffic_history import TrafficHistory
 from manager.store.view import View
 
-RETRIES, RETRY_S = 2, 1.0  # a single response with an error is no outage
-TOTAL_S = 22.0  # other managers wait 30 seconds for the leader's answer
+SILENT_S = 0.8 * QUICK_S  # so that `shoal why` sees it before it answers
+SLOWER = 3  # so many times as long as its last response may a page take
+_RESULT_S = 3 * PAUSE_S  # older results say nothing
 
 
-async def probe_through_proxy(
-    view: View, services: Sequence[Service], own_id: str
+def probed_problems(
+    monitor: RouteMonitor, whole: View, services: Sequence[Service], *, is_hurried: bool = False
 ) -> list[Problem]:
-    """Try some routes for each port of each of `services`. Return the problems."""
-    some = sample_routes(
-        route_statuses(view, (one for of in services for one in service_routes(of)))
-    )
-    if not some and all(service.spec.name != routes.PROXY for service in services):
+    """Return what the monitor's results show. Those of the proxy affect each of `services`.
+
+    With `is_hurried`, the caller cannot wait for the end of a request, so its silence counts.
+    """
+    if not concerns_proxy(services):
         return []
-    answers, hanging = await asyncio.gather(
-        _try_with_retries(view, some, own_id), unresponsive_proxies(view)
-    )
-    return [*route_problems(view, answers), *_proxy_problems(view, hanging)]
+    hanging = [
+        node
+        for node in proxy_nodes(whole)
+        if _last_value(monitor.proxies, node.id, failures_min=1)
+        or (is_hurried and monitor.proxies.silent_s(node.id) >= SILENT_S)
+    ]
+    answers = [
+        route.with_answer(_last_value(monitor.pages, route.name) if route.tasks else None)
+        for route in sample_services(whole, services)
+    ]
+    problems = [*route_problems(whole, answers), *_proxy_problems(whole, hanging)]
+    if is_hurried and not hanging:
+        problems += _silence_problems(monitor, whole, answers)
+    problems += _visit_problems(monitor, services)
+    return [replace(problem, reason_code=Reason.NO_ANSWER.value) for problem in problems]
 
 
-async def _try_with_retries(view: View, some: list[RouteStatus], own_id: str) -> list[RouteStatus]:
-    clock = asyncio.get_running_loop().time
-    start = clock()
-    answers = {one.name: one for one in await probe_routes(view, some, own_id)}
-    # Silence has lasted by now, but a connection can also break at once.
-    is_early = clock() - start < RESPONSE_S
-    async with at_most(start + TOTAL_S - clock()):
-        for _ in range(RETRIES):
-            failing = [
-                one
-                for one in answers.values()
-                if not one.is_working
-                and (one.status or (is_early and one.answer == routes.NO_RESPONSE))
-            ]
-            if failing:
-                await asyncio.sleep(RETRY_S)
-                answers |= {one.name: one for one in await probe_routes(view, failing, own_id)}
-    return [*answers.values()]
+def _last_value(probes: SharedProbes[R], name: str, failures_min: int = FAILURES_MIN) -> R | None:
+    """Return the last result, unless it is old, or a failure that may be a hiccup."""
+    result = probes.results.get(name)
+    if result is None or loop_time() - result.ended_at > _RESULT_S:
+        return None
+    is_new = loop_time() - result.failing_since < SILENT_S
+    return None if is_new and 0 < result.failures < failures_min else result.value
+
+
+def _silence_problems(
+    monitor: RouteMonitor, whole: View, answers: Iterable[RouteStatus]
+) -> Iterator[Problem]:
+    """Yield the services whose pages take far longer than before. Slow ones get a warning."""
+    silent: dict[str, list[RouteStatus]] = {}
+    for route in answers:
+        is_reported = route.answer and not route.is_working
+        if route.tasks and not is_reported and monitor.pages.silent_s(route.name) >= SILENT_S:
+            silent.setdefault(route.service_id, []).append(route)
+    for id, (route, *others) in silent.items():
+        waited_s = monitor.pages.silent_s(route.name)
+        last = monitor.pages.results.get(route.name)
+        is_slow = last is not None and waited_s < SLOWER * (last.ended_at - last.sent_at)
+        page = routes.health_check_path(route.path, route.check)
+        if service := whole.get(Service, id):
+            names = format_names(each.name for each in (route, *others))
+            yield Problem.for_service(
+                service,
+                f"is slow at {names}" if is_slow else f"does not answer at {names}",
+                _hang_remedy(service),
+                [http_probe.describe_status(page, 0, is_loop=False, waited_s=waited_s)],
+                "warning" if is_slow or route.check == routes.CHECK_OFF else "error",
+            )
+
+
+def _visit_problems(monitor: RouteMonitor, services: Iterable[Service]) -> Iterator[Problem]:
+    for service in services:
+        for host in sorted({route.host for route in service_routes(service)}):
+            result = monitor.visits.results.get(host)
+            if result and result.value and loop_time() - result.ended_at < _RESULT_S:
+                text = f"visitors cannot open https://{host}"
+                yield Problem.for_service(service, text, result.value.remedy, [result.value.reason])
 
 
 def traffic_problems(
@@ -113,6 +147,7 @@ def _proxy_problems(view: View, hanging: list[Node]) -> Iterator[Problem]:
             text=f"does not answer on {format_names(map(hostname_or_id, hanging))}",
             reasons=("its task takes connections there, but hangs or is overloaded",),
             remedy="replace its tasks: " + service_update_command(proxy, "--force"),
+            nodes=tuple(node.id for node in hanging),
         )
 
 
@@ -162,14 +197,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + guess(f"name its port in the label {extension_labels.ROUTE}"),
         )
     if route.answer == routes.NO_RESPONSE:
-        return (
-            route.result_text,
-            "see its log: "
-            + command("service", "logs", service.spec.name)
-            + OR
-            + guess("if it hangs, add a health check, and replace its tasks: ")
-            + service_update_command(service, "--force"),
-        )
+        return route.result_text, _hang_remedy(service)
     if route.maintenance:
         return f"{route.result_text} with Retry-After", "end the application's maintenance mode"
     if route.status and not route.is_working:
@@ -178,9 +206,16 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             "see its log, and those of the services behind it: "
             + command("service", "logs", service.spec.name)
             + OR
-            + guess(
-                f"if that is intended, set the label {extension_labels.ROUTE_CHECK} to another "
-                "path or to off"
-            ),
+            + guess(http_probe.if_intended(route.status, has_stack=STACK in service.spec.labels)),
         )
     return None
+
+
+def _hang_remedy(service: Service) -> Words:
+    return (
+        "see its log: "
+        + command("service", "logs", service.spec.name)
+        + OR
+        + guess("if it hangs, add a health check, and replace its tasks: ")
+        + service_update_command(service, "--force")
+    )

@@ -28,7 +28,7 @@ from manager.diagnosis.task_advice import (
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies, rebalance
 from manager.orchestrator.global_services import accepts_new_task
-from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, node_is_down
 from manager.orchestrator.restart import may_restart
 from manager.queries import ephemeral_data
 from manager.queries.nodes import hostname_or_id
@@ -37,7 +37,7 @@ from manager.specs.local_volumes import has_local_data
 from manager.specs.long_running_services import must_keep_running
 from manager.store.view import View
 from manager.verdicts import progress
-from manager.volume_rules import data_risks, sharing
+from manager.volume_rules import data_risks, homes, sharing
 
 MAX_CLOCK_SKEW = dt.timedelta(
     seconds=5
@@ -81,7 +81,21 @@ def check_service(
     for problem in _of_service(survey, service, tasks, status, history):
         unmet = dependencies.find_unmet(survey.view, service)
         names = tuple(other.spec.name for _, other in unmet if other is not None)
-        yield replace(problem, waits_for=names)
+        nodes = problem.nodes or _troubled_nodes(survey.view, service, tasks)
+        yield replace(problem, waits_for=names, nodes=nodes)
+
+
+def _troubled_nodes(view: View, service: Service, tasks: Sequence[Task]) -> tuple[str, ...]:
+    """Return the nodes at which a replica that does not run is waiting, or has last failed."""
+    ids: set[str] = set()
+    for slot in TaskPlan(tasks).slots().values():
+        last = slot.latest_task
+        if last.status.is_up and not node_is_down(view.get(Node, last.node_id)):
+            continue
+        ids.update(task.node_id for task in slot.tasks[-2:] if task.node_id)
+        if not last.node_id:
+            ids.update(at.node_id for at in homes.locate_all(view, service, last.slot, last.spec))
+    return tuple(sorted(ids - {""}))
 
 
 def _of_service(
@@ -140,7 +154,8 @@ def _of_service(
         what = "rollback" if state.state == "rollback_started" else "update"
         yield stuck.to_problem(service, f"its {what} waits", state.started_at)
     elif crowded := _replicas_on_one_node(survey, service, tasks):
-        yield crowded
+        places = {task.node_id for task in tasks if task.desired_state is TaskState.RUNNING}
+        yield replace(crowded, nodes=tuple(places))
 
 
 def _fails_check(task: Task) -> bool:

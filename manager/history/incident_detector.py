@@ -17,7 +17,7 @@ from common.model.task import SECOND, Task, TaskState, stack_from_labels
 from common.protocol.timeouts import MISSED_BEATS
 from common.reason_codes import Reason
 from manager.control.chunked_iteration import for_each_in_chunks
-from manager.history import incidents
+from manager.history import incidents, route_incidents
 from manager.history.leaderless_periods import LeaderlessPeriod
 from manager.orchestrator.reconcile_state import should_run
 from manager.specs.long_running_services import must_keep_running
@@ -59,7 +59,7 @@ class IncidentDetector:
         self._unwritten = deque[Incident]()
 
     def load_state(self, view: View) -> Iterator[None]:
-        own = (one for one in view.all(Incident) if one.kind is not IncidentKind.SERVER_ERRORS)
+        own = (one for one in view.all(Incident) if one.kind not in route_incidents.KINDS)
         self._open |= {(one.kind, one.subject): one for one in own if one.end is None}
         self._nodes = {node.id: node for node in view.all(Node)}
         self._services = {service.id: service for service in view.all(Service)}

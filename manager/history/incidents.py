@@ -26,6 +26,7 @@ _TEXTS = {  # when it is over, and while it lasts
     IncidentKind.NO_PATH: ("could not reach other nodes", "has not reached other nodes"),
     IncidentKind.NO_TASK: ("had no task", "has had no task"),
     IncidentKind.SERVER_ERRORS: ("gave status 5xx", "has given status 5xx"),
+    IncidentKind.NO_ANSWER: ("failed its visitors", "has failed its visitors"),
     IncidentKind.NO_LEADER: ("had no quorum", ""),
     IncidentKind.REBOOT: ("rebooted", ""),
     IncidentKind.TASK_FAILED: ("had a task fail", ""),

@@ -1,7 +1,8 @@
-"""Records the times in which the visitors of a service kept getting status 5xx."""
+"""Records the times in which the visitors of a service kept getting errors, or no answer."""
 
 import asyncio
 import datetime as dt
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -13,50 +14,83 @@ from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.task import stack_from_labels
 from manager.history import incidents
+from manager.routes import baselines
 from manager.routes.listing import service_routes
-from manager.routes.traffic_history import STEP, WINDOW, TrafficHistory
+from manager.routes.monitor import RouteMonitor
+from manager.routes.port_status import start_limit
+from manager.routes.probes import loop_time
+from manager.routes.traffic_history import STEP, WINDOW
 from manager.store.store import Store, Tx, View
 
+KINDS = (IncidentKind.SERVER_ERRORS, IncidentKind.NO_ANSWER)
+_LASTING_S = 30.0
 
-async def run(store: Store, traffic: TrafficHistory, clock: Clock, ids: IdGenerator) -> None:
+
+async def run(store: Store, monitor: RouteMonitor, clock: Clock, ids: IdGenerator) -> None:
     """Run on the leader until cancelled. Raises the errors of the store."""
 
     def write(tx: Tx) -> None:
-        for one in detect_incidents(tx, traffic, clock.now(), ids):
+        for one in detect_incidents(tx, monitor, clock.now(), ids):
             incidents.record(tx, one)
         incidents.prune(tx, clock.now())
 
     while True:
         await asyncio.sleep(STEP.total_seconds())
-        if detect_incidents(store.view(), traffic, clock.now(), ids):
+        if detect_incidents(store.view(), monitor, clock.now(), ids):
             await store.update(write)
 
 
 def detect_incidents(
-    view: View, traffic: TrafficHistory, now: dt.datetime, ids: IdGenerator
+    view: View, monitor: RouteMonitor, now: dt.datetime, ids: IdGenerator
 ) -> list[Incident]:
     """Return the incidents that begin or end now."""
     if not all(map(incidents.is_supported, view.all(Cluster))):
         return []
-    failing = {
-        service.id: Incident(
+    traffic = monitor.traffic
+
+    def new(kind: IncidentKind, service: Service, start: dt.datetime, detail: str) -> Incident:
+        return Incident(
             id=ids.new(),
-            kind=IncidentKind.SERVER_ERRORS,
+            kind=kind,
             subject=service.id,
             name=service.spec.name,
             stack=stack_from_labels(service.spec.labels, service.spec.task_template),
-            start=errors.at,
-            detail=route.name,
+            start=start,
+            detail=detail,
         )
-        for service in view.find(Service, routed=True)
-        for route in service_routes(service)
-        if route.check != routes.CHECK_OFF
-        and (errors := traffic.persistent_errors(route.name, now - WINDOW, now))
-    }
+
+    failing: dict[str, Incident] = {}
+    for service in view.all(Service) if baselines.is_supported(view) else ():
+        for start, detail in _lasting_failures(view, monitor, service, now):
+            failing[service.id] = new(IncidentKind.NO_ANSWER, service, start, detail)
+    for service in view.find(Service, routed=True):
+        for route in service_routes(service):
+            errors = traffic.persistent_errors(route.name, now - WINDOW, now)
+            if errors and route.check != routes.CHECK_OFF:
+                failing[service.id] = new(
+                    IncidentKind.SERVER_ERRORS, service, errors.at, route.name
+                )
     ended = []
-    for one in view.all(Incident):
-        is_open = one.kind is IncidentKind.SERVER_ERRORS and one.end is None
-        if is_open and failing.pop(one.subject, None) is None:
-            bad = (step.at + STEP for step in traffic.samples.get(one.detail, ()) if step.errors)
-            ended.append(replace(one, end=max(bad, default=now)))
+    for incident in view.all(Incident):
+        is_open = incident.kind in KINDS and incident.end is None
+        if is_open and failing.pop(incident.subject, None) is None:
+            steps = traffic.samples.get(incident.detail, ())
+            end = max((step.at + STEP for step in steps if step.errors), default=now)
+            ended.append(replace(incident, end=end))
     return [*failing.values(), *ended]
+
+
+def _lasting_failures(
+    view: View, monitor: RouteMonitor, service: Service, now: dt.datetime
+) -> Iterator[tuple[dt.datetime, str]]:
+    """Yield the start and a description of each failure that the monitor keeps seeing."""
+    answers = baselines.stored_answers(view, service.id)
+    for port in monitor.port_statuses(view, service) if answers else ():
+        has_started = now - port.task.updated_at >= start_limit(port.target, port.listeners)
+        if port.is_open is False and port.name in answers and has_started:
+            yield now, f"published port {port.published}"
+    for route in service_routes(service):
+        result = monitor.pages.results.get(route.name)
+        if result and result.failures and loop_time() - result.failing_since >= _LASTING_S:
+            got = f"status {result.value.status}" if result.value.status else "no response"
+            yield monitor.date(result.failing_since), f"{route.name} ({got})"

@@ -34,6 +34,10 @@ class ServiceRoute:
         return self.host + self.path
 
     @property
+    def service_id(self) -> str:
+        return self.service.id
+
+    @property
     def stack(self) -> str:
         return self.service.spec.labels.get(extension_labels.STACK, "")
 

@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import ssl
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from typing import TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from common.crypto import server_certificate, tls
@@ -18,13 +20,15 @@ from common.model.task import Task, TaskState
 from common.probes import http_probe
 from common.wire import transport_compat
 from manager.queries import route_password
-from manager.routes import proxy_service
-from manager.routes.listing import ServiceRoute, resolve_secret
-from manager.routes.probes import probe_all
+from manager.routes import baselines, proxy_service
+from manager.routes.listing import ServiceRoute, resolve_secret, service_routes
 from manager.store.view import View
 
 PROXY_S = 4.5  # for what a proxy does by itself: a handshake, or its own response
+PROBE_S = http_probe.RESPONSE_S + PROXY_S
 _SPARE_S = 0.5
+
+R = TypeVar("R", "RouteStatus", ServiceRoute)
 
 
 class RouteStatus(Model, frozen=True, kw_only=True):
@@ -44,6 +48,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     tasks: int  # those that can take requests
     proxies: int  # those that run, in the whole cluster
     answer: str
+    has_failed_proxies: bool = msgspec.field(default_factory=bool)  # now, or earlier
     redirect: str = ""  # the host to which the proxy sends clients; `port` is then 0
     strips: bool = False
     password_secret: str = ""
@@ -52,13 +57,37 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     status: int = 0
     maintenance: bool = False
     redirect_loop: bool = False
+    refused: bool = False  # the status is 400, 403 or 404, but the page has worked before
 
     @property
     def is_working(self) -> bool:
         """Whether the answer is what its owner wants visitors to get."""
         if self.check == routes.CHECK_OFF:
             return self.answer not in ("", routes.NO_TASK, routes.NO_ROUTE)
-        return (0 < self.status < 500 and not self.redirect_loop) or self.maintenance
+        is_good = 0 < self.status < 500 and not (self.redirect_loop or self.refused)
+        return is_good or self.maintenance
+
+    @property
+    def has_page(self) -> bool:
+        is_checked = self.check != routes.CHECK_OFF and not self.redirect
+        return is_checked and 200 <= self.status < 400 and not self.redirect_loop
+
+    @property
+    def page_url(self) -> str:
+        return baselines.page_url(self.answer, self.host, self.path, self.check)
+
+    def with_answer(self, tried: "RouteStatus | None") -> "RouteStatus":
+        """Return this route with the answer of an earlier state of it."""
+        if tried is None:
+            return self
+        return replace(
+            self,
+            answer=tried.answer,
+            status=tried.status,
+            maintenance=tried.maintenance,
+            redirect_loop=tried.redirect_loop,
+            refused=tried.refused,
+        )
 
     @property
     def result_text(self) -> str:
@@ -68,6 +97,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
 
 def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
     proxies = len(proxy_nodes(view))
+    has_failed_proxies = _has_failed_proxies(view)
     return [
         RouteStatus(
             name=route.name,
@@ -79,6 +109,7 @@ def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatu
             tasks=len(_serving(view, route.service.id)),
             proxies=proxies,
             answer="",
+            has_failed_proxies=has_failed_proxies,
             redirect=route.redirect,
             strips=route.strips,
             password_secret=route.password,
@@ -89,7 +120,7 @@ def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatu
     ]
 
 
-def sample_routes(found: Iterable[RouteStatus]) -> list[RouteStatus]:
+def sample_routes(found: Iterable[R]) -> list[R]:
     """Return the first few routes to each port of each service."""
     seen, chosen = Counter[tuple[str, int]](), []
     for route in sorted(found, key=lambda route: (route.host, route.path)):
@@ -99,10 +130,22 @@ def sample_routes(found: Iterable[RouteStatus]) -> list[RouteStatus]:
     return chosen
 
 
+def sample_services(view: View, services: Iterable[Service]) -> list[RouteStatus]:
+    """Return those routes of `services` whose answers are judged."""
+    listed = [route for service in services for route in service_routes(service)]
+    return route_statuses(view, sample_routes(listed)) if listed else []
+
+
 def proxy_nodes(view: View) -> list[Node]:
     """Return the nodes on which a proxy runs."""
     proxy = proxy_service.find(view)
     return _serving(view, proxy.id) if proxy is not None else []
+
+
+def _has_failed_proxies(view: View) -> bool:
+    proxy = proxy_service.find(view)
+    tasks = view.find(Task, service_id=proxy.id) if proxy is not None else []
+    return any(task.status.state in (TaskState.FAILED, TaskState.REJECTED) for task in tasks)
 
 
 def _serving(view: View, service_id: str) -> list[Node]:
@@ -117,48 +160,35 @@ def _serving(view: View, service_id: str) -> list[Node]:
     ]
 
 
-async def probe_routes(view: View, found: Sequence[RouteStatus], own_id: str) -> list[RouteStatus]:
-    """Return `found` with the answers to a request for each route that has tasks.
-
-    The proxy of the node `own_id` is preferred, because a firewall may close the others' ports.
-    """
-    nodes = proxy_nodes(view)
-    if not nodes:
-        return list(found)
-    address = max(nodes, key=lambda node: node.id == own_id).status.addr
-
-    async def ask(route: RouteStatus) -> RouteStatus:
-        login = _login(view, route)
-        try:
-            return await _ask(address, route, login, secure=True)
-        except ssl.SSLError:  # the host has no certificate
-            return await _ask(address, route, login, secure=False)
-
-    served = [route for route in found if route.tasks]
-    answers = dict(await probe_all(served, ask, http_probe.RESPONSE_S + PROXY_S))
-    return [answers.get(route, route) for route in found]
+async def probe_route(view: View, address: str, route: RouteStatus) -> RouteStatus:
+    """Return `route` with the answer of the proxy at `address`, if that gives one."""
+    login = _login(view, route)
+    with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
+        async with asyncio.timeout(PROBE_S):
+            try:
+                route = await _ask(address, route, login, secure=True)
+            except ssl.SSLError:  # the host has no certificate
+                route = await _ask(address, route, login, secure=False)
+    had_page = route.page_url in baselines.stored_answers(view, route.service_id)
+    return replace(route, refused=had_page and route.status in http_probe.REFUSALS)
 
 
-async def unresponsive_proxies(view: View) -> list[Node]:
-    """Return the nodes whose proxy takes a connection, but does not answer by itself.
+async def proxy_hangs(address: str) -> bool:
+    """Whether the proxy at `address` takes a connection, but does not answer by itself.
 
     A failed connection shows nothing, because a firewall may close the port to other nodes.
     """
-    found = await probe_all(
-        proxy_nodes(view), lambda node: _hangs(node.status.addr), PROXY_S + _SPARE_S
-    )
-    return sorted((node for node, _ in found), key=lambda node: node.id)
-
-
-async def _hangs(address: str) -> bool:
-    async with asyncio.timeout(_SPARE_S):
-        reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
+    try:
+        async with asyncio.timeout(_SPARE_S):
+            reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
+    except OSError:
+        return False
     try:
         transport_compat.write(writer, f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
         async with asyncio.timeout(PROXY_S):
             await reader.read(1)
-    except TimeoutError:
-        return True
+    except OSError as error:
+        return isinstance(error, TimeoutError)
     finally:
         transport_compat.abort(writer.transport)
     return False

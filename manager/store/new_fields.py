@@ -22,7 +22,7 @@ from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
-from common.model.service import Service, ServiceSize
+from common.model.service import Service, ServiceBaseline, ServiceSize
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome, VolumeRecord
@@ -53,6 +53,7 @@ _TMPFS = "container_spec.mounts.tmpfs_options.options"
 _API, _API_SOCKETS = "container_spec.api_socket", "sockets of the API (label shoal.api)"
 _IMAGE, _RIGHTS_TO_IMAGES = "container_spec.restricted_image", "rights to images"
 _SHORTAGES = "incidents of memory and disk space"
+_COMPARISONS = "comparisons of releases (--no-compare)"
 _OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
@@ -86,6 +87,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Deployment: (
         NewField("id", "0.4.0", "deployments of stacks"),
         NewField("failed_at", "0.6.0", "failures after a release"),
+        NewField("no_compare", "0.6.0", _COMPARISONS),
     ),
     Stack: (
         NewField("inputs", "0.5.0", "variables of stacks"),
@@ -114,6 +116,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField(f"spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
         NewField(f"previous_spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
+    ServiceBaseline: (NewField("id", "0.6.0", _COMPARISONS),),
     ServiceSize: (NewField("id", "0.6.0", "measured sizes of services"),),
     Task: (
         NewField("stops_first", "0.6.0", "updates without room for two copies"),

@@ -31,7 +31,7 @@ from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.raft.status import RaftStatus
-from manager.routes.traffic_history import TrafficHistory
+from manager.routes.monitor import RouteMonitor
 from manager.volume_operations.change_runner import VolumeChangeRunner
 from node.api.server.daemon_interface import Backend
 from tests.support import build
@@ -76,6 +76,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
     execs = ExecRelay(ids, PendingRequests(lambda *_: False))
     asks = VolumeRequests(ids, PendingRequests(lambda *_: False))
     backups = BackupRunner(store=store, asks=asks, clock=LoopClock(), own_id="n1", before=_at_once)
+    monitor = RouteMonitor(store, LoopClock(), "n1")
     return SimpleNamespace(
         api=Api(
             store=store,
@@ -100,7 +101,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
             volume_moves=SimpleNamespace(
                 move=_refuse, runner=VolumeChangeRunner(store, None, LoopClock())
             ),
-            routes=RouteChecks(store, "n1"),
+            routes=RouteChecks(store, LoopClock(), monitor),
             restores=SimpleNamespace(restore=_refuse, prepare_download=_refuse),
             returns=SimpleNamespace(revert=_at_once),
             notifier=SimpleNamespace(send_test=_at_once),
@@ -116,7 +117,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         port_faults=[],
         resource_reports={},
         node_pressure={},
-        recent_traffic=TrafficHistory(),
+        route_monitor=monitor,
         route_traffic=_no_usage,
         is_leader=True,
         leader_address="",

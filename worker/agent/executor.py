@@ -432,10 +432,7 @@ class EngineExecutor:
         found = self._find(task_id)
         if found is None or found.state != "running" or not found.bridge_address:
             return None
-        service_id = (found.config.labels or {}).get("com.docker.swarm.service.id", "")
-        return RunningContainer(
-            found.pid, found.bridge_address, self._has_kernel_sockets(found), service_id
-        )
+        return RunningContainer(found.pid, found.bridge_address, self._has_kernel_sockets(found))
 
     def _has_kernel_sockets(self, container: "Container") -> bool:
         try:

@@ -4,13 +4,11 @@ The task stays in the state STARTING, and so gets no requests. Only the leader s
 gives up the update.
 """
 
-from common.model.extension_labels import ROUTE_CHECK
+from common.probes import http_probe
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from worker.proxy.http_status_check import BadResponse
 
 MESSAGE = "waiting until its program answers without an error"
-WARM_UP_S = 60.0
-ERROR_S = 30.0  # status 500 is rarely a warm-up
 MAINTENANCE_S = 15.0  # a warm-up can look like maintenance
 
 
@@ -19,9 +17,9 @@ def not_ready_cause(bad: BadResponse | None, waited_s: float, *, has_failed: boo
     if bad is None or (bad.is_maintenance and waited_s >= MAINTENANCE_S and not has_failed):
         return NO_CAUSE
     text = f"{bad.text}, so the new task gets no requests"
-    if waited_s < (ERROR_S if bad.status == 500 else WARM_UP_S) and not has_failed:
+    if waited_s < http_probe.grace_s(bad.status) and not has_failed:
         return Cause(Reason.AWAITING_RESPONSE, text)
-    hint = f"if that is intended, set the label {ROUTE_CHECK} to another path or to off"
+    hint = http_probe.if_intended(bad.status, has_stack=bad.has_stack)
     return Cause(Reason.BAD_RESPONSE, f"{text}; {hint}")
 
 

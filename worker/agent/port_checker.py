@@ -18,19 +18,19 @@ from common.protocol.port_checks import (
     CLOSED,
     FAULTS_MAX,
     LISTENERS_MAX,
+    PORTS_MAX,
     STALLED,
     UNREACHABLE,
     PortCheck,
     PortFault,
     PortReport,
     TargetPorts,
+    TriedPorts,
 )
 from worker.network import proc_net_sockets
 from worker.network.proc_net_sockets import SocketEntry
 from worker.network.sandbox.nft_rules import RESOLVER
 
-PORTS_MAX = 16  # of one task in one check
-_SERVICES_MAX = 1000  # whose open ports are remembered
 _AT_ONCE = 4  # tasks
 _RANGE_MIN = 5  # so many adjacent ports are a range, whose ports open and close on demand
 
@@ -39,7 +39,6 @@ class RunningContainer(NamedTuple):
     pid: int
     address: str  # on the node's bridge
     has_kernel_sockets: bool = True
-    service_id: str = ""
 
 
 class Sockets(NamedTuple):
@@ -78,7 +77,6 @@ class PortChecker:
         self._find = find
         self._connect = connect
         self._histories: dict[RunningContainer, _History] = {}
-        self._opened: dict[str, set[int]] = {}  # by service id, also by its earlier tasks
 
     async def check(self, request: PortCheck) -> PortReport:
         targets = {
@@ -88,26 +86,30 @@ class PortChecker:
             if (container := self._find(id))
         }
         self._histories = {one: self._histories.get(one, _History()) for one in targets}
-        waiting, faults = iter(targets), list[PortFault]()
+        waiting = iter(targets)
+        faults: list[PortFault] = []
+        tried: list[TriedPorts] = []
 
         async def work() -> None:
             for container in waiting:
-                faults.extend(await self._check_task(container, *targets[container]))
+                report = await self._check_task(container, *targets[container])
+                faults.extend(report.faults)
+                tried.extend(report.tried)
 
         await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
-        return PortReport(faults=tuple(faults[:FAULTS_MAX]))
+        return PortReport(faults=tuple(faults[:FAULTS_MAX]), tried=tuple(tried[:FAULTS_MAX]))
 
     async def _check_task(
         self, container: RunningContainer, task_id: str, ports: TargetPorts
-    ) -> list[PortFault]:
+    ) -> PortReport:
         history, sockets = self._histories[container], Sockets()
         if container.has_kernel_sockets:
             try:
                 sockets = await read_in_thread(read_sockets, container.pid, ports)
             except OSError:
-                return []
+                return PortReport(faults=())
         bound = {one.port for one in sockets.listening}
-        used = bound | history.opened
+        used = bound | history.opened | ports.expected
         chosen = sorted(ports.tcp, key=lambda port: (port not in used, port))[:PORTS_MAX]
         kinds = await asyncio.gather(*(self._try_port(container, one, sockets) for one in chosen))
         before, history.faults = history.faults, dict(zip(chosen, kinds, strict=True))
@@ -125,27 +127,26 @@ class PortChecker:
         }
         is_server = served or sockets.serves_udp or history.opened & ports.tcp
         optional = set(chosen) - served - history.opened if is_server else set()
-        unused = optional - bound - self._remember_ports(container.service_id, history.opened)
+        unused = optional - bound - ports.expected
         listeners = sorted(sockets.listening, key=lambda one: (one.port not in ports.tcp, one.port))
-        return [
+        addresses = tuple(dict.fromkeys(map(str, listeners)))[:LISTENERS_MAX]
+        is_open = {
+            port: not kind for port, kind in history.faults.items() if not _is_in_range(port, ports)
+        }
+        tried = TriedPorts(task_id=task_id, is_open=is_open, listeners=addresses)
+        faults = tuple(
             PortFault(
                 task_id=task_id,
                 port=port,
                 kind=kind,
                 was_open=port in history.opened,
                 is_optional=port in optional,
-                listeners=tuple(dict.fromkeys(map(str, listeners)))[:LISTENERS_MAX],
+                listeners=addresses,
             )
             for port, kind in history.faults.items()
             if kind and kind == before.get(port) and port not in unused
-        ]
-
-    def _remember_ports(self, service_id: str, opened: set[int]) -> set[int]:
-        """Return all ports that the service's tasks have opened on this node."""
-        self._opened[service_id] = self._opened.pop(service_id, set()) | opened
-        if len(self._opened) > _SERVICES_MAX:
-            del self._opened[next(iter(self._opened))]
-        return self._opened[service_id]
+        )
+        return PortReport(faults=faults, tried=(tried,))
 
     async def _try_port(self, container: RunningContainer, port: int, sockets: Sockets) -> str:
         """Return the kind of the port's fault, or ""."""

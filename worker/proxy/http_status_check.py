@@ -13,7 +13,7 @@ from typing import NamedTuple
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid
 from common.model import route_label, routes
-from common.model.extension_labels import ROUTE
+from common.model.extension_labels import ROUTE, STACK
 from common.probes import http_probe
 from common.probes.http_probe import ProbeResponse
 from common.protocol.route_table import RouteEntry
@@ -30,6 +30,7 @@ class BadResponse(NamedTuple):
     text: str
     status: int
     is_maintenance: bool = False
+    has_stack: bool = False
 
 
 async def find_status_regression(
@@ -54,7 +55,7 @@ async def find_status_regression(
             return None
         page = route.host + routes.health_check_path(route.path, route.check)
         text = http_probe.describe_status(page, got.status, is_loop=got.is_loop)
-        return BadResponse(text, got.status, got.is_maintenance)
+        return BadResponse(text, got.status, got.is_maintenance, STACK in labels)
 
     found = await asyncio.gather(*(check(*one) for one in _targets(entries, address, labels)))
     return min(filter(None, found), key=lambda one: one.is_maintenance, default=None)
@@ -108,11 +109,11 @@ async def probe_task(
     headers = f"X-Forwarded-Proto: {scheme}\r\nX-Forwarded-For: {server_address(server)}\r\n"
     headers += f"X-Forwarded-Prefix: {route.path}\r\n" * strips
     try:
-        return await http_probe.get(
-            connect, origin, route.path, route.check, headers, strips=strips
-        )
+        got = await http_probe.get(connect, origin, route.path, route.check, headers, strips=strips)
     except OSError:
         return ProbeResponse()
+    is_refused = scheme in route.page_schemes and got.status in http_probe.REFUSALS
+    return got._replace(is_refused=is_refused)
 
 
 def _socket(pid: int) -> socket.socket:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from cli.client.client import Client
 from cli.client.errors import CliError, MalformedResponse
 from cli.output.read_only_advice import read_only_copies, read_only_remedy
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Problem, RemedyPart
@@ -31,6 +32,8 @@ def with_advice_from_logs(client: Client, problems: list[Problem]) -> list[Probl
 
 
 def _refers_to_logs(problem: Problem) -> bool:
+    if problem.get("ReasonCode") == Reason.NO_ANSWER:
+        return False
     return any(part["Text"].startswith(_LOGS) for part in problem.get("RemedyParts", ()))
 
 

@@ -1,61 +1,72 @@
-"""Finds the service, stack or node that `shoal why` is asked about, and what concerns it."""
+"""Asks what concerns the service, stack or node that the user has named."""
 
 from __future__ import annotations
 
-import dataclasses
-import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cli.client.client import Client
-from cli.client.errors import CliError, ignore_not_found
+from cli.client.errors import ApiError, CliError, ignore_not_found
 from common.model import extension_labels
-from common.problem_order import SHORTAGES, sort_causes_first
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
-    from cli.client.api_types import DiagnosisEvent, Problem
+    from cli.client.api_types import Diagnosis
 
 
-@dataclasses.dataclass(frozen=True)
-class DiagnosisTarget:
-    """The ids of services, with the name of their stack, and the id and hostname of a node."""
+def fetch_diagnosis(client: Client, name: str) -> Diagnosis | None:
+    """Return the leader's answer, or None if it has a release before 0.6.0."""
+    try:
+        diagnosis: Diagnosis = client.get(f"/shoal/diagnosis/{name}")
+    except ApiError as error:
+        # Routes that a daemon does not know are closed to all roles but admin.
+        if error.reason is Reason.UNKNOWN_ROUTE or error.status == 403:
+            return None
+        if error.status == 404:
+            raise CliError(f"there is no service, stack or node {name}") from error
+        raise
+    return diagnosis
+
+
+def assemble_diagnosis(client: Client, name: str, incidents: list[dict[str, Any]]) -> Diagnosis:
+    """Put the same together from the answers of a leader before release 0.6.0."""
+    target = find_diagnosis_target(client, name)
+    found = [each for id in target.services for each in client.get("/shoal/problems", service=id)]
+    if target.node:
+        found += (each for each in client.get("/shoal/problems") if each["ID"] == target.node)
+    # A problem of the network comes with each service.
+    unique = {(each["ID"], each["Name"], each["Text"]): each for each in found}
+    return {
+        "Stack": target.stack,
+        "Problems": sorted(
+            unique.values(), key=lambda each: (each["Severity"], each["Kind"] == "stack")
+        ),
+        "Incidents": target.concerning(incidents),
+        "Events": [
+            event
+            for event in client.get("/shoal/history")
+            if not target.ids.isdisjoint((event["ID"], event.get("NodeID")))
+            or (event["Kind"], event["Name"]) == ("stack", target.stack)
+        ],
+    }
+
+
+class DiagnosisTarget(NamedTuple):
+    """The ids of services, with the name of their stack, and the id of a node."""
 
     services: tuple[str, ...]
     stack: str = ""
     node: str = ""
-    hostname: str = ""
 
-    def problems(self, client: Client) -> list[Problem]:
-        """Return the problems of the services and of the node, and those that name the node."""
-        found = [one for id in self.services for one in client.get("/shoal/problems", service=id)]
-        if self.node:
-            found += filter(self._is_of_node, client.get("/shoal/problems"))
-        # A problem of the network comes with each service.
-        unique = {(one["ID"], one["Name"], one["Text"]): one for one in found}
-        found = sort_causes_first(
-            [*unique.values()], lambda one: (one["Severity"], one["Name"], one.get("WaitsFor", ()))
-        )
-        return sorted(found, key=_rank)
+    @property
+    def ids(self) -> set[str]:
+        return {*self.services, self.node} - {""}
 
-    def _is_of_node(self, problem: Problem) -> bool:
-        named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")
-        texts = (problem["Text"], *problem["Reasons"])
-        return problem["ID"] == self.node or any(map(named.search, texts))
-
-    def events(self, client: Client) -> list[DiagnosisEvent]:
-        """Return the events of the last hour, oldest first. Failures on the node count, too."""
-        ids = {*self.services, self.node} - {""}
+    def concerning(self, incidents: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return [
-            event
-            for event in client.get("/shoal/history")
-            if not ids.isdisjoint((event["ID"], event.get("NodeID")))
-            or (event["Kind"], event["Name"]) == ("stack", self.stack)
+            incident
+            for incident in incidents
+            if self.ids & {incident["SubjectID"], *incident.get("RelatedIDs", ())}
         ]
-
-
-def _rank(problem: Problem) -> tuple[str, bool, bool]:
-    """Put shortages first, and deployments last, which fail because of their services."""
-    is_shortage = problem.get("ReasonCode") in SHORTAGES
-    return problem["Severity"], not is_shortage, problem["Kind"] == "stack"
 
 
 def find_diagnosis_target(client: Client, name: str) -> DiagnosisTarget:
@@ -77,6 +88,4 @@ def find_diagnosis_target(client: Client, name: str) -> DiagnosisTarget:
     stack = name if members else ""
     if node is None or node not in chosen:
         return DiagnosisTarget(ids, stack)
-    return DiagnosisTarget(
-        ids, stack, node["ID"], node["Description"].get("Hostname") or node["ID"]
-    )
+    return DiagnosisTarget(ids, stack, node["ID"])

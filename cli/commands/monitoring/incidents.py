@@ -8,7 +8,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
+from cli.commands.monitoring.diagnosis_target import find_diagnosis_target
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.logs import parse_timestamp
@@ -54,7 +54,7 @@ def incidents(client: Client, since: str, output: str, name: str | None) -> None
         click.echo("No incidents were recorded.")
 
 
-def fetch_recent_incidents(client: Client, subject: DiagnosisTarget | None) -> list[dict[str, Any]]:
+def fetch_recent_incidents(client: Client) -> list[dict[str, Any]]:
     """Return the incidents of the last 24 hours. Clusters before release 0.5.0 have none."""
     try:
         found: list[dict[str, Any]] = client.get(
@@ -64,7 +64,7 @@ def fetch_recent_incidents(client: Client, subject: DiagnosisTarget | None) -> l
         if error.status not in (403, 404, 409):
             raise
         return []
-    return _concerning(subject, found) if subject else found
+    return found
 
 
 def format_incident(incident: dict[str, Any]) -> str:
@@ -78,14 +78,9 @@ def _of_name(client: Client, name: str, recorded: list[dict[str, Any]]) -> list[
     # A removed service or node is still found by its name.
     named = [incident for incident in recorded if name in (incident["Name"], incident["Stack"])]
     try:
-        related = _concerning(find_diagnosis_target(client, name), recorded)
+        related = find_diagnosis_target(client, name).concerning(recorded)
     except CliError:
         if not named:
             raise
         return named
     return [incident for incident in recorded if incident in named or incident in related]
-
-
-def _concerning(subject: DiagnosisTarget, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    ids = {*subject.services, subject.node} - {""}
-    return [one for one in found if ids & {one["SubjectID"], *one.get("RelatedIDs", ())}]

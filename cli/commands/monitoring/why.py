@@ -12,7 +12,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.monitoring.crash_logs import with_advice_from_logs
-from cli.commands.monitoring.diagnosis_target import DiagnosisTarget, find_diagnosis_target
+from cli.commands.monitoring.diagnosis_target import assemble_diagnosis, fetch_diagnosis
 from cli.commands.monitoring.incidents import fetch_recent_incidents, format_incident
 from cli.commands.monitoring.shown_reasons import ShownReasons
 from cli.output import format as fmt
@@ -22,7 +22,7 @@ from cli.output.views.backup_lists import try_fetch_overview
 from cli.output.word_wrap import wrap_parts, wrap_text
 
 if TYPE_CHECKING:
-    from cli.client.api_types import DiagnosisEvent, Problem, RemedyPart
+    from cli.client.api_types import Diagnosis, DiagnosisEvent, Problem, RemedyPart
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -49,8 +49,8 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
     Without a name, shows all problems of the cluster, and counts the last day's incidents. With
     the name of a service, a stack or a node, shows its problems, incidents and newest events.
     """
-    subject = find_diagnosis_target(client, name) if name else None
-    problems = subject.problems(client) if subject else client.get("/shoal/problems")
+    subject = _diagnose(client, name) if name else None
+    problems = subject["Problems"] if subject else client.get("/shoal/problems")
     problems = with_advice_from_logs(client, problems)
     if output != "table":
         for problem in problems:
@@ -63,8 +63,13 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
         raise CliError("no leader has answered, so this result may be out of date")
 
 
+def _diagnose(client: Client, name: str) -> Diagnosis:
+    diagnosis = fetch_diagnosis(client, name)
+    return diagnosis or assemble_diagnosis(client, name, fetch_recent_incidents(client))
+
+
 def _show(
-    client: Client, problems: list[Problem], name: str | None, subject: DiagnosisTarget | None
+    client: Client, problems: list[Problem], name: str | None, subject: Diagnosis | None
 ) -> None:
     shown = ShownReasons()
     for problem in map(shown.add, group_problems(problems)):
@@ -74,7 +79,7 @@ def _show(
         click.echo(f"Without a leader, it is not known whether {what} has problems.")
     elif not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
-    incidents = fetch_recent_incidents(client, subject)
+    incidents = subject["Incidents"] if subject else fetch_recent_incidents(client)
     if incidents and subject:
         click.echo("Incidents in the last 24 hours:")
         for incident in incidents[-EVENTS:]:
@@ -90,11 +95,11 @@ def _show(
                 "\n".join(wrap_text(fmt.replace_control_chars(note), _width(), "", "  ")), dim=True
             )
         )
-    if subject and (events := subject.events(client)):
+    if subject and (events := subject["Events"]):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
             event["Text"] = shown.shorten(event["Name"], event["Text"])
-            line = format_event(event, named=bool(subject.stack) or event["Name"] != name)
+            line = format_event(event, named=bool(subject["Stack"]) or event["Name"] != name)
             click.echo("\n".join(wrap_text(line, _width(), "  ", " " * 18)))
 
 

@@ -56,6 +56,11 @@ accept_option = click.option(
     is_flag=True,
     help="Do not ask before files, stored variables or a service's data are lost.",
 )
+no_compare_option = click.option(
+    "--no-compare",
+    is_flag=True,
+    help="Accept that pages now give 400, 403 or 404, and that published ports stay closed.",
+)
 socket_option = click.option(
     "--docker-socket",
     default="",

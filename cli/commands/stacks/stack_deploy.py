@@ -72,6 +72,7 @@ _project_options = combine_options(
     is_flag=True,
     help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
+@compose_options.no_compare_option
 @click.option(
     "--with-registry-auth",
     is_flag=True,
@@ -87,6 +88,7 @@ def deploy(
     no_cache: bool,
     message: str | None,
     rollback_on_failure: bool,
+    no_compare: bool,
     with_registry_auth: bool,
     **options: Any,
 ) -> None:
@@ -134,6 +136,8 @@ def deploy(
         "RollbackOnFailure": rollback_on_failure,
         "Notes": loaded.note_digests,
     }
+    if no_compare:
+        request["NoCompare"] = True
     if deployed.takes_project_files:
         request["Author"] = git_user_name(directory)
     started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)

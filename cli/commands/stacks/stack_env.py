@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cli.client.client import Client
 from cli.client.deployed_stack import fetch_deployed_stack
 from cli.client.errors import CliError
-from cli.commands.stacks.compose_options import accept_option
+from cli.commands.stacks.compose_options import accept_option, no_compare_option
 from cli.commands.stacks.stack_deployments import (
     WaitOptions,
     follow_deployment,
@@ -50,6 +50,7 @@ _deploy_options = combine_options(
         is_flag=True,
         help="If the deployment fails, go back to the last good one. The exit code is still 1.",
     ),
+    no_compare_option,
     accept_option,
     resolve_option,
     waiting_options,
@@ -192,6 +193,7 @@ def _deploy(
     file: str | None,
     message: str | None,
     rollback_on_failure: bool,
+    no_compare: bool,
     accept_losses: bool,
     resolve_image: str,
     **how: Any,
@@ -225,6 +227,8 @@ def _deploy(
         "RollbackOnFailure": rollback_on_failure,
         "Notes": [note for last in history["Deployments"][:1] for note in last["Notes"]],
     }
+    if no_compare:
+        request["NoCompare"] = True
     follow_deployment(
         client,
         stack,

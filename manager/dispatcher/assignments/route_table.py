@@ -16,13 +16,13 @@ from common.model import extension_labels, route_label, routes
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
-from common.model.service import Service
+from common.model.service import Service, ServiceBaseline
 from common.model.task import Task
 from common.protocol.route_table import RELEASES_MAX, RouteChange, RouteEntry, RouteOptions
 from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip_prefix_length
 from manager.dispatcher.assignments.releases import by_release
 from manager.queries import route_password
-from manager.routes import proxy_service
+from manager.routes import baselines, proxy_service
 from manager.routes.listing import ServiceRoute, service_routes
 from manager.specs import extensions, revisions
 from manager.specs.outdated_tasks import matches_spec
@@ -44,6 +44,7 @@ class RouteTable:
         self._routes: dict[str, list[ServiceRoute]] = {}  # by service id
         self._secrets: dict[str, Secret] = {}  # current versions, by name in lower case
         self._issued: dict[str, bytes] = {}  # by host
+        self._answers: dict[str, baselines.Answers] = {}  # by service id
         self._thumbprint = ""
         self._trusted: tuple[str, ...] = ()
         self.nodes: Counter[str] = Counter()  # node id -> number of its unfinished proxies
@@ -61,14 +62,21 @@ class RouteTable:
         return self._table
 
     def forget_certificates(self) -> None:
-        """Forget all secrets and certificates, before the whole store is observed again."""
+        """Forget secrets, certificates and baselines, before the whole store is observed again."""
         self._secrets, self._issued, self._thumbprint = {}, {}, ""
+        self._stale |= dict.fromkeys(self._answers)
+        self._answers = {}
         self._has_news = True
 
     def observe(self, object: Object, *, removed: bool) -> None:
         match object:
             case Service():
                 self._put_service(object, removed=removed)
+            case ServiceBaseline():
+                self._answers.pop(object.id, None)
+                if not removed:
+                    self._answers[object.id] = object.answers
+                self._stale[object.id] = None
             case Secret():
                 name = object.spec.name.lower()
                 if not (removed or object.needed_by):
@@ -200,6 +208,7 @@ class RouteTable:
         has_servers = not route.redirect and (digest or not route.password)
         servers = _servers(route, tasks) if has_servers else ()
         is_guarded = route.password or route.strips
+        answers = self._answers.get(route.service.id, {})
         return RouteEntry(
             host=route.host,
             path=route.path,
@@ -207,6 +216,11 @@ class RouteTable:
             servers=() if is_guarded else servers,
             guarded_servers=servers if is_guarded else (),
             check=route.check,
+            page_schemes=tuple(
+                scheme
+                for scheme in baselines.SCHEMES
+                if baselines.page_url(scheme, route.host, route.path, route.check) in answers
+            ),
             has_own_certificate=bool(route.cert),
             releases=tuple(_servers(route, release) for release in releases if servers),
             awaits_release=awaits_release and bool(servers),

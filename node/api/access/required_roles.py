@@ -22,7 +22,7 @@ _VIEW = """
     GET /containers/json, GET /containers/{id}/json, GET /containers/{id}/logs,
     GET /containers/{id}/top, GET /containers/{id}/stats,
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
-    GET /shoal/incidents, GET /shoal/node-resources,
+    GET /shoal/diagnosis/{name}, GET /shoal/incidents, GET /shoal/node-resources,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
     GET /shoal/stacks/{name}/deployments, GET /shoal/stacks/{name}/deployments/{number},
     GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/volumes, GET /shoal/audit,

@@ -4,6 +4,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.model.caller_context import acting_as
+from node.api.cluster.diagnosis import route_monitor
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.daemon_interface import Backend
@@ -34,13 +35,14 @@ class CertificateRoutes:
         store = leading_manager(self._daemon).store
         found = describe_certificates(store.view(), self._daemon.clock.now())
         if stack := request.query.get("visit"):
-            own = (route for route in all_routes(store.view()) if route.stack == stack)
-            names = {route.service.spec.name for route in own}
+            own = [route for route in all_routes(store.view()) if route.stack == stack]
             with acting_as(None):  # the proxy belongs to no stack
                 whole = store.view()
+            async with route_monitor(self._daemon) as monitor:
+                troubles = await find_https_problems(monitor, whole, own)
             failing = {
                 host: replace(trouble, remedy=str(trouble.remedy))
-                for host, trouble in (await find_https_problems(whole, names)).items()
+                for host, trouble in troubles.items()
             }
             found = [replace(one, trouble=failing.get(one.host)) for one in found]
         return json_response(found)

@@ -2,9 +2,9 @@
 
 import asyncio
 import datetime as dt
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
@@ -22,13 +22,17 @@ from node.api.server.route import Route, json_response
 from node.api.server.streaming import stream_json_objects
 
 _LINES = "application/x-ndjson"
+_DAY_S = 86400
 PAUSE_S = 0.25  # shortest time between two messages to a client of `stream_overview`, in seconds
 LOOK_S = 5.0  # after this many seconds without a change in the store, look for new problems
 
 if TYPE_CHECKING:
+    from common.protocol.problem import Problem
+    from manager.api.diagnosis_subject import Subject
     from manager.diagnosis.cluster_snapshot import ClusterSnapshot
     from manager.history.timeline import TimelineEntry
     from manager.manager import Manager
+    from manager.routes.monitor import RouteMonitor
     from manager.store.change import Event
 
 
@@ -43,6 +47,9 @@ class DiagnosisRoutes:
     def routes(self) -> list[Route]:
         return [
             Route("GET", "/shoal/problems", self.list_problems, on_leader=True, stale=True),
+            Route(
+                "GET", "/shoal/diagnosis/{name}", self.diagnose_subject, on_leader=True, stale=True
+            ),
             Route("GET", "/shoal/history", self.event_history, on_leader=True, stale=True),
             Route("GET", "/shoal/incidents", self.list_incidents, on_leader=True, stale=True),
             Route("GET", "/shoal/usage-history", self.usage_history, on_leader=True),
@@ -54,16 +61,51 @@ class DiagnosisRoutes:
     async def list_problems(self, request: web.Request) -> web.StreamResponse:
         """List the problems of the cluster, or only those of `service`, the worst first."""
         # Imported on first use, because only managers need it.
+        from manager.api.diagnosis_subject import Subject
+
+        service = request.query.get("service", "")
+        if not service:
+            return json_response(await self._problems(None))
+        wanted = leading_manager(self._daemon).api.services.get(service)
+        return json_response(await self._problems(Subject((wanted,))))
+
+    async def diagnose_subject(self, request: web.Request) -> web.StreamResponse:
+        """Return the problems, incidents and events of the service, stack or node `name`."""
+        # Imported on first use, because only managers need it.
+        from manager.api.diagnosis_subject import find_subject
+
+        manager = leading_manager(self._daemon)
+        subject = find_subject(manager.store.view(), request.match_info["name"])
+        ids = subject.ids
+        incidents = self._incidents(self._daemon.clock.now().timestamp() - _DAY_S)
+        return json_response(
+            {
+                "Stack": subject.stack,
+                "Problems": await self._problems(subject),
+                "Incidents": [
+                    incident
+                    for incident in incidents
+                    if not ids.isdisjoint((incident["SubjectID"], *incident["RelatedIDs"]))
+                ],
+                "Events": [
+                    entry
+                    for entry in _timeline(manager)
+                    if not ids.isdisjoint((entry.id, entry.node_id))
+                    or (entry.kind, entry.name) == ("stack", subject.stack)
+                ],
+            }
+        )
+
+    async def _problems(self, subject: "Subject | None") -> "list[Problem]":
+        # Imported on first use, because only managers need it.
         from manager.diagnosis.checks import diagnose
 
         manager = leading_manager(self._daemon)
-        service = request.query.get("service", "")
-        wanted = manager.api.services.get(service) if service else None
         snapshot = _snapshot(manager, self._daemon.clock)
         with acting_as(None):  # the proxy belongs to no stack
             whole = manager.store.view()
-        own_id, traffic = self._daemon.swarm.node_id, manager.recent_traffic
-        return json_response(await diagnose(snapshot, whole, own_id, only=wanted, traffic=traffic))
+        async with route_monitor(self._daemon) as monitor:
+            return await diagnose(snapshot, whole, monitor, subject)
 
     async def event_history(self, request: web.Request) -> web.StreamResponse:
         """List the events of the last hour, or only those of `service`, oldest first."""
@@ -75,30 +117,31 @@ class DiagnosisRoutes:
 
     async def list_incidents(self, request: web.Request) -> web.StreamResponse:
         """List the incidents of the last week that had not ended by `since`, oldest first."""
+        return json_response(self._incidents(params.time_ns(request, "since") / 1e9))
+
+    def _incidents(self, since_s: float) -> list[dict[str, Any]]:
         # Imported on first use, because only managers need it.
         from manager.history import incidents
 
-        now, since_s = self._daemon.clock.now(), params.time_ns(request, "since") / 1e9
+        now = self._daemon.clock.now()
         view = leading_manager(self._daemon).store.view()
         found = incidents.without_duplicates(view.find(Incident))
-        return json_response(
-            [
-                {
-                    "Kind": incidents.public_kind(one),
-                    "SubjectID": one.subject,
-                    "RelatedIDs": incidents.related_ids(one),
-                    "Name": one.name,
-                    "Stack": one.stack,
-                    "Start": one.start,
-                    "End": one.end,
-                    "Count": one.count,
-                    "Seconds": incidents.duration_s(one, now),
-                    "Text": incidents.describe(one, now),
-                }
-                for one in sorted(found, key=lambda one: (one.start, one.stack is not None))
-                if incidents.is_recent(one, now) and (one.end or now).timestamp() >= since_s
-            ]
-        )
+        return [
+            {
+                "Kind": incidents.public_kind(one),
+                "SubjectID": one.subject,
+                "RelatedIDs": incidents.related_ids(one),
+                "Name": one.name,
+                "Stack": one.stack,
+                "Start": one.start,
+                "End": one.end,
+                "Count": one.count,
+                "Seconds": incidents.duration_s(one, now),
+                "Text": incidents.describe(one, now),
+            }
+            for one in sorted(found, key=lambda one: (one.start, one.stack is not None))
+            if incidents.is_recent(one, now) and (one.end or now).timestamp() >= since_s
+        ]
 
     async def usage_history(self, request: web.Request) -> web.StreamResponse:
         """Return the CPUs and memory in use in the last hour, one value for every 15 seconds.
@@ -171,32 +214,48 @@ class DiagnosisRoutes:
         Each line is one JSON object. The stream ends when this manager no longer leads.
         """
         manager = leading_manager(self._daemon)
-        changes = _changes(manager, self._daemon.clock, self._daemon.swarm.node_id)
+        changes = _changes(manager, self._daemon.clock)
         return await stream_json_objects(request, changes, _LINES)
 
 
-async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenerator[object, None]:
+@asynccontextmanager
+async def route_monitor(daemon: Backend) -> AsyncIterator["RouteMonitor"]:
+    """Yield the leader's monitor. Without a leader, a manager has one for this request only."""
+    # Imported on first use, because only managers need it.
+    from manager.routes.monitor import RouteMonitor
+
+    manager = leading_manager(daemon)
+    if manager.route_monitor is not None and manager.route_monitor.is_probing:
+        yield manager.route_monitor
+        return
+    monitor = RouteMonitor(manager.store, daemon.clock, daemon.swarm.node_id)
+    async with monitor.probing():
+        yield monitor
+
+
+async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, None]:
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.diagnosis.console_overview import KINDS, ConsoleOverview
-    from manager.diagnosis.route_monitor import RouteMonitor
+    from manager.diagnosis.route_probes import probe_if_due
+    from manager.diagnosis.route_problems import probed_problems, traffic_problems
     from manager.store.watch import WatchLagged
 
-    routes = RouteMonitor(own_id, manager.recent_traffic)
-    with manager.store.watch(kinds=KINDS) as watcher, closing(routes):
+    with manager.store.watch(kinds=KINDS) as watcher:
         overview = ConsoleOverview(manager.store.view())
-        while manager.is_leader:
+        while manager.is_leader and (monitor := manager.route_monitor):
             snapshot = _snapshot(manager, clock)
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
-            probed = routes.problems(snapshot.view, whole, snapshot.now)
-            changes = await overview.collect_changes(
-                snapshot, probed, trying_routes=routes.has_untried
-            )
+            routed = snapshot.view.find(Service, routed=True)
+            is_trying = probe_if_due(monitor, whole, routed)
+            probed = probed_problems(monitor, whole, routed)
+            probed += traffic_problems(snapshot.view, routed, monitor.traffic, probed, snapshot.now)
+            changes = await overview.collect_changes(snapshot, probed, trying_routes=is_trying)
             if changes.has_changes:
                 yield changes
             await asyncio.sleep(PAUSE_S)
-            await watcher.wait(PAUSE_S if routes.has_untried else LOOK_S)
+            await watcher.wait(PAUSE_S if is_trying else LOOK_S)
             try:
                 overview.on_events(_visible(manager, watcher.take_events()))
             except WatchLagged:

@@ -3,6 +3,7 @@
 from aiohttp import web
 
 from common.model.caller_context import acting_as, non_admin_caller
+from node.api.cluster.diagnosis import route_monitor
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.daemon_interface import Backend
@@ -20,18 +21,24 @@ class ReverseProxyRoutes:
         ]
 
     async def list_proxy_routes(self, request: web.Request) -> web.StreamResponse:
-        """List all routes, or those of `stack`. With `try`, send each of them a request."""
+        """List all routes, or those of `stack`. With `try`, send each of them a request.
+
+        With `recent`, a good answer of the last seconds will do, such as that for a verdict.
+        """
         # Imported on first use, because only managers need them.
         from manager.routes.listing import all_routes
-        from manager.routes.status import probe_routes, route_statuses
+        from manager.routes.status import route_statuses
 
-        store, stack = leading_manager(self._daemon).store, request.query.get("stack", "")
+        store = leading_manager(self._daemon).store
+        stack = request.query.get("stack", "")
         with acting_as(None):  # the proxy belongs to no stack
             view = store.view()
         wanted = (one for one in all_routes(store.view()) if stack in ("", one.stack))
         found = route_statuses(view, wanted)
         if params.flag(request, "try"):
-            found = await probe_routes(view, found, self._daemon.swarm.node_id)
+            is_recent_enough = params.flag(request, "recent")
+            async with route_monitor(self._daemon) as monitor:
+                found = await monitor.answers(view, found, reuses=is_recent_enough)
         return json_response(found)
 
     async def traffic_stats(self, request: web.Request) -> web.StreamResponse:
@@ -46,13 +53,14 @@ class ReverseProxyRoutes:
         if non_admin_caller():
             own = {route.name for route in all_routes(manager.store.view())}
             found = [one for one in found if one.route in own]
+        samples = manager.route_monitor.traffic.samples if manager.route_monitor else {}
         return json_response(
             {
                 one.route: {
                     "Requests": one.requests,
                     "Errors": one.errors,
                     "LatencySeconds": one.latency_s,
-                    "History": [*manager.recent_traffic.samples.get(one.route, ())],
+                    "History": [*samples.get(one.route, ())],
                 }
                 for one in found
             }

@@ -53,6 +53,8 @@ class Case(NamedTuple):
     path: str = "/"  # what visitors request
     rolls_back: bool = False
     loses_nothing: bool = False
+    published: int = 0  # in place of a route
+    flag: str = ""
 
 
 def held_back(**changes: Any) -> Case:
@@ -67,17 +69,24 @@ CASES = {
     "failed-before": Case(3, "500", FATAL, before=TRIGGER + FATAL),
     "fatal-error": held_back(code=f"if (!$head) {FATAL}"),
     "wrong-password": held_back(environment=(("PASSWORD", "wrong"),)),
+    "forbidden": held_back(code="quit(403)"),
+    "behind-not-found": Case(1, "404", "quit(404)", behind=True),
+    "published-loopback": Case(
+        1, "000", command=SERVER.replace("0.0.0.0", "127.0.0.1"), published=8801
+    ),
     "broken-login": held_back(code=f"if ($path != '/') {FATAL}; header('Location: /login')"),
     "daemonizing": held_back(command=f"{FPM} --daemonize"),
     "crash": Case(1, OLD, command=f"{SERVER} & sleep 2; exit 1", rolls_back=True),
     "behind-syntax-error": Case(1, "500", "if (", behind=True),
     "behind-memory": Case(1, OLD, "str_repeat('a', 1 << 30)", behind=True, rolls_back=True),
     "later-error": Case(0, "500", TRIGGER + FATAL),
+    "later-403": Case(0, "403", TRIGGER + "quit(403)"),
     "later-hang": Case(0, "000", TRIGGER + "sleep(999)"),
     "later-checkout": Case(0, "500", f"{TRIGGER} if ($path == '/pay') {FATAL}", path="/pay"),
     # Healthy, but odd
     "login": Case(0, "401", "quit(401)"),
-    "no-front-page": Case(0, "404", "quit(404)", behind=True),
+    "no-front-page": Case(0, "404", "quit(404)", before="quit(404)", behind=True),
+    "wanted-403": Case(0, "403", "quit(403)", flag="--no-compare"),
     "no-head": Case(0, NEW, "if ($head) quit(501)", loses_nothing=True),
     "slow-first-page": Case(0, NEW, "if (age() < 5) sleep(8)", loses_nothing=True),
     "warm-up": Case(0, NEW, "if (age() < 8) quit(503)", loses_nothing=True),
@@ -90,6 +99,7 @@ def compose_file(name: str, case: Case, version: int) -> str:
     command = case.command or f"exec {FPM + ' -F' if case.behind else SERVER}"
     labels = {"shoal.route": f"{name}.test:{case.port}"}
     routed = {"labels": labels | ({"shoal.route.check": case.check} if case.check else {})}
+    exposed = {"ports": [f"{case.published}:8000"]} if case.published else {"deploy": routed}
     environment = {"DB": "db_redis", "PASSWORD": "right", "PORT": "9000", "PAGE": PAGE % case.code}
     app = {
         "image": "php:8-fpm",
@@ -106,7 +116,7 @@ def compose_file(name: str, case: Case, version: int) -> str:
         "depends_on": ["app"],
         "deploy": routed,
     }
-    services = {"app": app, "web": web} if case.behind else {"app": app | {"deploy": routed}}
+    services = {"app": app, "web": web} if case.behind else {"app": app | exposed}
     networks = {"default": {"external": True, "name": "db_default"}}
     return json.dumps({"services": services, "networks": networks}).replace("$", "$$")
 
@@ -124,23 +134,24 @@ def deploy(lab: Cluster, stack: str, file: str, *flags: str) -> tuple[int, str]:
 
 
 def curl(lab: Cluster, name: str, path: str) -> str:
-    target = f"-H 'Host: {name}.test' http://{lab.machines[1].ip}{path}"
+    port = CASES[name].published or 80
+    target = f"-H 'Host: {name}.test' http://{lab.machines[1].ip}:{port}{path}"
     command = f"curl -s --noproxy '*' -m 15 -w ' %{{http_code}}' {target} || true"
     return " ".join(lab.machines[0].exec("sh", "-c", command).split())
 
 
 def run_case(lab: Cluster, name: str, case: Case) -> None:
-    first = Case(0, OLD, case.before, behind=case.behind)
+    first = Case(0, OLD, case.before, behind=case.behind, published=case.published)
     code, said = deploy(lab, name, compose_file(name, first, 1))
-    assert (code, f"http://{name}.test answers (status 200)" in said) == (0, True), said
-    if case.before:
+    assert code == 0, said
+    assert case.published or f"http://{name}.test answers (status " in said
+    if case.before.startswith(TRIGGER):
         curl(lab, name, "/break")
     file = compose_file(name, case, 2 if case.port == first.port else 1)
     visitors, statuses = [Client(lab, machine.ip) for machine in lab.machines], set[int]()
     with ThreadPoolExecutor(1) as thread:
-        release = thread.submit(
-            deploy, lab, name, file, *["--rollback-on-failure"] * case.rolls_back
-        )
+        flag = "--rollback-on-failure" if case.rolls_back else case.flag
+        release = thread.submit(deploy, lab, name, file, *flag.split())
         while case.loses_nothing and wait([release], 0.5).not_done:
             statuses.update(one.get(f"{name}.test").status for one in visitors)
         code, said = release.result()
@@ -149,6 +160,8 @@ def run_case(lab: Cluster, name: str, case: Case) -> None:
     if case.code.startswith(TRIGGER):
         assert curl(lab, name, case.path) == NEW
         curl(lab, name, "/break")
+    elif case.published:
+        assert "only at 127.0.0.1:8000" in said, said
     elif case.seen.isdecimal():
         assert f"status {case.seen}" in said, said
     seen = curl(lab, name, case.path)
@@ -161,7 +174,8 @@ def run_case(lab: Cluster, name: str, case: Case) -> None:
             return any(one["Severity"] == "error" for one in found)
 
         wait_until(is_reported, "the errors are reported", 120, 2)
-    is_down = not 200 <= int(seen[-3:]) < 500 and name != "maintenance"
+    is_odd = case.exit_code == 0 and not case.code.startswith(TRIGGER)
+    is_down = not (seen.endswith("200") or is_odd)
     code, said = shoal(lab, "why", "--check", name)
     assert code == is_down, said
 

@@ -155,7 +155,7 @@ async def test_a_visit_finds_only_what_keeps_all_visitors_out(net, page, said):
     net.records["elsewhere.test"] = APP
     net.pages |= {f"https://{APP}/": page, f"https://{WWW}/": to(f"https://{APP}/")}
     route = ServiceRoute(host=APP, path="", port=80, service=None, cert="")
-    found = await https_checks._visit(route, {APP, WWW})
+    found = await https_checks.visit(route, {APP, WWW})
     assert said in f"{found.reason} {found.remedy!s}" if said else found is None
     assert set(net.asked) <= net.pages.keys()
 

@@ -21,10 +21,12 @@ from common.protocol import backups as actions
 from common.protocol.local_volumes import SET_ASIDE
 from manager.access.store_guard import AccessGuard
 from manager.api import service_warnings
+from manager.api.diagnosis_subject import Subject
 from manager.backups import coverage, runner
 from manager.diagnosis.checks import diagnose
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support import build
+from tests.support.fakes.idle_monitor import idle_monitor
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.orchestrator.conftest import full_world
 from tests.unit.manager.volume_operations.disks import disks, other
@@ -429,7 +431,9 @@ async def test_backups_continue_after_the_clock_was_far_ahead(disks, nodes, monk
 
 async def backup_problems_of(nodes, service):
     view = nodes.store.view()
-    found = await diagnose(ClusterSnapshot(view, nodes.clock.now()), view, "m1", only=service)
+    found = await diagnose(
+        ClusterSnapshot(view, nodes.clock.now()), view, idle_monitor(), Subject((service,))
+    )
     return [one.name for one in found if one.kind == "backup"]
 
 

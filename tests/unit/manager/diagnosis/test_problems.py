@@ -14,12 +14,14 @@ from common.model.service import PortConfig, UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from common.reason_codes import Reason
 from manager.access.scoped_view import ScopedView
+from manager.api.diagnosis_subject import Subject
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.checks import diagnose, run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.failure_advice import failure_remedies
 from manager.history.timeline import Timeline
 from tests.support import build
+from tests.support.fakes.idle_monitor import idle_monitor
 from tests.support.fakes.memory_proposer import START, memory_store
 from tests.unit.manager.diagnosis.stored_problems import problems
 from worker.proxy import not_listening_status
@@ -305,7 +307,7 @@ async def test_a_crash_loop_is_an_error_between_two_crashes(crashes, run_s, imag
             timeline.record_event(event)
     view, now = store.view(), START + dt.timedelta(seconds=run_s)
     await store.close()
-    found = await diagnose(ClusterSnapshot(view, now, history=[*timeline]), view, "m1")
+    found = await diagnose(ClusterSnapshot(view, now, history=[*timeline]), view, idle_monitor())
     assert [(one.severity, one.text) for one in found] == [
         ("error", "its tasks keep failing")
     ] * is_loop
@@ -377,10 +379,7 @@ async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted
 
 @pytest.mark.parametrize("labels", [{"shoal.route": "shop.test:80"}, {}])
 async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(labels, monkeypatch):
-    async def answered(*_):
-        return []
-
-    monkeypatch.setattr("manager.diagnosis.checks.probe_routes", answered)
+    monkeypatch.setattr("manager.diagnosis.checks.probed_problems", lambda *_, **__: [])
     web = build.service(replicas=0, labels=labels)
     proxy = build.service(routes.PROXY, global_=True, networks=[routes.NETWORK_ID])
     up = build.task(proxy, slot=0, id="a", node="m1", state=TaskState.RUNNING)
@@ -390,7 +389,7 @@ async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(l
     await store.update(lambda tx: [tx.put(item) for item in objects])
     view = store.view()
     await store.close()
-    found = await diagnose(ClusterSnapshot(view, START), view, "m1", only=web)
+    found = await diagnose(ClusterSnapshot(view, START), view, idle_monitor(), Subject((web,)))
     errors = [one.name for one in found if one.severity == "error"]
     assert errors == [routes.PROXY] * len(labels)
 
@@ -422,7 +421,7 @@ async def test_a_server_that_keeps_ending_with_exit_code_0_is_in_a_crash_loop(po
     await store.update(lambda tx: [tx.put(item) for item in (build.node("m1"), web, *tasks)])
     view = store.view()
     await store.close()
-    found = await diagnose(ClusterSnapshot(view, START), view, "m1")
+    found = await diagnose(ClusterSnapshot(view, START), view, idle_monitor())
     assert [one.text for one in found] == ["its tasks keep failing"] * len(ports)
 
 
@@ -438,5 +437,5 @@ async def test_a_full_disk_affects_the_services_that_run_on_it(full, named):
     await store.update(lambda tx: [tx.put(item) for item in (*nodes, db, old, new)])
     view = store.view()
     await store.close()
-    found = await diagnose(ClusterSnapshot(view, START), view, "m1", only=db)
+    found = await diagnose(ClusterSnapshot(view, START), view, idle_monitor(), Subject((db,)))
     assert [one.name for one in found] == named

@@ -2,87 +2,185 @@
 
 import asyncio
 import datetime as dt
+import random
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
+from common.ids import IdGenerator
+from common.model import routes
+from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
-from common.model.service import Service
+from common.model.service import Endpoint, Service, ServiceBaseline, UpdateStatus
+from common.model.task import NetworkAttachment, PortConfig, TaskState
+from common.probes.http_probe import RESPONSE_S, ProbeResponse
+from common.protocol.port_checks import PortReport, TriedPorts
 from common.protocol.usage_history import RouteTraffic
 from common.readiness_verdict import VerdictState
-from manager.deployments import route_checks
-from manager.diagnosis import route_problems
+from manager.deployments.route_checks import RouteChecks
+from manager.diagnosis.route_probes import QUICK_S, probe_now
+from manager.diagnosis.route_problems import probed_problems
+from manager.dispatcher.requests.port_checks import PortChecks
+from manager.history.route_incidents import detect_incidents
 from manager.routes import proxy_service
-from manager.routes.status import route_statuses
+from manager.routes.monitor import RouteMonitor
 from manager.routes.traffic_history import STEP, TrafficHistory
-from node.listeners.leader_proxy import ANSWER_S
+from manager.specs import revisions
 from tests.support import build
-from tests.support.fakes.memory_proposer import memory_store
+from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
 HOSTS = [f"{letter}.test" for letter in "abcdef"]
 LABELS = {STACK: "shop", "shoal.route": ",".join(f"{host}:80" for host in HOSTS)}
+PORT = PortConfig(target_port=80, published_port=8080)
+OPEN, LOOPBACK, ELSEWHERE, NOWHERE = ("0.0.0.0:80",), ("127.0.0.1:80",), ("0.0.0.0:81",), ()
 
 
 class Site:
-    """A routed service `web`, with `php` behind it. Only `host` does not always answer 200."""
+    """A routed service `web` with `php` behind it, or `api` with a published port.
+
+    Only `host` does not always answer 200. `listeners` are those of `api`; None: its node is mute.
+    """
 
     def __init__(self) -> None:
+        self.clock = LoopClock()
         self.store = memory_store()
-        self.checks = route_checks.RouteChecks(self.store, "")
-        self.host, self.answer = HOSTS[1], 200
+        self.host = HOSTS[1]
+        self.answer = 200
+        self.delay_s = 0.0
+        self.requests = 0
+        self.listeners = OPEN
+        self._number = 0
+        self._running = None
 
-    async def probe_routes(self, view, found, own_id):
-        fields = {"answer": self.answer}
-        if self.answer == "maintenance":
-            fields = {"answer": "http", "status": 503, "maintenance": True}
-        elif isinstance(self.answer, int):
-            fields = {"answer": "http", "status": self.answer}
-        good = {"answer": "http", "status": 200}
-        return [replace(one, **(fields if one.host == self.host else good)) for one in found]
+    async def lead(self) -> None:
+        """Start a new leader."""
+        await self.resign()
+        self.ports = PortChecks(self.store, self._check_ports)
+        self.monitor = RouteMonitor(self.store, self.clock, "", self.ports)
+        self.checks = RouteChecks(self.store, self.clock, self.monitor)
+        self._running = asyncio.gather(self.checks.run(), self.ports.run())
+        await asyncio.sleep(1)
+
+    async def resign(self) -> None:
+        if self._running is not None:
+            assert self._running.cancel()
+            await asyncio.gather(self._running, return_exceptions=True)
+            await asyncio.sleep(1)
+
+    def _check_ports(self, node_id, check) -> bool:
+        if self.listeners is not None:
+            tried = tuple(
+                TriedPorts(
+                    task_id=id, is_open={80: self.listeners == OPEN}, listeners=self.listeners
+                )
+                for _, ids in check.targets
+                for id in ids
+            )
+            report = PortReport(faults=(), tried=tried)
+            asyncio.get_running_loop().call_soon(self.ports.on_report, node_id, report)
+        return True
+
+    async def get(self, connect, origin, *_) -> ProbeResponse:
+        if not origin.endswith(self.host):
+            return ProbeResponse(200)
+        self.requests += 1
+        answer = self.answer() if callable(self.answer) else self.answer
+        await asyncio.sleep(min(self.delay_s, RESPONSE_S))
+        if answer == "":
+            raise ConnectionRefusedError
+        if self.delay_s >= RESPONSE_S:
+            return ProbeResponse()
+        if answer == "maintenance":
+            return ProbeResponse(503, is_maintenance=True)
+        return ProbeResponse(answer) if isinstance(answer, int) else ProbeResponse(503, answer)
+
+    async def put(self, *objects) -> None:
+        await self.store.update(lambda tx: [tx.put(item) for item in objects])
+
+    async def put_running(self, service: Service) -> None:
+        task = build.task(service, id=f"{service.id}.1", node="m1", state=TaskState.RUNNING)
+        attachment = NetworkAttachment(network_id=routes.NETWORK_ID)
+        await self.put(service, replace(task, networks_attachments=(attachment,)))
 
     async def change(self, name: str, before, after, check: str = "/") -> None:
         labels = {"web": LABELS | {"shoal.route.check": check}, "php": {STACK: "shop"}}
         self.answer = before
         for id in dict.fromkeys(("web", name)):
-            service = replace(build.service(id, labels=labels[id]), id=id)
-            await self.store.update(lambda tx, service=service: tx.put(service))
-        await asyncio.sleep(1)
+            await self.put_running(replace(build.service(id, labels=labels[id]), id=id))
+        await asyncio.sleep(0.1)
         self.answer = after
 
     async def state(self, name: str, after_s: float = 70) -> VerdictState:
         self.checks.verdict("key", {name})
         await asyncio.sleep(after_s)
-        return self.checks.verdict("key", {name}).state
+        self.verdict = self.checks.verdict("key", {name})
+        return self.verdict.state
+
+    async def deploy(self, answer, name: str = "web", **options) -> VerdictState:
+        """Make a deployment after which `web` gives `answer`, or `api` has these listeners."""
+        self._number += 1
+        deployment = Deployment(
+            id=f"d{self._number}",
+            stack="shop",
+            number=self._number,
+            state=RUNNING,
+            steps=(DeploymentStep(name=name, service_id=name),),
+            **options,
+        )
+        await self.put(deployment)
+        await asyncio.sleep(0.1)
+        if name == "web":
+            self.answer = answer
+            service = build.service(name, labels=LABELS)
+        else:
+            self.listeners = answer
+            service = build.service(name, labels={STACK: "shop"}, ports=[PORT])
+            service = replace(service, endpoint=Endpoint(ports=(PORT,)))
+        await self.put_running(replace(service, id=name))
+        self.checks.forget("key")
+        state = await self.state(name, after_s=130)
+        outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
+        stored = self.store.view().get(Deployment, deployment.id)
+        await self.put(replace(stored, state=outcome, error=self.verdict.reason))
+        await asyncio.sleep(1)
+        return state
 
     async def severities(self) -> list[str]:
         view = self.store.view()
-        found = await route_problems.probe_through_proxy(view, view.find(Service, routed=True), "")
-        return [one.severity for one in found]
+        routed = view.find(Service, routed=True)
+        async with asyncio.timeout(3):
+            await probe_now(self.monitor, view, routed, QUICK_S)
+        problems = probed_problems(self.monitor, view, routed, is_hurried=True)
+        return [problem.severity for problem in problems]
 
 
 @pytest.fixture
 async def site(monkeypatch) -> AsyncIterator[Site]:
-    def running(view, found):
-        return [replace(one, proxies=1, tasks=1) for one in route_statuses(view, found)]
-
     made = Site()
-    for module in (route_checks, route_problems):
-        monkeypatch.setattr(module, "route_statuses", running)
-        monkeypatch.setattr(module, "probe_routes", made.probe_routes)
-    await made.store.update(lambda tx: tx.put(Service(id="proxy", spec=proxy_service.SPEC)))
-    task = asyncio.get_running_loop().create_task(made.checks.run())
-    await asyncio.sleep(1)
+    monkeypatch.setattr("common.probes.http_probe.get", made.get)
+    monkeypatch.setattr("manager.routes.status.proxy_hangs", AsyncMock(return_value=False))
+    monkeypatch.setattr("manager.acme.https_checks.visit", AsyncMock(return_value=None))
+    node = build.node("m1", id="m1")
+    engine = replace(node.description.engine, engine_version="0.6.0")
+    await made.put(replace(node, description=replace(node.description, engine=engine)))
+    await made.put_running(Service(id="proxy", spec=proxy_service.SPEC))
+    await made.lead()
     yield made
-    assert task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
+    await made.resign()
     await made.store.close()
 
 
 @pytest.mark.parametrize(
     ("name", "before", "after", "check", "state", "severities"),
     [
-        ("web", 200, 404, "/", VerdictState.READY, []),
+        ("web", 200, 404, "/", VerdictState.FAILED, ["error"]),
+        ("web", 302, 400, "/", VerdictState.FAILED, ["error"]),
+        ("php", 200, 403, "/", VerdictState.FAILED, ["error"]),
+        ("web", 200, 401, "/", VerdictState.READY, []),
+        ("web", 404, 403, "/", VerdictState.READY, []),
+        ("web", 200, 404, "off", VerdictState.READY, []),
         ("web", 500, 200, "/", VerdictState.READY, []),
         ("web", 200, 500, "off", VerdictState.READY, []),
         ("web", 200, "maintenance", "/", VerdictState.READY, ["warning"]),
@@ -124,22 +222,153 @@ async def test_an_answer_by_the_old_labels_proves_nothing(site: Site) -> None:
 )
 async def test_a_new_leader_tries_the_routes_in_front_of_a_backend(site, after, state) -> None:
     await site.change("php", 200, after)
-    site.checks = route_checks.RouteChecks(site.store, "")
-    async with asyncio.TaskGroup() as group:
-        task = group.create_task(site.checks.run())
-        assert await site.state("php") is state
-        task.cancel()
+    await site.lead()
+    assert await site.state("php") is state
 
 
-async def test_slow_errors_are_reported_before_a_follower_gives_up(site, monkeypatch) -> None:
-    async def slowly(*arguments):
-        await asyncio.sleep(10)
-        return await site.probe_routes(*arguments)
+@pytest.mark.parametrize("status", [400, 403, 404, 500])
+async def test_bad_statuses_have_one_grace_time(site: Site, status) -> None:
+    await site.change("php", 200, status)
+    assert await site.state("php", after_s=28) is VerdictState.WAITING
+    assert await site.state("php", after_s=5) is VerdictState.FAILED
+    assert ("--no-compare" in site.verdict.reason) == (status != 500)
 
-    await site.change("web", 200, 500)
-    monkeypatch.setattr(route_problems, "probe_routes", slowly)
-    async with asyncio.timeout(ANSWER_S):
-        assert await site.severities() == ["error"]
+
+async def test_a_failed_release_does_not_lower_the_bar(site: Site) -> None:
+    assert await site.deploy(200) is VerdictState.READY
+    assert await site.deploy(403) is VerdictState.FAILED
+    await site.lead()
+    assert await site.severities() == ["error"]
+    assert await site.deploy(403) is VerdictState.UNVERIFIED
+    assert await site.deploy(403, no_compare=True) is VerdictState.READY
+    assert await site.severities() == []
+    assert await site.deploy(403) is VerdictState.READY
+
+
+async def test_no_compare_lasts_for_one_deployment_and_excuses_no_500(site: Site) -> None:
+    await site.deploy(200)
+    assert await site.deploy(200, no_compare=True) is VerdictState.READY
+    site.answer = 404
+    assert await site.severities() == ["error"]
+    site.answer = 200
+    assert await site.deploy(500, no_compare=True) is VerdictState.FAILED
+
+
+@pytest.mark.parametrize(
+    ("first", "state"), [(404, VerdictState.READY), (200, VerdictState.FAILED)]
+)
+async def test_a_rollback_is_compared_with_the_release_that_it_restores(site, first, state) -> None:
+    await site.deploy(first)
+    await site.deploy(200)
+    assert await site.deploy(404, rollback_to=1) is state
+
+
+async def test_a_service_can_go_back_to_a_release_without_the_page(site: Site) -> None:
+    await site.deploy(404)
+    web = site.store.view().get(Service, "web")
+    site.answer = 200
+    for image, state in (("new", "completed"), ("old", "rollback_started")):
+        spec = replace(web.spec, task_template=build.task_spec(image=image))
+        web = revisions.with_new_revision(web, spec, "update", site.clock.now())
+        await site.put(replace(web, update_status=UpdateStatus(state=state)))
+        await asyncio.sleep(1)
+    site.answer = 404
+    done = UpdateStatus(state="rollback_completed", completed_at=site.clock.now())
+    await site.put(replace(web, update_status=done))
+    site.checks.forget("key")
+    assert await site.state("web") is VerdictState.READY
+
+
+async def test_the_baseline_goes_with_its_service(site: Site) -> None:
+    await site.deploy(200)
+    assert site.store.view().get(ServiceBaseline, "web")
+    await site.store.update(lambda tx: tx.delete(Service, "web"))
+    await asyncio.sleep(1)
+    assert not site.store.view().find(ServiceBaseline)
+
+
+async def test_one_good_replica_does_not_answer_for_a_bad_one(site: Site) -> None:
+    await site.change("php", 200, lambda: 200 if site.requests % 2 else 403)
+    site.requests = 1
+    assert await site.state("php") is VerdictState.FAILED
+
+
+@pytest.mark.parametrize(
+    ("releases", "states"),
+    [
+        ([OPEN, OPEN], "ready ready"),
+        ([OPEN, LOOPBACK, LOOPBACK, OPEN], "ready failed unverified ready"),
+        ([OPEN, ELSEWHERE], "ready failed"),
+        ([OPEN, NOWHERE], "ready failed"),
+        ([OPEN, None], "ready unverified"),
+        ([LOOPBACK, LOOPBACK, OPEN], "failed failed ready"),
+        ([ELSEWHERE], "unverified"),
+        ([NOWHERE, NOWHERE, LOOPBACK], "ready ready ready"),
+    ],
+)
+async def test_a_published_port_that_answered_has_to_answer(site, releases, states) -> None:
+    assert [await site.deploy(listeners, "api") for listeners in releases] == states.split()
+
+
+@pytest.mark.parametrize("before", [[], [OPEN]])
+async def test_a_port_can_be_closed_on_purpose(site: Site, before) -> None:
+    for listeners in (*before, LOOPBACK):
+        await site.deploy(listeners, "api")
+    assert (
+        "only at 127.0.0.1:80; if that is intended, deploy once with --no-c" in site.verdict.reason
+    )
+    assert await site.deploy(LOOPBACK, "api", no_compare=True) is VerdictState.READY
+    assert await site.deploy(LOOPBACK, "api") is VerdictState.READY
+
+
+async def test_a_program_may_be_slow_to_listen(site: Site) -> None:
+    await site.deploy(OPEN, "api")
+    asyncio.get_running_loop().call_later(100, setattr, site, "listeners", OPEN)
+    assert await site.deploy(NOWHERE, "api") is VerdictState.READY
+
+
+async def test_a_hang_is_reported_at_once_and_callers_share_the_request(site: Site) -> None:
+    await site.change("web", 200, 200)
+    site.delay_s = 999
+    site.requests = 0
+    assert await asyncio.gather(*(site.severities() for _ in range(5))) == [["error"]] * 5
+    assert site.requests == 1
+    await asyncio.sleep(60)
+    assert await site.severities() == ["error"]
+    site.delay_s = 0
+    await asyncio.sleep(3)
+    assert await site.severities() == []
+
+
+async def test_a_page_that_has_always_been_slow_is_no_error(site: Site) -> None:
+    site.delay_s = 8
+    await site.change("web", 200, 200)
+    await asyncio.sleep(10)
+    assert await site.severities() == ["warning"]
+
+
+async def test_a_working_route_gets_no_requests_unless_somebody_asks(site: Site) -> None:
+    await site.deploy(200)
+    site.requests = 0
+    await asyncio.sleep(600)
+    assert site.requests == 0
+
+
+@pytest.mark.parametrize(("name", "good", "bad"), [("web", 200, 403), ("api", OPEN, LOOPBACK)])
+async def test_a_lasting_failure_is_an_incident(site: Site, name, good, bad) -> None:
+    def changes():
+        ids = IdGenerator(random.Random(1))
+        return detect_incidents(site.store.view(), site.monitor, site.clock.now(), ids)
+
+    await site.deploy(good, name)
+    assert changes() == []
+    await site.deploy(bad, name)
+    [begun] = changes()
+    assert (begun.name, begun.end) == (name, None)
+    await site.put(begun)
+    site.answer = site.listeners = good
+    await asyncio.sleep(40)
+    assert [incident.end for incident in changes()] == [site.clock.now()]
 
 
 async def test_a_single_error_is_no_problem(site: Site) -> None:

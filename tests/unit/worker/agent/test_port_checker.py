@@ -21,8 +21,10 @@ def checker(connect=half_open.connect, **more):
     return PortChecker({"t": RunningContainer(os.getpid(), OWN, **more)}.get, connect)
 
 
-async def faults(checker, *tcp, udp=(), checks=2):
-    check = PortCheck(targets=((TargetPorts(frozenset(tcp), frozenset(udp)), ("t", "gone")),))
+async def faults(checker, *tcp, udp=(), expected=(), checks=2):
+    check = PortCheck(
+        targets=((TargetPorts(frozenset(tcp), frozenset(udp), frozenset(expected)), ("t", "gone")),)
+    )
     return [await checker.check(check) for _ in range(checks)][-1].faults
 
 
@@ -71,13 +73,17 @@ async def test_a_listener_at_another_address_is_named(server, port):
     assert (alone.is_optional, beside.is_optional) == (False, True)
 
 
+async def test_the_report_says_which_ports_are_open(server, port):
+    other = free_port()
+    check = PortCheck(targets=((TargetPorts(frozenset({port, other})), ("t", "gone")),))
+    [tried] = (await checker().check(check)).tried
+    assert (tried.task_id, tried.is_open) == ("t", {port: True, other: False})
+
+
 async def test_a_port_that_an_earlier_task_has_opened_is_missed(server, port):
-    running = {"t": RunningContainer(0, OWN, has_kernel_sockets=False)}
-    node, other = PortChecker(running.get), free_port()
-    with socket.create_server((OWN, other)):
-        assert await faults(node, port, other) == ()
-    running["t"] = RunningContainer(os.getpid(), OWN)
-    [fault] = await faults(node, port, other)
+    other = free_port()
+    assert await faults(checker(), port, other) == ()
+    [fault] = await faults(checker(), port, other, expected=[other])
     assert (fault.port, fault.was_open, fault.is_optional) == (other, False, True)
 
 

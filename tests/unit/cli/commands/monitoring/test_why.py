@@ -88,10 +88,15 @@ def test_the_remedy_of_an_older_daemon_is_not_broken():
 def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
     at = dt.datetime.now(dt.UTC).isoformat()
     events = [{"At": at, "Kind": "stack", "ID": "1", "Name": "shop", "Text": "created"}]
-    monkeypatch.setattr(
-        "cli.commands.monitoring.why.find_diagnosis_target", lambda *_: DiagnosisTarget((), "shop")
-    )
-    monkeypatch.setattr(Client, "get", lambda _, path, **__: events if "history" in path else [])
+    only = {
+        "/shoal/diagnosis/shop": {
+            "Stack": "shop",
+            "Problems": [],
+            "Incidents": [],
+            "Events": events,
+        }
+    }
+    monkeypatch.setattr(Client, "get", lambda _, path, **__: only.pop(path))
     said = CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "shop"])
     assert said.stdout.endswith("shop: created\n")
 
@@ -113,8 +118,11 @@ def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch,
             for text in (error, "task: non-zero exit (2)")
         ],
     }
+    # As with a leader of release 0.5.0
+    monkeypatch.setattr("cli.commands.monitoring.why.fetch_diagnosis", lambda *_: None)
     monkeypatch.setattr(
-        "cli.commands.monitoring.why.find_diagnosis_target", lambda *_: DiagnosisTarget(("1",), "s")
+        "cli.commands.monitoring.diagnosis_target.find_diagnosis_target",
+        lambda *_: DiagnosisTarget(("1",), "s"),
     )
     monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path])
     said = " ".join(CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "s"]).stdout.split())

@@ -1,17 +1,18 @@
 """Tests the API for problems of the cluster, and for the events of the last hour."""
 
 import asyncio
-import datetime as dt
 from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
+from msgspec.structs import replace
 
+from common.model import routes
 from common.model.remedy import command
 from common.model.service import Service
-from common.model.task import TaskState
-from manager.acme.https_checks import HttpsProblem
+from common.model.task import NetworkAttachment, TaskState
+from common.protocol.problem import HttpsProblem
 from manager.routes import proxy_service
 from node.api.app import make_app
 from tests.support import build
@@ -21,7 +22,20 @@ from tests.support.api_daemon import api_daemon
 @pytest.fixture
 async def daemon(tmp_path, monkeypatch):
     async with api_daemon(tmp_path, monkeypatch) as daemon:
+        running = asyncio.get_running_loop().create_task(daemon.manager.route_monitor.run())
         yield daemon
+        assert running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+
+
+async def add_site(daemon):
+    """Add a routed service without tasks, and a proxy on the node m2."""
+    site = build.service("site", replicas=0, labels={"shoal.route": "app.test:80"})
+    proxy = Service(id="proxy", spec=proxy_service.SPEC)
+    task = build.task(proxy, slot=0, node="m2", state=TaskState.RUNNING)
+    task = replace(task, networks_attachments=(NetworkAttachment(network_id=routes.NETWORK_ID),))
+    objects = (site, proxy, build.node("m2"), task)
+    await daemon.manager.store.update(lambda tx: [tx.put(item) for item in objects])
 
 
 async def test_problems_are_listed_for_the_cluster_or_for_a_service(daemon):
@@ -43,6 +57,27 @@ async def test_problems_are_listed_for_the_cluster_or_for_a_service(daemon):
         assert (await client.get("/shoal/problems?service=nix")).status == 404
 
 
+async def test_one_request_has_all_that_concerns_a_stack_or_a_node(daemon):
+    db = build.service("shop_db", labels={"com.docker.stack.namespace": "shop"})
+    idle = build.service("blog", replicas=1)
+    task = build.task(db, node="m2", state=TaskState.PREPARING)
+    objects = (db, idle, build.node("m2"), build.node("blog2"), task)
+    with daemon.manager.store.watch() as watcher:
+        await daemon.manager.store.update(lambda tx: [tx.put(item) for item in objects])
+        for event in watcher.take_events():
+            daemon.manager.history.timeline.record_event(event)
+    async with TestClient(TestServer(make_app(daemon))) as client:
+
+        async def names(name, part="Problems"):
+            answer = await (await client.get(f"/shoal/diagnosis/{name}")).json()
+            return [entry["Name"] for entry in answer[part]]
+
+        assert await names("shop") == await names("shop", "Events") == ["shop_db"]
+        assert await names("m2") == ["shop_db"]
+        assert await names("blog2") == []
+        assert (await client.get("/shoal/diagnosis/nix")).status == 404
+
+
 async def test_recent_events_are_listed_for_the_cluster_or_for_a_service(daemon):
     with daemon.manager.store.watch() as watcher:
         await daemon.manager.store.update(lambda tx: tx.put(build.service("db")))
@@ -62,15 +97,15 @@ async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know
         "app.test": HttpsProblem("it redirects endlessly", "see: " + command("certificate", "ls"))
     }
 
-    async def troubles(whole, services):
+    async def visit(route, hosts):
         await may_answer.wait()
-        return found
+        return found.get(route.host)
 
-    monkeypatch.setattr("manager.diagnosis.certificate_problems.find_https_problems", troubles)
-    monkeypatch.setattr("manager.diagnosis.route_monitor.PAUSE_AFTER_PROBLEM", dt.timedelta())
+    monkeypatch.setattr("manager.acme.https_checks.visit", visit)
+    monkeypatch.setattr("manager.routes.status.proxy_hangs", AsyncMock(return_value=False))
+    monkeypatch.setattr("manager.diagnosis.route_probes.PAUSE_AFTER_PROBLEM_S", 0)
     monkeypatch.setattr("node.api.cluster.diagnosis.LOOK_S", 0.01)
-    site = build.service("site", labels={"shoal.route": "app.test:80"})
-    await daemon.manager.store.update(lambda tx: tx.put(site))
+    await add_site(daemon)
     async with TestClient(TestServer(make_app(daemon))) as client:
         stream = (await client.get("/shoal/watch")).content
         assert msgspec.json.decode(await stream.readline())["TryingRoutes"] is True
@@ -84,13 +119,14 @@ async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know
         assert "endlessly" not in str(msgspec.json.decode(await stream.readline())["Problems"])
 
 
-@pytest.mark.parametrize("path", ["watch", "problems", "problems?service=site"])
+@pytest.mark.parametrize(
+    "path",
+    ["watch", "problems", "problems?service=site", "diagnosis/site", "diagnosis/m2"],
+)
 async def test_a_hung_proxy_is_reported_wherever_its_routes_are(daemon, monkeypatch, path):
-    hanging = AsyncMock(return_value=[build.node("m2")])
-    monkeypatch.setattr("manager.diagnosis.route_problems.unresponsive_proxies", hanging)
-    site = build.service("site", labels={"shoal.route": "app.test:80"})
-    proxy = Service(id="proxy", spec=proxy_service.SPEC)
-    await daemon.manager.store.update(lambda tx: [tx.put(site), tx.put(proxy)])
+    monkeypatch.setattr("manager.routes.status.proxy_hangs", AsyncMock(return_value=True))
+    monkeypatch.setattr("manager.acme.https_checks.visit", AsyncMock(return_value=None))
+    await add_site(daemon)
     async with TestClient(TestServer(make_app(daemon))) as client:
         stream = (await client.get(f"/shoal/{path}")).content
         if path == "watch":

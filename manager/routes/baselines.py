@@ -1,0 +1,84 @@
+"""Decides which pages and published ports of a service have to go on answering. Does no I/O.
+
+An answer is remembered until the user gives it up, or the release that gave it is undone. So a
+release that fails cannot lower the bar for the next one.
+"""
+
+import datetime as dt
+from collections.abc import Mapping
+
+from common.model import routes
+from common.model.base import ZERO_TIME
+from common.model.cluster import Cluster
+from common.model.deployment import RUNNING, Deployment
+from common.model.extension_labels import STACK
+from common.model.service import Service, ServiceBaseline
+from common.release_versions import is_older
+from manager.routes.listing import service_routes
+from manager.store.view import View
+
+RELEASE = "0.6.0"
+SCHEMES = ("http", "https")
+
+Answers = Mapping[str, dt.datetime]  # see `ServiceBaseline`
+
+
+def is_supported(view: View) -> bool:
+    return not any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
+
+
+def page_url(scheme: str, host: str, path: str, check: str) -> str:
+    """The scheme counts: a redirect to HTTPS says nothing about the page behind it."""
+    return f"{scheme}://{host}{routes.health_check_path(path, check)}"
+
+
+def port_name(service: Service, published: int, target: int) -> str:
+    """A port whose number each node chooses anew is known by its target."""
+    is_fixed = any(port.published_port == published for port in service.endpoint.ports)
+    return f"{published if is_fixed else target}/tcp"
+
+
+def stored_answers(view: View, service_id: str) -> Answers:
+    baseline = view.get(ServiceBaseline, service_id)
+    return {} if baseline is None else baseline.answers
+
+
+def running_deployment(view: View, service: Service) -> Deployment | None:
+    deployments = view.find(Deployment, stack=service.spec.labels.get(STACK, ""))
+    return next((deployment for deployment in deployments if deployment.state == RUNNING), None)
+
+
+def updated_answers(view: View, service: Service, known: Answers, seen: Answers) -> Answers:
+    """Return what `service` has to answer from now on. `seen` are its latest good answers."""
+    status = service.update_status
+    if cutoff := _given_up_since(view, service):
+        return {name: since for name, since in known.items() if since < cutoff}
+    if status is not None and status.state == "rollback_completed" and status.completed_at:
+        seen = {name: at for name, at in seen.items() if at >= status.completed_at}
+    offered = _offered(service)
+    return {name: since for name, since in {**seen, **known}.items() if name in offered}
+
+
+def _given_up_since(view: View, service: Service) -> dt.datetime | None:
+    """Return the time from which answers do not count for the change in progress, if any."""
+    deployment = running_deployment(view, service)
+    if deployment is not None and deployment.no_compare:
+        return ZERO_TIME
+    if deployment is not None and deployment.rollback_to:
+        history = view.find(Deployment, stack=deployment.stack)
+        return min(later.created_at for later in history if later.number > deployment.rollback_to)
+    status = service.update_status
+    if status is not None and status.state == "rollback_started" and service.revisions:
+        return service.revisions[-1].at
+    return None
+
+
+def _offered(service: Service) -> set[str]:
+    pages = {
+        page_url(scheme, route.host, route.path, route.check)
+        for route in service_routes(service)
+        for scheme in SCHEMES
+        if route.check != routes.CHECK_OFF
+    }
+    ports = service.endpoint.ports
+    return pages | {f"{port.published_port or port.target_port}/tcp" for port in ports}
