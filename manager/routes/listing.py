@@ -1,7 +1,8 @@
 """Finds the routes of all services in the store."""
 
-import dataclasses
 import functools
+
+import msgspec
 
 from common.model import extension_labels
 from common.model.secret import Secret
@@ -10,8 +11,7 @@ from manager.specs import extensions
 from manager.store.view import View
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ServiceRoute:
+class ServiceRoute(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A route with its service.
 
     `cert` is the value of `shoal.route.cert`. If a route of a host has one, the host needs no

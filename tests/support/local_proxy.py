@@ -24,7 +24,7 @@ from common.model.base import Annotations, Object
 from common.model.routes import NETWORK_ID
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task
-from common.protocol.route_table import RouteChange
+from common.protocol.route_table import RouteChange, RouteEntry
 from lab.api import wait_until
 from manager.dispatcher.assignments import route_table as leader
 from tests.support import build
@@ -90,6 +90,7 @@ class LocalProxy:
         self.ports = free_port(), free_port()
         self.loads = 0  # how often HAProxy has read its files
         self.state: haproxy_state.HAProxyState | None = None
+        self._loaded: tuple[RouteEntry, ...] = ()
         self._control = HAProxyControl(directory)
         self._services: dict[str, Service] = {}
         self.serving: dict[str, list[Task]] = {}
@@ -118,7 +119,7 @@ class LocalProxy:
             self._table.apply(msgspec.msgpack.decode(sent, type=RouteChange))
         self._checked.update(self._table.certificates)
         wanted, old = self._table.desired_routes(self._checked.pems), self.state
-        if old and not anew and (new := haproxy_state.next_state(old, wanted)):
+        if old and not anew and (new := haproxy_state.next_state(old, wanted, self._loaded)):
             for command in haproxy_state.commands_for_update(old, new, wanted, ()):
                 asyncio.run(
                     self._control.run_command(command._replace(text=self._local(command.text)))
@@ -129,6 +130,7 @@ class LocalProxy:
         else:
             self.state = haproxy_state.initial_state(wanted)
             self._start(haproxy_config.render_files(self.state, wanted, "token", ipv6=False))
+        self._loaded = wanted.routes
 
     def _local(self, text: str) -> str:
         for name, port, own in zip(("HTTP", "HTTPS"), (80, 443), self.ports, strict=True):

@@ -27,7 +27,9 @@ SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
 OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret", "guard")
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it
 # The map from a backend with several releases to PAUSE or "now", and /ADDRESS:PORT for each one
-RELEASES, PAUSE = "releases", "pause"
+RELEASES = "releases"
+PAUSE = "pause"
+_BY_BACKEND = (*OPTION_MAPS, RELEASES)
 STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
 # Servers from the socket lack the defaults. Unused connections are closed soon, because a task that
 # is to stop takes each one for a request in flight (`worker/agent/connection_draining.py`).
@@ -82,21 +84,33 @@ class HAProxyCommand(NamedTuple):
 
 def initial_state(wanted: DesiredRoutes) -> HAProxyState:
     """Return the state for a new process."""
-    backends, used = _backends(None, wanted)
-    size = {kind: count + max(SPARE_MIN[kind], count // 2) for kind, count in used.items()}
-    return _state(wanted, backends, size, used)
+    empty = HAProxyState(
+        size={},
+        used=dict.fromkeys(SPARE_MIN, 0),
+        backends={},
+        services={},
+        servers={},
+        maps={name: {} for name in (*_BY_BACKEND, "routes", "wildcard-routes")},
+        certificates={},
+    )
+    state = _with_routes(empty, wanted, ())
+    size = {kind: count + max(SPARE_MIN[kind], count // 2) for kind, count in state.used.items()}
+    return replace(state, size=size)
 
 
-def next_state(old: HAProxyState, wanted: DesiredRoutes) -> HAProxyState | None:
+def next_state(
+    old: HAProxyState, wanted: DesiredRoutes, loaded: Iterable[RouteEntry] = ()
+) -> HAProxyState | None:
     """Return the state for the process that has `old`, or None if it needs a new configuration.
 
     It does if it has too few backends, or if the first trusted address comes or the last goes.
+    `loaded` are the routes from which `old` was made, if known. Unchanged ones then cost no work.
     """
     if bool(wanted.trusted) != bool(old.maps["trusted"]):
         return None
-    backends, used = _backends(old, wanted)
-    fits = all(used[kind] <= old.size[kind] for kind in used)
-    return _state(wanted, backends, old.size, used) if fits else None
+    state = _with_routes(old, wanted, loaded)
+    fits = all(state.used[kind] <= old.size[kind] for kind in state.used)
+    return state if fits else None
 
 
 def exclude_unreachable(state: HAProxyState, unreachable: Set[str]) -> HAProxyState:
@@ -122,18 +136,18 @@ def server_address(server: str) -> str:
     return server.rpartition("/")[2].partition(":")[0]
 
 
-def _by_name(wanted: DesiredRoutes) -> dict[str, RouteEntry]:
-    return {route.host + route.path: route for route in wanted.routes}
+def _by_name(routes: Iterable[RouteEntry]) -> dict[str, RouteEntry]:
+    return {route.host + route.path: route for route in routes}
 
 
-def _protected_paths(wanted: DesiredRoutes) -> dict[str, list[str]]:
+def _protected_paths(routes: Mapping[str, RouteEntry]) -> dict[str, list[str]]:
     """Return the routes that have a host in common with another route that has a password.
 
     Each comes with [HOST]/PATH/ of those below it, in lower case. It gets a request for such a path
     only if that is spelled oddly, as in //admin, and its program might serve it all the same.
     """
     locked: dict[str, list[RouteEntry]] = {}
-    for route in (one for one in wanted.routes if one.options.secret_id):
+    for route in (one for one in routes.values() if one.options.secret_id):
         for host in {route.host, wildcard_for_host(route.host)}:
             locked.setdefault(host, []).append(route)
     return {
@@ -142,8 +156,9 @@ def _protected_paths(wanted: DesiredRoutes) -> dict[str, list[str]]:
             for one in others
             if one.host != route.host or len(one.path) > len(route.path)
         ]
-        for name, route in _by_name(wanted).items()
-        if (others := [one for one in locked.get(route.host, ()) if one is not route])
+        for name, route in routes.items()
+        if route.host in locked
+        and (others := [one for one in locked[route.host] if one is not route])
     }
 
 
@@ -167,55 +182,83 @@ def _options(route: RouteEntry, *, guards: bool) -> dict[str, str]:
     return {name: value for name, value in zip(OPTION_MAPS, values, strict=True) if value}
 
 
-def _backends(
-    old: HAProxyState | None, wanted: DesiredRoutes
-) -> tuple[dict[str, str], dict[str, int]]:
-    """Return the backend of each route, and how many of each kind are used then."""
-    backends, used = {}, dict(old.used) if old else dict.fromkeys(SPARE_MIN, 0)
-    protected = _protected_paths(wanted)
-    for name, route in _by_name(wanted).items():
-        options = _options(route, guards=name in protected)
-        if old and (had := old.backends.get(name)) and options == _loaded_options(old, had):
-            backends[name] = had
-        else:
-            kind = SPECIAL if options else PLAIN
-            backends[name] = f"{kind}{used[kind]}"
-            used[kind] += 1
-    return backends, used
-
-
 def _loaded_options(state: HAProxyState, backend: str) -> dict[str, str]:
     return {name: state.maps[name][backend] for name in OPTION_MAPS if backend in state.maps[name]}
 
 
-def _state(
-    wanted: DesiredRoutes, backends: dict[str, str], size: dict[str, int], used: dict[str, int]
+def _with_routes(
+    old: HAProxyState, wanted: DesiredRoutes, loaded: Iterable[RouteEntry]
 ) -> HAProxyState:
-    routes, protected = _by_name(wanted), _protected_paths(wanted)
-    maps: dict[str, dict[str, str]] = {
-        **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes", RELEASES)},
+    """Return a copy of `old` that has `wanted`, even if its backends do not suffice."""
+    routes = _by_name(wanted.routes)
+    had = _by_name(loaded)
+    protected = _protected_paths(routes)
+    # Guards and releases also depend on other routes, and on which tasks are reachable.
+    guards = {*protected, *old.maps["guard"].values()}
+    changed = {
+        name: route
+        for name, route in routes.items()
+        if route != had.get(name) or route.releases or name in guards
+    }
+    maps = {name: dict(entries) for name, entries in old.maps.items()} | {
         "protected": {f"{name}={path}": "1" for name in protected for path in protected[name]},
         "challenges": _challenge_owners(wanted) if wanted.thumbprint else {},
         "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
         "trusted": dict.fromkeys(wanted.trusted, "1"),
         "acme": {"thumbprint": wanted.thumbprint} if wanted.thumbprint else {},
     }
-    for name, route in routes.items():
-        table = "wildcard-routes" if name.startswith(WILDCARD) else "routes"
-        maps[table][f"{name.removeprefix(WILDCARD)}/"] = backends[name]
-        for option, value in _options(route, guards=name in protected).items():
-            maps[option][backends[name]] = value
-        if route.releases:
-            maps[RELEASES][backends[name]] = _release_list(route, wanted.unreachable)
-    return HAProxyState(
-        size=size,
-        used=used,
-        backends=backends,
-        services={name: route.service for name, route in routes.items()},
-        servers={backends[name]: route.servers for name, route in routes.items()},
+    new = replace(
+        old,
+        used=dict(old.used),
+        backends=dict(old.backends),
+        services=dict(old.services),
+        servers=dict(old.servers),
+        avoided=dict(old.avoided),
         maps=maps,
         certificates={host: pem.digest for host, pem in wanted.certificates.items()},
     )
+    for name in old.backends:
+        if name in changed or name not in routes:
+            _remove_route(new, name)
+    for name, route in changed.items():
+        options = _options(route, guards=name in protected)
+        backend = old.backends.get(name)
+        if backend is None or options != _loaded_options(old, backend):
+            kind = SPECIAL if options else PLAIN
+            backend = f"{kind}{new.used[kind]}"
+            new.used[kind] += 1
+        if route.releases:
+            options[RELEASES] = _release_list(route, wanted.unreachable)
+        _add_route(new, route, backend, options)
+    return new
+
+
+def _add_route(
+    state: HAProxyState, route: RouteEntry, backend: str, values: Mapping[str, str]
+) -> None:
+    name = route.host + route.path
+    state.backends[name] = backend
+    state.services[name] = route.service
+    state.servers[backend] = route.servers
+    table, key = _map_entry(name)
+    state.maps[table][key] = backend
+    for table, value in values.items():
+        state.maps[table][backend] = value
+
+
+def _remove_route(state: HAProxyState, name: str) -> None:
+    backend = state.backends.pop(name)
+    table, key = _map_entry(name)
+    del state.services[name], state.servers[backend], state.maps[table][key]
+    state.avoided.pop(backend, None)
+    for table in _BY_BACKEND:
+        state.maps[table].pop(backend, None)
+
+
+def _map_entry(name: str) -> tuple[str, str]:
+    """Return the map and the key that lead to the backend of a route."""
+    table = "wildcard-routes" if name.startswith(WILDCARD) else "routes"
+    return table, f"{name.removeprefix(WILDCARD)}/"
 
 
 def _release_list(route: RouteEntry, unreachable: Set[str]) -> str:

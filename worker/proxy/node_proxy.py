@@ -66,6 +66,9 @@ class NodeProxy:
         self._table = RouteTable()
         self._checked = ValidCertificateCache()
         self._worker: _Worker | None = None
+        self._loaded: tuple[
+            RouteEntry, ...
+        ] = ()  # from which the worker's state was made, if known
         self._installed: tuple[int, ...] = ()  # as of the last two checks, if they agree
         self._lock = asyncio.Lock()
         self._is_known = asyncio.Event()  # whether a manager has sent the table
@@ -188,8 +191,10 @@ class NodeProxy:
             return
         if worker and worker.token == token and self._installed in ((), worker.installed):
             try:
-                if (state := haproxy_state.next_state(worker.state, wanted)) is not None:
+                state = haproxy_state.next_state(worker.state, wanted, self._loaded)
+                if state is not None:
                     await self._change(worker, state, wanted)
+                    self._loaded = wanted.routes
                     return
             except HAProxyNotRunning:
                 raise
@@ -302,6 +307,7 @@ class NodeProxy:
 
     async def _set_worker(self, worker: _Worker | None) -> None:
         self._worker = worker
+        self._loaded = ()
         if worker is None:
             await run_in_thread_shielded(lambda: self._saved.unlink(missing_ok=True))
         else:

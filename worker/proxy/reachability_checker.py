@@ -39,7 +39,7 @@ class ReachabilityChecker:
 
     def track_servers(self, state: HAProxyState, draining: Iterable[str]) -> None:
         """Check the tasks of a worker from now on. `draining` are its disabled servers."""
-        used = {server_address(one) for servers in state.servers.values() for one in servers}
+        used = set(map(server_address, set().union(*state.servers.values())))
         self._known = used.union(map(server_address, chain(draining, *state.avoided.values())))
         since = self._unused_since | dict.fromkeys(self._used - used, _now())
         since = dict.fromkeys(self._known - used, _now()) | since

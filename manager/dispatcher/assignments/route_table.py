@@ -9,7 +9,8 @@ the requests for files that the other releases lack.
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from common.errors import Invalid
 from common.model import extension_labels, route_label, routes
@@ -31,6 +32,13 @@ LINGER_S = 5.0  # as long as an update watches its new tasks anyway
 SHORT_LINGER_S = 3.0  # if the task's successor may be waiting for it to stop
 
 TasksOfService = Callable[[str], Iterable[Task]]
+
+
+class _Target(NamedTuple):
+    """Where proxies reach a task."""
+
+    address: str  # "": nowhere
+    ports: Mapping[str, int]  # by route, where they may differ from those of the service
 
 
 class RouteTable:
@@ -187,16 +195,20 @@ class RouteTable:
         awaits = len(by_release(service, [*running, *self._starting(service_id)])) > len(releases)
         if len(releases) < 2 and not awaits:
             releases = []
+        targets = [_target(service, task) for task in tasks]
+        of_releases = [
+            [_target(service, task) for task in release] for release in releases[:RELEASES_MAX]
+        ]
         return tuple(
-            self._entry(route, tasks, releases[:RELEASES_MAX], awaits_release=awaits)
+            self._entry(route, targets, of_releases, awaits_release=awaits)
             for route in self._routes[service_id]
         )
 
     def _entry(
         self,
         route: ServiceRoute,
-        tasks: list[Task],
-        releases: Sequence[list[Task]],
+        targets: list[_Target],
+        releases: Sequence[list[_Target]],
         *,
         awaits_release: bool,
     ) -> RouteEntry:
@@ -206,7 +218,7 @@ class RouteTable:
                 secret_id, digest = secret.id, route_password.salted_hash(secret)
         # Without a usable password, the route is closed to everybody.
         has_servers = not route.redirect and (digest or not route.password)
-        servers = _servers(route, tasks) if has_servers else ()
+        servers = _servers(route, targets) if has_servers else ()
         is_guarded = route.password or route.strips
         answers = self._answers.get(route.service.id, {})
         return RouteEntry(
@@ -250,8 +262,13 @@ class RouteTable:
         return issued | own
 
 
-def _servers(route: ServiceRoute, tasks: Iterable[Task]) -> tuple[str, ...]:
-    return tuple(sorted(f"{at}:{_port(route, task)}" for task in tasks if (at := _address(task))))
+def _servers(route: ServiceRoute, targets: Iterable[_Target]) -> tuple[str, ...]:
+    name = route.name
+    return tuple(sorted(f"{at}:{ports.get(name, route.port)}" for at, ports in targets if at))
+
+
+def _target(service: Service, task: Task) -> _Target:
+    return _Target(_address(task), _earlier_ports(service, task))
 
 
 def _address(task: Task) -> str:
@@ -262,17 +279,16 @@ def _address(task: Task) -> str:
     return ""
 
 
-def _port(route: ServiceRoute, task: Task) -> int:
-    """Return the port of `task`: the last one that was set for the program that it runs."""
-    label, service = extension_labels.ROUTE, route.service
+def _earlier_ports(service: Service, task: Task) -> dict[str, int]:
+    """Return the last ports that were set for the program of an outdated `task`, by route."""
+    label = extension_labels.ROUTE
     text = task.service_annotations.labels.get(label, "")
     if text == service.spec.labels[label] or matches_spec(task, service, service.spec):
-        return route.port
+        return {}
     # A task keeps the labels of its creation, even if the port was corrected afterwards.
     specs = (spec for _, spec in revisions.history(service) if matches_spec(task, service, spec))
     text = next((spec.labels.get(label, text) for spec in specs), text)
     try:
-        earlier = route_label.parse(label, text)
+        return {route.name: route.port for route in route_label.parse(label, text)}
     except Invalid:
-        return route.port
-    return next((one.port for one in earlier if one.name == route.name), route.port)
+        return {}
