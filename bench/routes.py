@@ -182,7 +182,7 @@ def many(cluster: Cluster) -> bool:
         f"one of 1,000 routes changes on all nodes in {statistics.median(times):.0f} ms (at most "
         f"{max(times):.0f} ms); {PROXY} uses {used >> 20} MiB"
     )
-    return statistics.median(times) < 100
+    return statistics.median(times) < 60
 
 
 def idle(_: Cluster) -> bool:
@@ -202,7 +202,7 @@ print(tracemalloc.get_traced_memory()[0])
         "model.certificates",
         "protocol.route_table",
     )
-    more = ["csv", "node.metrics.proxy_metrics", *(f"common.{name}" for name in names)]
+    more = ["node.metrics.proxy_metrics", *(f"common.{name}" for name in names)]
     size = int(subprocess.check_output([sys.executable, "-c", script, *more]))
     print(f"a worker without routes holds {size >> 10} KiB for them")
     return size < 1 << 20

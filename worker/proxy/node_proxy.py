@@ -103,11 +103,11 @@ class NodeProxy:
         """Return the counters of all routes; none if no proxy answers."""
         with contextlib.suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(SETTLE_S), self._lock:
-                if self._worker is not None:
-                    text = await self.control.request(statistics.COMMAND)
-                    return await read_in_thread(
-                        statistics.parse_route_counters, text, self._worker.state
-                    )
+                if self._worker is None:
+                    return []
+                state = self._worker.state
+                text = await self.control.request(statistics.COMMAND)
+            return await read_in_thread(statistics.parse_route_counters, text, state)
         return []
 
     async def check_http_status(

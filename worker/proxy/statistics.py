@@ -1,6 +1,5 @@
 """Reads the counters of routes from HAProxy's statistics. Does no I/O."""
 
-import csv
 from typing import NamedTuple
 
 from worker.proxy.haproxy_state import HAProxyState
@@ -21,10 +20,14 @@ class RouteCounters(NamedTuple):
 
 
 def parse_route_counters(text: str, state: HAProxyState) -> list[RouteCounters]:
-    rows = {row["# pxname"]: row for row in csv.DictReader(text.splitlines()) if "# pxname" in row}
+    # The rows of backends have no quoted values. With 200 columns each, a dict for a row is slow.
+    header, _, table = text.partition("\n")
+    columns = {name: index for index, name in enumerate(header.split(","))}
+    rows = {line.partition(",")[0]: line.split(",") for line in table.splitlines()}
 
     def number(backend: str, *names: str) -> int:
-        values = (rows[backend].get(name) or "" for name in names)
+        row = rows[backend]
+        values = (row[columns[name]] for name in names if columns.get(name, len(row)) < len(row))
         return sum(int(value) for value in values if value.isdecimal())
 
     return [
