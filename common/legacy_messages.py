@@ -1,4 +1,4 @@
-"""Decodes the messages of releases before 0.5.0, which have no reason codes.
+"""Decodes the messages of earlier releases, which lack reason codes.
 
 This is the only module that may match Shoal's own English. The patterns describe released texts, so
 they do not change when a message is reworded. But a manager of such a release also drops the codes
@@ -118,6 +118,11 @@ def update_reason(message: str) -> Reason:
 def node_reason(message: str) -> Reason:
     """Decode the message of a node's status, or one of its warnings."""
     return _first_match(_NODES, message)
+
+
+def has_cause(status: str) -> bool:
+    """Whether a service's status in a deployment of release 0.5.0 says why it is not ready."""
+    return ": " in status
 
 
 def certificate_reason(status: str) -> Reason:

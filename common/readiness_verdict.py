@@ -16,10 +16,10 @@ class Verdict(NamedTuple):
     reason: str = ""
 
 
-# A command ends with WAITING when its time limit is reached.
+# A command ends with WAITING at its time limit, or without a leader: it cannot know the outcome.
 EXIT_CODES = {
     VerdictState.READY: 0,
-    VerdictState.WAITING: 1,
+    VerdictState.WAITING: 3,
     VerdictState.FAILED: 1,
     VerdictState.UNVERIFIED: 3,
 }

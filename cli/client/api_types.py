@@ -114,7 +114,7 @@ class ListedNode(Node):
 
 class RemedyPart(TypedDict):
     Text: str
-    Command: NotRequired[object]
+    Command: NotRequired[list[str]]
     Separates: NotRequired[bool]
 
 
@@ -133,6 +133,7 @@ class Problem(_Report):
     RemedyParts: NotRequired[list[RemedyPart]]
     Since: NotRequired[str | None]
     WaitsFor: NotRequired[list[str]]
+    TaskErrors: NotRequired[list[str]]
     ReasonCode: NotRequired[str]
     Also: NotRequired[str]  # added by `why`: other objects with the same problem
 
@@ -171,6 +172,8 @@ class DeployedService(TypedDict):
     IsOneTime: bool
     IsReady: bool
     IsLive: NotRequired[bool]  # from release 0.5.0 on
+    IsRolledBack: NotRequired[bool]  # from release 0.6.0 on
+    HasCause: NotRequired[bool]  # the same
 
 
 class ServiceVerdict(TypedDict):

@@ -24,6 +24,12 @@ class ServicesNotReady(CliError):
         self.exit_code = EXIT_CODES[state]
 
 
+class OutcomeUnknown(CliError):
+    """The cluster goes on with a change, but the command has stopped waiting for its end."""
+
+    exit_code = EXIT_CODES[VerdictState.WAITING]
+
+
 class ApiError(CliError):
     """The daemon refused a request."""
 

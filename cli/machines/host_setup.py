@@ -119,8 +119,9 @@ def run_host_check(login: SshSession) -> list[HostCheckResult]:
 
 def blocking_firewall(finding: HostCheckResult) -> str:
     """Return "ufw" or "firewalld" if the finding says that it keeps other nodes out, or else ""."""
-    program = finding.text.partition(" ")[0]
     # matches text: earlier releases of this command refuse a finding with a code
+    program = finding.text.partition(" ")[0]
+    # matches text: the same
     return program if finding.level == "error" and program in ("ufw", "firewalld") else ""
 
 

@@ -191,6 +191,7 @@ class ComposeProjects:
         if not state["Running"]:
             word = "failed" if state["ExitCode"] else "complete"
         else:
+            # matches text: Docker's states of health
             word = "running" if health == "healthy" and not state["Restarting"] else "starting"
         files = specs.writable_mount_sources(_mounts(container))
         return Task(

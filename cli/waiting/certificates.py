@@ -46,17 +46,26 @@ def report_certificates(client: Client, stack: str, services: Collection[str]) -
     def is_ours(one: CertificateJson) -> bool:
         return not set(services).isdisjoint(one["Services"])
 
-    before = [*filter(is_ours, client.get("/shoal/certificates"))]
+    def visit() -> list[CertificateJson]:
+        return [*filter(is_ours, client.get("/shoal/certificates", visit=stack))]
+
+    certificates = visit()
     is_declined = False
-    if any(one["State"] == "off" for one in before):
+    is_coming = any(not one["NotAfter"] and one["State"] != "off" for one in certificates)
+    if any(one["State"] == "off" for one in certificates):
         is_declined = client.get("/shoal/acme")["State"] == "off"
         if not is_declined and confirm_acme_terms(LETS_ENCRYPT):
             client.post("/shoal/acme/enable", {"Directory": LETS_ENCRYPT, "AcceptTerms": True})
-    after = wait_for_certificates(client, lambda one: is_ours(one) and not one["NotAfter"], is_ours)
-    if sum(bool(one["NotAfter"]) for one in after) > sum(bool(one["NotAfter"]) for one in before):
-        time.sleep(SPREAD_S)
+            is_coming = True
+    if is_coming:
+        after = wait_for_certificates(
+            client, lambda one: is_ours(one) and not one["NotAfter"], is_ours
+        )
+        if _count_issued(after) > _count_issued(certificates):
+            time.sleep(SPREAD_S)
+        certificates = visit()
     usable = {}
-    for one in filter(is_ours, client.get("/shoal/certificates", visit=stack)):
+    for one in certificates:
         host, state = one["Host"], one["State"]
         if state in ("valid", "own") or (state == "ordering" and one["NotAfter"]):
             usable[host] = describe_certificate(one)
@@ -73,6 +82,10 @@ def report_certificates(client: Client, stack: str, services: Collection[str]) -
         if _warn_of_https_error(one) and host in usable:
             usable[host] += "; but visitors cannot open it"
     return usable
+
+
+def _count_issued(certificates: list[CertificateJson]) -> int:
+    return sum(bool(certificate["NotAfter"]) for certificate in certificates)
 
 
 def warn_of_https_errors(client: Client, stack: str) -> None:

@@ -9,8 +9,8 @@ import re
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,18 +19,19 @@ from cli.client.errors import (
     ApiError,
     CliError,
     MalformedResponse,
+    OutcomeUnknown,
     ServicesNotReady,
     ignore_not_found,
 )
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
 from cli.output.sanitize_terminal import print_wrapped
-from cli.waiting.manager_retry import SILENCE_S
-from cli.waiting.service_progress import explain_interruption, task_log_excerpt
+from cli.waiting.manager_retry import INTERRUPTIONS, ask_leader, follow_leader
+from cli.waiting.service_progress import explain_interruption, read_reports, task_log_excerpt
 from cli.waiting.stack_progress import DeployTimeout, ProgressDisplay, ProgressLine
+from common import legacy_messages
 from common.model.extension_labels import ROUTE, SOURCES, STACK
 from common.readiness_verdict import VerdictState
-from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import (
@@ -41,22 +42,17 @@ if TYPE_CHECKING:
         StackObjectChange,
     )
 
-T = TypeVar("T")
-
-POLL_S = 0.1
-_ELECTION_S = 10.0
-_PER_POLL = 20  # for each such number of services, the pause between requests grows by POLL_S
+_ROUTES_NOTE_S = 3.0  # routes usually answer at once, so a shorter wait needs no line
 _LOGS_MAX = 3  # services whose logs are printed if only a route has failed
 _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 
-def fetch_history(client: Client, stack: str) -> DeploymentHistory | None:
+def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHistory | None:
     """Return the deployments of a stack, or None if the daemon's release knows none."""
+    path = f"/shoal/stacks/{stack}/deployments"
     return ignore_not_found(
-        lambda: _retry_until_leader(
-            client, lambda: client.get(f"/shoal/stacks/{stack}/deployments")
-        )
+        lambda: ask_leader(client, lambda: client.get(path, **query), has_answered=False)
     )
 
 
@@ -68,81 +64,74 @@ def start_deployment(client: Client, path: str, request: dict[str, Any]) -> Depl
     """Send a request for a deployment, again if its answer is lost. Raises CliError."""
     body = request | {"RequestID": secrets.token_hex(16)}
     try:
-        answer: DeploymentStarted = _retry_until_leader(
-            client, lambda: client.post(path, body), has_answered=True
-        )
-    except CliError as error:
+        answer: DeploymentStarted = ask_leader(client, lambda: client.post(path, body))
+    except INTERRUPTIONS as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
         advice = "to see whether it has begun, run: shoal stack history STACK"
-        raise CliError(f"{error}; {advice}") from error
+        raise OutcomeUnknown(f"{error}; {advice}") from error
     return answer
 
 
-def _retry_until_leader(client: Client, ask: Callable[[], T], *, has_answered: bool = False) -> T:
-    """Return `ask()` as soon as there is a leader. A daemon that `has_answered` may restart."""
-    deadline = time.monotonic() + (SILENCE_S if has_answered else _ELECTION_S)
-    while True:
-        try:
-            return ask()
-        except (CliError, OSError, MalformedResponse) as error:
-            if isinstance(error, ApiError):
-                # A node that is no manager answers with 503 too.
-                is_passing = error.status == 503 and (
-                    has_answered or error.reason is Reason.NO_LEADER
-                )
-            else:
-                is_passing = has_answered
-            if not is_passing:
-                raise
-            host = client.host
-            client.fail_over()
-            if client.host == host and time.monotonic() >= deadline:
-                raise CliError(str(error) or "the connection to the daemon has ended") from error
-            time.sleep(5 * POLL_S)
-
-
 def wait_for_deployment(
-    client: Client,
-    stack: str,
-    deployment: Deployment,
-    *,
-    timeout_s: float,
-    quiet: bool,
-    verbose: bool,
+    client: Client, stack: str, number: int, *, timeout_s: float, quiet: bool, verbose: bool
 ) -> Deployment:
-    """Return `deployment` when it has ended. Raises DeployTimeout, or another CliError."""
-    number, start_s = deployment["Number"], time.monotonic()
-    display, announces = ProgressDisplay(quiet=quiet), not quiet
-    with explain_interruption("deployment"):
-        while True:
-            if announces and _is_live(deployment):
-                announces, taken_s = False, time.monotonic() - client.created_s
-                what = "rollback" if deployment["RollbackTo"] else "release"
-                display.print_note(
-                    f"The {what} is live after {taken_s:.1f} s; watching it for failures"
-                )
-            display.show(_lines(deployment, verbose=verbose))
-            if deployment["State"] != "running":
-                return deployment
-            if timeout_s and time.monotonic() - start_s >= timeout_s:
+    """Return a deployment when it has ended. Raises OutcomeUnknown, or another CliError."""
+    start_s = time.monotonic()
+    display = _DeploymentDisplay(client.created_s, quiet=quiet, verbose=verbose)
+    reports = follow_leader(
+        client,
+        lambda: _request_reports(client, stack, number),
+        lambda report: report["State"] != "running",
+    )
+    with explain_interruption("deployment", f"shoal stack history {stack}"):
+        for deployment in reports:
+            now_s = time.monotonic()
+            display.show(deployment, now_s)
+            if deployment["State"] == "running" and 0 < timeout_s <= now_s - start_s:
                 raise DeployTimeout(timeout_s, _pending_services(deployment))
-            time.sleep(POLL_S * (1 + len(deployment["Services"]) // _PER_POLL))
-            deployment = fetch_deployment(client, stack, number)
+    return deployment
 
 
-def fetch_deployment(client: Client, stack: str, number: int) -> Deployment:
-    """Return a deployment that is known to have begun. Raises CliError."""
+def _request_reports(client: Client, stack: str, number: int) -> Iterator[Deployment]:
+    """A leader before release 0.6.0 ignores `follow`, so it is asked again after each report."""
     path = f"/shoal/stacks/{stack}/deployments/{number}"
-    try:
-        found: Deployment = _retry_until_leader(client, lambda: client.get(path), has_answered=True)
-    except CliError as error:
-        if isinstance(error, ApiError) and error.status == 404:
-            raise CliError(f"stack {stack} was removed during deployment {number}") from error
-        raise CliError(
-            f"{error}; deployment {number} continues; see: shoal stack history {stack}"
-        ) from error
-    return found
+    response = ignore_not_found(lambda: client.open("GET", path, query={"follow": True}))
+    if response is None:
+        raise CliError(f"stack {stack} was removed during deployment {number}")
+    return read_reports(response)
+
+
+class _DeploymentDisplay:
+    """Shows the services of a deployment, and says once what it does as a whole."""
+
+    def __init__(self, command_start_s: float, *, quiet: bool, verbose: bool) -> None:
+        self._command_start_s = command_start_s
+        self._quiet = quiet
+        self._verbose = verbose
+        self._services = ProgressDisplay(quiet=quiet)
+        self._has_announced = False
+        self._has_named_routes = False
+        self._ready_since_s: float | None = None
+
+    def show(self, deployment: Deployment, now_s: float) -> None:
+        if self._quiet:
+            return
+        if not self._has_announced and _is_live(deployment):
+            self._has_announced = True
+            what = "rollback" if deployment["RollbackTo"] else "release"
+            taken_s = now_s - self._command_start_s
+            self._services.print_note(
+                f"The {what} is live after {taken_s:.1f} s; watching it for failures"
+            )
+        if deployment["State"] != "running" or _pending_services(deployment):
+            self._ready_since_s = None
+        elif self._ready_since_s is None:
+            self._ready_since_s = now_s
+        elif not self._has_named_routes and now_s - self._ready_since_s >= _ROUTES_NOTE_S:
+            self._has_named_routes = True
+            self._services.print_note("Waiting for the routes and published ports to answer")
+        self._services.show(_lines(deployment, verbose=self._verbose))
 
 
 def _is_live(deployment: Deployment) -> bool:
@@ -161,8 +150,7 @@ def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, ProgressLine]:
     """Return the services to show. In a pipe, each change is a line, so most are left out."""
 
     def is_shown(service: DeployedService) -> bool:
-        has_trouble = not service["IsReady"] and ": " in service["Status"]
-        if verbose or has_trouble:
+        if verbose or (not service["IsReady"] and _has_cause(service)):
             return True
         is_part = service["IsChanged"] or service["IsOneTime"]
         return bool(is_part and (service["IsReady"] or sys.stdout.isatty()))
@@ -173,14 +161,26 @@ def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, ProgressLine]:
     }
 
 
+def _has_cause(service: DeployedService) -> bool:
+    """Whether the status of `service` says what it waits for, or what has gone wrong."""
+    if "HasCause" in service:
+        return service["HasCause"]
+    return legacy_messages.has_cause(service["Status"])
+
+
 def deployment_outcome(deployment: Deployment) -> str:
     """Return the state of a deployment. An unverified one is stored as "succeeded"."""
     is_unverified = deployment.get("Verdict") == VerdictState.UNVERIFIED
     return VerdictState.UNVERIFIED.value if is_unverified else deployment["State"]
 
 
-def deployment_error(client: Client, stack: str, deployment: Deployment) -> CliError:
-    """Return the error for a deployment that has not succeeded, with the failed task's log."""
+def deployment_error(
+    client: Client, stack: str, deployment: Deployment, *, is_automatic: bool = False
+) -> CliError:
+    """Return the error for a deployment that has not succeeded, with the failed task's log.
+
+    `is_automatic`: it is the rollback of a failed deployment, so there is no other way back.
+    """
     if deployment_outcome(deployment) == VerdictState.UNVERIFIED:
         text = f"deployment {deployment['Number']} of {stack} is done, but {deployment['Error']}"
         return ServicesNotReady(fmt.replace_control_chars(text), VerdictState.UNVERIFIED)
@@ -196,7 +196,8 @@ def deployment_error(client: Client, stack: str, deployment: Deployment) -> CliE
                 lines += excerpt
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += describe_service_states(deployment)
-        if _has_ever_succeeded(client, stack):
+        is_back = is_automatic or _has_rolled_itself_back(deployment)
+        if not is_back and _has_ever_succeeded(client, stack):
             lines.append(f"To go back, run: shoal stack rollback {stack}")
         lines.append("For what to do, run: shoal why")
     return ServicesNotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
@@ -220,6 +221,16 @@ def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[
             yield excerpt
 
 
+def _has_rolled_itself_back(deployment: Deployment) -> bool:
+    """Whether each service that got a new spec has its old one again."""
+    updated = [
+        service
+        for service in deployment["Services"]
+        if service["IsChanged"] and not service["IsHeld"] and not service["IsOneTime"]
+    ]
+    return bool(updated) and all(service.get("IsRolledBack") for service in updated)
+
+
 def _has_ever_succeeded(client: Client, stack: str) -> bool:
     with contextlib.suppress(
         CliError, OSError, MalformedResponse
@@ -240,7 +251,7 @@ def describe_service_states(deployment: Deployment) -> list[str]:
             text = f"not deployed, still {before}"
         elif one["IsReady"]:
             text = f"deployment {deployment['Number']}"
-        elif one["Status"] == "rolled back":
+        elif one.get("IsRolledBack"):
             text = f"rolled back to {before}"
         else:
             text = f"deployment {deployment['Number']}, {one['Status']}"

@@ -5,23 +5,30 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, MalformedResponse, NoResponse, ServicesNotReady
+from cli.client.errors import (
+    ApiError,
+    CliError,
+    MalformedResponse,
+    OutcomeUnknown,
+    ServicesNotReady,
+)
 from cli.output import format as fmt
 from cli.output.read_only_advice import read_only_remedy
 from cli.output.service_logs import tail_task_log
 from cli.waiting import legacy_polling
-from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
+from cli.waiting.manager_retry import INTERRUPTIONS, follow_leader
 from cli.waiting.status_line import StatusLine
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Task, VerdictReport
+    from cli.client.connection import Response
 
 LOG_LINES = 40  # number of log lines in the error about a failed task
 HINT = "Ctrl-C stops waiting and leaves the {} in place."
@@ -57,17 +64,11 @@ def stream_progress(
     client: Client, ids: Sequence[str], *, rollback: bool = False, forced: bool = False
 ) -> Iterator[VerdictReport]:
     """Yield reports up to the verdict. If they end before it, ask again, maybe a new leader."""
-    managers = ManagerRetry()
-    while True:
-        try:
-            for report in _request_verdict(client, ids, rollback=rollback, forced=forced):
-                managers.record_success()
-                yield report
-                if report["Verdict"] != VerdictState.WAITING:
-                    return
-            raise MalformedResponse("the connection to the leader has ended")
-        except INTERRUPTIONS as error:
-            managers.prepare_retry(client, error)
+    return follow_leader(
+        client,
+        lambda: _request_verdict(client, ids, rollback=rollback, forced=forced),
+        lambda report: report["Verdict"] != VerdictState.WAITING,
+    )
 
 
 def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Iterator[VerdictReport]:
@@ -80,8 +81,17 @@ def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Itera
             raise
         yield from legacy_polling.poll_progress(client, ids, **flags)
     else:
-        with response:
-            yield from (json.loads(line) for line in response if line.endswith(b"}\n"))
+        yield from read_reports(response)
+
+
+def read_reports(response: Response) -> Iterator[Any]:
+    """Yield the JSON object in each line, and close `response`. Raises one of `INTERRUPTIONS`."""
+    with response:
+        for line in response:
+            try:
+                yield json.loads(line)
+            except ValueError as error:
+                raise MalformedResponse("the connection to the leader has ended") from error
 
 
 def raise_unless_ready(client: Client, report: VerdictReport) -> None:
@@ -99,17 +109,22 @@ def raise_unless_ready(client: Client, report: VerdictReport) -> None:
 
 
 @contextlib.contextmanager
-def explain_interruption(what: str) -> Iterator[None]:
-    """After Ctrl-C or a lost connection, tell the user that this has not undone anything."""
+def explain_interruption(what: str, command: str = "shoal why") -> Iterator[None]:
+    """After Ctrl-C or a lost connection, tell the user that this has not undone anything.
+
+    `command` shows the result later.
+    """
     try:
         yield
     except KeyboardInterrupt:
         click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
         raise
-    except (NoResponse, MalformedResponse, TimeoutError, ConnectionResetError) as error:
-        raise CliError(
+    except INTERRUPTIONS as error:
+        if isinstance(error, ApiError) and error.status != 503:
+            raise
+        raise OutcomeUnknown(
             f"{error}\nThe cluster has accepted the change, but its result is not known; to see "
-            "it, run: shoal why"
+            f"it, run: {command}"
         ) from error
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ServicesNotReady
+from cli.client.errors import OutcomeUnknown
 from cli.output import format as fmt
 from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 from cli.waiting.service_progress import HINT, explain_interruption, stream_progress
@@ -30,15 +30,14 @@ class ProgressLine(NamedTuple):
     over: bool = False
 
 
-class DeployTimeout(ServicesNotReady):
+class DeployTimeout(OutcomeUnknown):
     """Services are not ready within the time limit."""
 
     def __init__(self, timeout_s: float, left: list[str]) -> None:
         what = fmt.truncated_list(left, _NAMES_MAX) if left else "its routes do not answer yet"
         super().__init__(
             f"not done after {timeout_s:g} s: {what}; the deployment continues; to see what is in "
-            "the way, run: shoal why",
-            VerdictState.WAITING,
+            "the way, run: shoal why"
         )
 
 

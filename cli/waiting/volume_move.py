@@ -8,7 +8,13 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, MalformedResponse, ServicesNotReady
+from cli.client.errors import (
+    ApiError,
+    CliError,
+    MalformedResponse,
+    OutcomeUnknown,
+    ServicesNotReady,
+)
 from cli.output import format as fmt
 from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
 from cli.waiting.status_line import StatusLine
@@ -52,7 +58,7 @@ class VolumeMoveWatcher:
             try:
                 last = _print(self._reports(response), detach=detach)
             except _FAILURES as cause:
-                raise CliError(self._lost()) from cause
+                raise OutcomeUnknown(self._lost()) from cause
         if not _is_last(last):
             click.echo(f"it runs in the cluster; to see its result: shoal volume wait {self._name}")
         error = last.get("Error")

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import msgspec
 
 from common import legacy_messages, reason_codes
+from common.docker import task_errors
 from common.model.base import ZERO_TIME, Annotations, Model, Object, Version
 from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.mounts import Mount
@@ -322,6 +323,11 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     # them.
     reason_code: str = ""
     reason_subject: str = ""
+
+    @property
+    def plain_error(self) -> str:
+        """Return `err` for our own sentences. The API has it in Docker's words."""
+        return task_errors.in_plain_words(self.err)
 
     @property
     def reason(self) -> Reason:

@@ -27,6 +27,7 @@ class Problem(Model, frozen=True, kw_only=True):
     remedy_parts: tuple[RemedyPart, ...] = ()
     waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
     nodes: tuple[str, ...] = ()  # ids of the nodes that have a part in it, besides `id`
+    task_errors: tuple[str, ...] = ()  # the errors of tasks that `reasons` quote
     reason_code: str = ""  # only where a decision depends on it
 
     def __post_init__(self) -> None:

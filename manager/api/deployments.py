@@ -311,11 +311,8 @@ class Deployments:
                 return self.absent_node_warnings([step.name for step in deployment.steps])
             view = self._store.visible_view(wanted)
             services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
-            found = (
-                text
-                for one in services
-                for text in service_warnings.collect_deployment_warnings(view, one)
-            )
+            warn = service_warnings.for_deployment(spec)
+            found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             if deployment.state != RUNNING:  # a running one reports these at its end
                 texts += file_conflicts.warnings(self._store.view(), spec.name)

@@ -1,12 +1,13 @@
 """Finds settings of a service that are allowed, but probably do not have the expected effect."""
 
+import datetime as dt
 import itertools
-
-from msgspec.structs import replace
+from collections.abc import Callable
 
 from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
+from common.model.stack import StackSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.deployments.service_order import is_routed
 from manager.orchestrator.dependencies import dependents
@@ -25,20 +26,36 @@ from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import View
 from manager.volume_rules import change_warnings, sharing
 
-
-def collect_deployment_warnings(view: View, service: Service) -> list[str]:
-    """Return the warnings for a deployment, without those that its list of losses has."""
-    return collect_warnings(view, service, lists_losses=True)
+_START_FIRST = "write order: start-first under deploy: update_config:"
+_LONG_GRACE = dt.timedelta(seconds=30)  # a worker may be absent for so long without a warning
 
 
-def collect_warnings(view: View, service: Service, *, lists_losses: bool = False) -> list[str]:
+def for_deployment(asked: StackSpec | None) -> Callable[[View, Service], list[str]]:
+    """Return what finds a service's warnings, without those that the list of losses has.
+
+    Only the request, `asked`, shows whether the user has chosen an update order: a stored spec has
+    one as soon as it has any other setting for updates.
+    """
+    specs = asked.services if asked is not None else ()
+    unordered = {spec.name for spec in specs if not _names_order(spec)}
+    return lambda view, service: collect_warnings(
+        view, service, lists_losses=True, has_default_order=service.spec.name in unordered
+    )
+
+
+def collect_warnings(
+    view: View, service: Service, *, lists_losses: bool = False, has_default_order: bool = False
+) -> list[str]:
     """Return warnings for the user who has just created or changed `service`."""
+    gaps = []
+    if has_default_order or not _names_order(service.spec):
+        gaps = _gap_warnings(view, service) or _long_stop_warnings(view, service)
     return [
         *_backup_warnings(view, service),
         *_stopped_run_warnings(view, service),
         *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
-        *_gap_warnings(view, service),
+        *gaps,
         *_stop_first_warnings(service),
         *_database_order_warnings(service),
         *_start_first_warnings(view, service),
@@ -46,6 +63,10 @@ def collect_warnings(view: View, service: Service, *, lists_losses: bool = False
         *_spec_warnings(service.spec),
         *ephemeral_data.warnings(view, service),
     ]
+
+
+def _names_order(spec: ServiceSpec) -> bool:
+    return spec.update_config is not None and bool(spec.update_config.order)
 
 
 def _database_order_warnings(service: Service) -> list[str]:
@@ -67,36 +88,104 @@ def _start_first_warnings(view: View, service: Service) -> list[str]:
         f"{order} order start-first: during {change} of {service.spec.name}, the old and the new "
         f"task both write to volume {volume}; for a database, choose stop-first"
         for volume in (shared or sharing.shared_during_update(view, service, rollback=True))[:1]
-        if not _has_closed_gap(view, service)
+        if not _is_start_first_intended(view, service)
     ]
+
+
+def _is_start_first_intended(view: View, service: Service) -> bool:
+    """Whether the service says that its tasks share files, or we advise that order for it."""
+    return (
+        sharing.policy_label(service) == local_volumes.SHARED
+        or _has_long_grace(service.spec)
+        or bool(_entrance(view, service))
+    )
 
 
 def _gap_warnings(view: View, service: Service) -> list[str]:
-    """Warn if a volume keeps a stack from replacing the only task behind a route without a gap."""
+    """Warn if a volume keeps a stack from replacing the only task of a site without a gap."""
     spec = service.spec
     if (
         extension_labels.STACK not in spec.labels
-        or (spec.update_config is not None and spec.update_config.order)
-        or spec.mode.name != "replicated"
-        or update_order.database_volume(service)
         or defaults.replicas(spec) != 1
         or all(mount.read_only for mount in local_volumes.volume_mounts(spec.task_template))
-        or not any(
-            task.status.state is task.desired_state is TaskState.RUNNING
-            and is_task_outdated(service, task, view.get(Node, task.node_id))
-            for task in view.find(Task, service_id=service.id)
-        )
+        or not _tasks_stopped_first(view, service)
     ):
         return []
-    routed = (one for one in (service, *dependents(view, service)) if is_routed(one.spec))
-    if (front := next(routed, None)) is None or _has_had_gap(service):
+    entrance = _entrance(view, service)
+    if not entrance or _has_had_gap(service):
         return []
-    route = "its route" if front is service else f"the route of {front.spec.name}"
+    advice = _START_FIRST
+    if not is_routed(spec) and not _has_health_check(spec):
+        # Only at a route is a new task asked whether it listens.
+        advice += ", and add a healthcheck"
     return [
-        f"{spec.name} has a volume, so it stops before its new task starts, and {route} loses "
-        "requests; if two tasks can share the files, write order: start-first under deploy: "
-        "update_config: (or stop-first, if they cannot)"
+        f"{spec.name} has a volume, so it stops before its new task starts, and {entrance} loses "
+        f"requests; if two tasks can share the files, {advice} (or stop-first, if they cannot)"
     ]
+
+
+def _long_stop_warnings(view: View, service: Service) -> list[str]:
+    """Warn if no task runs while the old ones finish their work.
+
+    The order is left to the user, because the service may be one that must never run twice.
+    """
+    spec = service.spec
+    old_tasks = _tasks_stopped_first(view, service)
+    at_once = defaults.update_rules(spec.update_config).parallelism
+    if not old_tasks or 0 < at_once < defaults.replicas(spec):
+        return []
+    longest = max(defaults.stop_grace(task.spec) for task in old_tasks)
+    if longest <= _LONG_GRACE:
+        return []
+    advice = "use --update-order start-first"
+    if extension_labels.STACK in spec.labels:
+        advice = _START_FIRST
+    return [
+        f"{spec.name} stops before its new task starts, so it may do no new work for up to "
+        f"{longest.total_seconds():.0f} s, its stop grace period; if two tasks may run at once, "
+        f"{advice} (or stop-first, if they may not)"
+    ]
+
+
+def _tasks_stopped_first(view: View, service: Service) -> list[Task]:
+    """Return the tasks that this update stops first, although they might start first."""
+    spec = service.spec
+    if (
+        spec.mode.name != "replicated"
+        or not defaults.replicas(spec)
+        or update_order.requests_start_first(spec)
+        or update_order.database_volume(service)
+        or defaults.host_ports(spec)
+    ):
+        return []
+    return [
+        task
+        for task in view.find(Task, service_id=service.id)
+        if task.status.state is task.desired_state is TaskState.RUNNING
+        and is_task_outdated(service, task, view.get(Node, task.node_id))
+    ]
+
+
+def _entrance(view: View, service: Service) -> str:
+    """Name the route or port through which visitors reach `service`, or return ""."""
+    if is_routed(service.spec):
+        return "its route"
+    for front in dependents(view, service):
+        if is_routed(front.spec):
+            return f"the route of {front.spec.name}"
+    if extension_labels.STACK in service.spec.labels and defaults.has_ingress_ports(service.spec):
+        return "its published port"
+    return ""
+
+
+def _has_long_grace(spec: ServiceSpec) -> bool:
+    return defaults.stop_grace(spec.task_template) > _LONG_GRACE
+
+
+def _has_health_check(spec: ServiceSpec) -> bool:
+    container = spec.task_template.container_spec
+    check = container.healthcheck if container is not None else None
+    return check is not None and check.test[:1] != ("NONE",)
 
 
 def _has_had_gap(service: Service) -> bool:
@@ -132,16 +221,6 @@ def _stop_first_warnings(service: Service) -> list[str]:
         "stops first (Docker's command sets that order with any --update flag); to avoid it, "
         "use --update-order start-first"
     ]
-
-
-def _has_closed_gap(view: View, service: Service) -> bool:
-    """Whether the user has followed `_gap_warnings` before, and so knows of the shared files."""
-    before = service.previous_spec
-    return (
-        before is not None
-        and not before.labels.keys().isdisjoint({extension_labels.ROUTE, extension_labels.STACK})
-        and bool(sharing.shared_during_update(view, replace(service, spec=before)))
-    )
 
 
 def _spec_warnings(spec: ServiceSpec) -> list[str]:

@@ -4,12 +4,15 @@ import datetime as dt
 
 from common.model.base import Model
 from common.model.deployment import RUNNING, Deployment, DeploymentStep
+from common.model.service import Service
 from common.model.stack import StackObjectChange
 from common.readiness_verdict import VerdictState
 from manager.deployments import contents
+from manager.specs import revisions
 from manager.store.view import View
 from manager.verdicts import progress
 from manager.verdicts.progress import ProgressState, ServiceProgress
+from manager.verdicts.task_waits import with_wait
 
 # These classes have no defaults, because the API leaves out fields that equal their default.
 
@@ -19,6 +22,8 @@ class DeployedServiceInfo(Model, frozen=True, kw_only=True):
     status: str
     is_ready: bool
     is_live: bool
+    has_cause: bool  # `status` says what the service waits for, or what has gone wrong
+    is_rolled_back: bool  # by itself, because its update has failed
     is_held: bool
     is_changed: bool
     is_one_time: bool
@@ -51,12 +56,14 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         if step.is_ready:
             found = found.with_state(ProgressState.READY)
         if deployment.state == RUNNING:
-            found = progress.evaluate_deploy_step(view, step, now)
+            found = with_wait(view, progress.evaluate_deploy_step(view, step, now), now)
         return DeployedServiceInfo(
             name=step.name,
             status=found.text,
             is_ready=found.is_ready,
             is_live=found.is_ready or found.state is ProgressState.LIVE,
+            has_cause=bool(found.reason),
+            is_rolled_back=_is_rolled_back(view, step),
             is_held=step.is_pending,
             is_changed=step.is_changed,
             is_one_time=step.is_one_time,
@@ -79,4 +86,14 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         notes=deployment.notes,
         parts=contents.unpack(deployment).parts,
         services=tuple(map(service, deployment.steps)),
+    )
+
+
+def _is_rolled_back(view: View, step: DeploymentStep) -> bool:
+    service = view.get(Service, step.service_id)
+    if service is None or step.is_pending or not step.is_changed:
+        return False
+    return any(
+        revision.number == step.revision + 1 and revision.cause == revisions.FAILED_UPDATE
+        for revision in (*service.revisions, revisions.current_revision(service))
     )

@@ -30,7 +30,7 @@ from manager.diagnosis.node_problems import host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
 from manager.diagnosis.route_probes import QUICK_S, probe_now
 from manager.diagnosis.route_problems import probed_problems, traffic_problems
-from manager.diagnosis.service_problems import service_problems
+from manager.diagnosis.service_problems import service_problems, with_task_errors
 from manager.diagnosis.shortage_problems import (
     is_shortage_of,
     put_shortages_first,
@@ -67,7 +67,8 @@ CHECKS: Sequence[Check] = (
 def run_checks(snapshot: ClusterSnapshot, *, skip: Sequence[Check] = ()) -> list[Problem]:
     """Return errors before warnings, and both in the order of `CHECKS`."""
     found = (problem for check in CHECKS if check not in skip for problem in check(snapshot))
-    return sorted(found, key=lambda problem: problem.severity)
+    listed = (with_task_errors(snapshot.view, problem) for problem in found)
+    return sorted(listed, key=lambda problem: problem.severity)
 
 
 async def diagnose(

@@ -101,7 +101,7 @@ def _failure(
 
 def _interrupted(service: Service, task: Task) -> Problem:
     now = "wait for the next run, or start one now: " + service_update_command(service, "--force")
-    advice = Advice((task.status.err,), (now,))
+    advice = Advice((task.status.plain_error,), (now,))
     return advice.to_problem(
         service, "its last run was stopped before its end", task.updated_at, "warning"
     )
@@ -115,7 +115,7 @@ def _too_slow(service: Service, task: Task) -> Problem:
         ways.append("give it more time: " + _change(service, "--time-limit", longer, "--force"))
     ways.append(restart_remedy(service))
     since = task.status.timestamp if task.status.state.has_ended else task.updated_at
-    advice = Advice((task.status.err,), tuple(ways))
+    advice = Advice((task.status.plain_error,), tuple(ways))
     return advice.to_problem(service, "its last run has hit its time limit", since)
 
 

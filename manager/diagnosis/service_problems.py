@@ -63,6 +63,15 @@ def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
     return sort_causes_first(problems, lambda one: (one.severity, one.name, one.waits_for))
 
 
+def with_task_errors(view: View, problem: Problem) -> Problem:
+    """List the errors of tasks that `problem` quotes, so that a client can show each only once."""
+    if problem.kind != "service":
+        return problem
+    errors = {task.status.plain_error for task in view.find(Task, service_id=problem.id)} - {""}
+    text = "\n".join(problem.reasons)
+    return replace(problem, task_errors=tuple(sorted(error for error in errors if error in text)))
+
+
 def check_service(
     survey: PlacementAnalyzer,
     service: Service,

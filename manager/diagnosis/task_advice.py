@@ -35,7 +35,6 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     has_completed,
     has_exited,
-    node_is_down,
     slot_key,
 )
 from manager.orchestrator.restart import has_exhausted_restarts, stop_timeout
@@ -46,6 +45,7 @@ from manager.specs.local_volumes import has_local_data
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
+from manager.verdicts.task_waits import stopping_predecessor
 from manager.volume_operations import change_types
 
 CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
@@ -93,10 +93,10 @@ def _causes(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) 
     if stuck := [t for t in tasks if t.desired_state.to_run and _is_never_healthy(t)]:
         yield _explain_never_healthy(service, stuck)
     if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
-        said = f"{closed[0].status.err} ({format_count(len(closed), 'task')})"
+        said = f"{closed[0].status.plain_error} ({format_count(len(closed), 'task')})"
         yield Advice((said,), tuple(map(guess, _LISTEN)))
     if failing := [task for task in waiting if task.status.reason is Reason.BAD_RESPONSE]:
-        said = f"{failing[0].status.err} ({format_count(len(failing), 'task')})"
+        said = f"{failing[0].status.plain_error} ({format_count(len(failing), 'task')})"
         yield Advice((said,), ("see its log: " + command("service", "logs", service.spec.name),))
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
     if coming:
@@ -319,7 +319,7 @@ def explain_task_exit(view: View, service: Service, tasks: Sequence[Task], ended
     node = view.get(Node, ended.node_id)
     place = hostname_or_id(node) if node is not None else "a removed node"
     is_done = ended.status.state is TaskState.COMPLETE
-    error = ended.status.err or ended.status.message or "no reason was reported"
+    error = ended.status.plain_error or ended.status.message or "no reason was reported"
     reasons = [
         f"the last task ended with exit code 0, on {place}"
         if is_done
@@ -368,11 +368,8 @@ def _step(view: View, task: Task) -> str:
         return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"
-    for old in view.find(Task, slot=(task.service_id, slot_key(task))):
-        stops = not old.desired_state.to_run and old.status.state.on_node
-        if state is TaskState.READY and stops and not node_is_down(view.get(Node, old.node_id)):
-            limit = _seconds(stop_timeout(old))
-            return f"ready {where}: the earlier task stops first, within {limit}"
+    if state is TaskState.READY and (old := stopping_predecessor(view, task)):
+        return f"ready {where}: the earlier task stops first, within {_seconds(stop_timeout(old))}"
     return f"{state.value} {where}"
 
 

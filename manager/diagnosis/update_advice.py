@@ -33,7 +33,7 @@ def explain_paused_update(
             reasons += (tight_updates.KILLED_BESIDE,)
             ways = (failure_advice.stop_first_remedy(service),)
     elif not (found := task_advice.explain_missing_tasks(survey, service, new)).passes:
-        errors = {task.status.err for task in new} - {""}
+        errors = {task.status.plain_error for task in new} - {""}
         quoted = tuple(error for error in errors if any(error in text for text in reasons))
         reasons += tuple(text for text in found.reasons if not text.startswith(quoted))
         ways = found.ways

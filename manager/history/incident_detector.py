@@ -207,7 +207,10 @@ class IncidentDetector:
             return
         has_failed = state in (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
         if has_failed and RUN_OF not in service.spec.labels:  # the user has seen that one fail
-            kind, detail = IncidentKind.TASK_FAILED, task.status.err or "it exited with code 0"
+            kind, detail = (
+                IncidentKind.TASK_FAILED,
+                task.status.plain_error or "it exited with code 0",
+            )
             if task.status.reason is Reason.OUT_OF_MEMORY:
                 node = self._nodes.get(task.node_id)
                 kind = IncidentKind.OUT_OF_MEMORY

@@ -129,7 +129,7 @@ class Timeline:
         elif task.status.state in _FAILED and service:
             self.failures[service] += 1
             verb = "failed" if task.status.state is TaskState.FAILED else "was rejected"
-            reason = task.status.err or task.status.message or "no reason was reported"
+            reason = task.status.plain_error or task.status.message or "no reason was reported"
             self._add(task, "service", service, "error", f"a task {verb}: {reason}")
 
     def _service(self, new: Service, old: Service | None, action: str) -> None:

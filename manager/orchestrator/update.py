@@ -559,7 +559,7 @@ def _reason(task: Task) -> str:
     else:
         minutes = _progress_limit(task) // dt.timedelta(minutes=1)
         text = f"task {task.id}, which did not run within {minutes} minutes"
-    detail = task.status.err or ("" if has_exited(task) else task.status.message)
+    detail = task.status.plain_error or ("" if has_exited(task) else task.status.message)
     return f"{text}: {detail}" if detail else text
 
 

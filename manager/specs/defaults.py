@@ -139,16 +139,21 @@ def with_default_update_order(spec: ServiceSpec) -> ServiceSpec:
     )
 
 
+def stop_grace(spec: TaskSpec) -> dt.timedelta:
+    """Return how long a task of `spec` may run after its stop signal."""
+    grace = spec.container_spec.stop_grace_period if spec.container_spec is not None else None
+    return to_timedelta(STOP_GRACE_NS if grace is None else grace)
+
+
 def stop_timeout(spec: TaskSpec) -> dt.timedelta:
     """Return how long a node may take to stop a task of `spec`.
 
     With a route, requests in flight get one grace period before the stop signal, too.
     """
-    grace = spec.container_spec.stop_grace_period if spec.container_spec is not None else None
     periods = (
         2 if any(attachment.target == routes.NETWORK_ID for attachment in spec.networks) else 1
     )
-    return to_timedelta(periods * (STOP_GRACE_NS if grace is None else grace))
+    return periods * stop_grace(spec)
 
 
 def replicas(spec: ServiceSpec) -> int:

@@ -205,11 +205,15 @@ def _stop_first_hint(failed: Task | None, tasks: Sequence[Task]) -> str:
 
 
 def describe_idle_job(service: Service) -> str:
-    status = service.job_status
-    if status is not None and status.next_execution is not None:
-        return f"scheduled: next run at {status.next_execution:%Y-%m-%dT%H:%M:%SZ}"
-    is_scheduled = extensions.parse_stored(service.spec).schedule is not None
-    return "scheduled" if is_scheduled else "is not run"
+    schedule = extensions.parse_stored(service.spec).schedule
+    if schedule is None:
+        return "is not run"
+    # After a change, the scheduler needs a moment to store the time.
+    stored = service.job_status.next_execution if service.job_status is not None else None
+    next_run = stored or schedule.cron.next_after(service.updated_at)
+    if next_run is None:
+        return "scheduled"
+    return f"scheduled: next run at {next_run:%Y-%m-%dT%H:%M:%SZ}"
 
 
 def evaluate_service(
@@ -255,7 +259,7 @@ def evaluate_service(
             )
     if found.is_ready and loop is not None and now is not None:
         text = f"its tasks keep failing: {task_status_reason(loop.tasks[-2])}"
-        found = ServiceProgress(text)
+        found = ServiceProgress(text, reason=text)
         if loop.ends_at - now > _CRASH_WATCH:
             found = found.with_state(ProgressState.UNVERIFIED, text)
     if since is not None and any(task.stops_first and task.created_at >= since for task in tasks):
@@ -304,7 +308,7 @@ def _evaluate_job(view: View, service: Service, tasks: Sequence[Task]) -> Servic
         return ServiceProgress(
             f"{text}: failed", ProgressState.FAILED, task_status_reason(ended[-1]), ended[-1]
         )
-    return ServiceProgress(_with_task_error(text, tasks))
+    return _waiting(text, _task_error(tasks))
 
 
 def _evaluate_long_running(
@@ -336,27 +340,26 @@ def _evaluate_long_running(
         failure = "; ".join((stuck.status.err, wait, *health_rules.compose_remedies(stuck)))
         return ServiceProgress(text, ProgressState.FAILED, failure, stuck)
     if failing := _with_reason(tasks, Reason.FAILING_CHECK):
-        return ServiceProgress(f"{text}: {failing.status.err}")
+        return _waiting(text, failing.status.err)
     if status is not None and update.is_in_progress(service):
         if _is_making_room(tasks, everything):
             return ServiceProgress(text)
-        waits = update_wait_reason(service)
-        text = f"{text}: {waits}" if waits else _with_task_error(text, tasks)
+        waiting = _waiting(text, update_wait_reason(service) or _task_error(tasks))
         if not len(running) == serving == wanted:
-            return ServiceProgress(text)
+            return waiting
         if _with_reason(running, Reason.BOOTING):
-            return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
-        return ServiceProgress(text, ProgressState.LIVE)
+            return ServiceProgress(f"{waiting.text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
+        return waiting.with_state(ProgressState.LIVE, waiting.reason)
     ended = tasks_not_restarted(tasks)
     if bad := [task for task in ended if is_exit_a_failure(service, task)]:
         return ServiceProgress(text, ProgressState.FAILED, describe_last_exit(bad[-1]), bad[-1])
     if is_global and not wanted:
-        return ServiceProgress(f"{text}: {NO_NODE}")
+        return _waiting(text, NO_NODE)
     if is_global and (blocked := _kept_by_pause(view, service, everything)):
         return ServiceProgress(f"{text}: {blocked}", ProgressState.BLOCKED, blocked)
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
-        return ServiceProgress(_with_task_error(text, tasks))
+        return _waiting(text, _task_error(tasks))
     watched = _watched(service, running, everything, now) if now is not None else []
     if _with_reason(watched, Reason.BOOTING):
         return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
@@ -529,7 +532,7 @@ def _may_give_up(task: Task) -> bool:
 def task_status_reason(task: Task) -> str:
     """Return why `task` has ended, or why it waits."""
     if task.status.err or task.status.state is not TaskState.COMPLETE:
-        return task.status.err or task.status.message or f"task {task.status.state.value}"
+        return task.status.plain_error or task.status.message or f"task {task.status.state.value}"
     return "its command ended with exit code 0, but has to keep running"
 
 
@@ -564,12 +567,16 @@ def _has_check(service: Service) -> bool:
     return check is not None and check.test[:1] not in ((), ("NONE",))
 
 
-def _with_task_error(text: str, tasks: Sequence[Task]) -> str:
+def _waiting(text: str, reason: str) -> ServiceProgress:
+    return ServiceProgress(f"{text}: {reason}" if reason else text, reason=reason)
+
+
+def _task_error(tasks: Sequence[Task]) -> str:
     up = {slot_key(task) for task in tasks if task.status.state is TaskState.RUNNING}
     task = _find_failing_task(
         [task for task in tasks if slot_key(task) not in up and task.status.err]
     )
-    return text if task is None else f"{text}: {task_status_reason(task)}"
+    return "" if task is None else task_status_reason(task)
 
 
 def _find_failing_task(tasks: Sequence[Task]) -> Task | None:

@@ -27,6 +27,7 @@ from manager.verdicts import progress
 from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
+from manager.verdicts.task_waits import with_wait
 
 # A report is repeated this often, so that the client can tell a long wait from a lost leader.
 HEARTBEAT = dt.timedelta(seconds=1)
@@ -66,7 +67,9 @@ async def stream_reports(
 
     def read(view: View, now: dt.datetime) -> ProgressByService:
         return {
-            one.spec.name: _of_change(view, one.id, now, since, rollback=rollback, forced=forced)
+            one.spec.name: with_wait(
+                view, _of_change(view, one.id, now, since, rollback=rollback, forced=forced), now
+            )
             for one in services
         }
 

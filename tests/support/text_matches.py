@@ -16,11 +16,16 @@ from tests.support.product_source import last_name, sources
 DECODER = "common/legacy_messages.py"
 EXEMPTION = "# matches text: "
 _MESSAGE = re.compile(r"(\w*_)?(err|error|message|warning|note|reason|why|waits|waits_for)s?", re.I)
+# Keys of the API's answers, and fields of our reports, that hold sentences
+_TEXT_KEYS = {"Text", "Status", "Tried", "Remedy"}
+_REPORTS = {"problem", "finding", "cause", "progress", "found", "failure", "advice", "loss"}
+_SEPARATORS = {": ", "; "}  # between the parts of a sentence
 _ERROR = re.compile(r"e|exc|\w*(err|error|failure|refusal|trouble)")
 _OF_STRINGS = {
     "startswith", "endswith", "removeprefix", "removesuffix", "partition", "rpartition", "split",
     "rsplit", "find", "rfind", "index", "count",
 }  # fmt: skip
+_CUTS_WORDS = {"partition", "rpartition", "split", "rsplit"}
 _OF_PATTERNS = {"match", "fullmatch", "search", "findall", "finditer"}
 _KEEPS_TEXT = {"lower", "casefold", "strip", "replace", "splitlines", *_OF_STRINGS}
 
@@ -77,7 +82,7 @@ def _matched(node: ast.AST) -> Iterator[ast.expr]:
         case ast.Call(func=ast.Attribute(attr=method, value=text), args=[first, *_]):
             if method in _OF_PATTERNS:
                 yield from node.args[:2]
-            elif method in _OF_STRINGS and _has_words(first):
+            elif method in _OF_STRINGS and (_has_words(first) or _cuts_at_space(method, first)):
                 yield text
         case ast.Match():
             parts = (part for case in node.cases for part in ast.walk(case.pattern))
@@ -85,10 +90,14 @@ def _matched(node: ast.AST) -> Iterator[ast.expr]:
                 yield node.subject
 
 
+def _cuts_at_space(method: str, separator: ast.expr) -> bool:
+    return method in _CUTS_WORDS and isinstance(separator, ast.Constant) and separator.value == " "
+
+
 def _has_words(node: ast.expr) -> bool:
     match node:
         case ast.Constant(value=str(text)):
-            return re.search("[a-z]{2}", text) is not None
+            return text in _SEPARATORS or re.search("[a-z]{2}", text) is not None
         case ast.JoinedStr(values=parts) | ast.Tuple(elts=parts) | ast.Set(elts=parts):
             return any(map(_has_words, parts))
         case ast.Attribute(value=owner) if last_name(owner)[:1].isupper():
@@ -106,15 +115,15 @@ def _is_message(node: ast.expr, variables: dict[str, bool]) -> bool:
             ast.Subscript(slice=ast.Constant(value=str(key)))
             | ast.Call(func=ast.Attribute(attr="get"), args=[ast.Constant(value=str(key)), *_])
         ):
-            return bool(_MESSAGE.fullmatch(key))
+            return key in _TEXT_KEYS or bool(_MESSAGE.fullmatch(key))
         case ast.Call(func=ast.Attribute(attr=method, value=inner)) if method in _KEEPS_TEXT:
             return _is_message(inner, variables)
         case ast.Subscript(value=inner) | ast.NamedExpr(value=inner):
             return _is_message(inner, variables)
         case ast.BoolOp(values=values):
             return any(_is_message(value, variables) for value in values)
-        case ast.Attribute(attr="text", value=ast.Name(id="problem" | "finding" | "cause")):
-            return True
+        case ast.Attribute(attr="text" | "tried" | "remedy", value=ast.Name(id=name)):
+            return name in _REPORTS
     return last_name(node).islower() and bool(_MESSAGE.fullmatch(last_name(node)))
 
 

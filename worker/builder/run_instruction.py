@@ -129,6 +129,7 @@ async def run_container(engine: Engine, ref: str, say: Say, foreign: str = "") -
         except Unavailable:
             raise
         except ShoalError as error:  # for example, the program or the user is missing
+            # matches text: only to shorten it
             why = str(error).partition(f"{engine.find(ref).name}: ")[2] or str(error)
             # matches text: the kernel's
             if "format" in why.lower() and foreign:

@@ -138,8 +138,8 @@ def update(
 @click.option(
     "--timeout",
     type=DURATION,
-    help="With --wait: stop waiting after this time, while the tasks continue to move (default: "
-    "no limit).",
+    help="With --wait: stop waiting after this time, with exit code 3, while the tasks continue "
+    "to move (default: no limit).",
 )
 @dry_run_option
 @click.argument("ref", metavar="NODE")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 _SERVICES_MAX = 5  # each costs a request to its node
 _LINES = 20
-_LOGS = "shoal service logs "
+_LOGS = ["shoal", "service", "logs"]
 
 
 def with_advice_from_logs(client: Client, problems: list[Problem]) -> list[Problem]:
@@ -34,7 +34,8 @@ def with_advice_from_logs(client: Client, problems: list[Problem]) -> list[Probl
 def _refers_to_logs(problem: Problem) -> bool:
     if problem.get("ReasonCode") == Reason.NO_ANSWER:
         return False
-    return any(part["Text"].startswith(_LOGS) for part in problem.get("RemedyParts", ()))
+    commands = (part.get("Command", []) for part in problem.get("RemedyParts", ()))
+    return any(command[: len(_LOGS)] == _LOGS for command in commands)
 
 
 def _find_remedy(client: Client, service_id: str) -> str:

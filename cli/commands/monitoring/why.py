@@ -14,7 +14,7 @@ from cli.client.errors import CliError
 from cli.commands.monitoring.crash_logs import with_advice_from_logs
 from cli.commands.monitoring.diagnosis_target import assemble_diagnosis, fetch_diagnosis
 from cli.commands.monitoring.incidents import fetch_recent_incidents, format_incident
-from cli.commands.monitoring.shown_reasons import ShownReasons
+from cli.commands.monitoring.shown_errors import ShownErrors
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.sanitize_terminal import print_unfiltered
@@ -71,7 +71,7 @@ def _diagnose(client: Client, name: str) -> Diagnosis:
 def _show(
     client: Client, problems: list[Problem], name: str | None, subject: Diagnosis | None
 ) -> None:
-    shown = ShownReasons()
+    shown = ShownErrors()
     for problem in map(shown.add, group_problems(problems)):
         print_unfiltered("\n".join(format_problem(problem)) + "\n")
     if not problems and client.was_stale:

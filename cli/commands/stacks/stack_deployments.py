@@ -72,7 +72,7 @@ waiting_options = combine_options(
         type=DURATION,
         default=TIMEOUT_NS,
         metavar="DURATION",
-        help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
+        help="Stop waiting after this time, with exit code 3 (default: 10m; 0: no limit).",
     ),
     click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors."),
     click.option(
@@ -125,8 +125,8 @@ def follow_deployment(
     try:
         if not how.detach:
             # An earlier deployment that has ended has no news about its services.
-            is_quiet = how.is_quiet or deployment["State"] != "running"
-            deployment = _wait(client, stack, deployment, how._replace(quiet=is_quiet))
+            if deployment["State"] == "running":
+                deployment = _wait(client, stack, deployment["Number"], how)
             said = started.get("Warnings") or ()
             news = [text for text in deployment.get("Warnings") or () if text not in said]
             fmt.show_warnings({"Warnings": news})
@@ -159,10 +159,10 @@ def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
         )
 
 
-def _wait(client: Client, stack: str, deployment: Deployment, how: WaitOptions) -> Deployment:
+def _wait(client: Client, stack: str, number: int, how: WaitOptions) -> Deployment:
     timeout_s = how.timeout / fmt.SECOND_NS
     return output.wait_for_deployment(
-        client, stack, deployment, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
+        client, stack, number, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
     )
 
 
@@ -172,12 +172,11 @@ def _failure(client: Client, stack: str, deployment: Deployment, how: WaitOption
     if not deployment["RolledBackBy"]:
         return error
     try:
-        back = output.fetch_deployment(client, stack, deployment["RolledBackBy"])
         if not how.is_quiet:
             click.echo(f"Deployment {deployment['Number']} has failed; rolling back")
-        back = _wait(client, stack, back, how)
+        back = _wait(client, stack, deployment["RolledBackBy"], how)
         if output.deployment_outcome(back) != "succeeded":
-            raise output.deployment_error(client, stack, back)
+            raise output.deployment_error(client, stack, back, is_automatic=True)
     except CliError as second:
         return CliError(f"{error}\nIts rollback has not succeeded: {second}")
     return CliError(f"{error}\nThe stack runs deployment {back['RollbackTo']} again. {_DATA}")
@@ -225,15 +224,14 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
     With NUMBER, show what that deployment has changed, and how it has ended. The last ten
     deployments are kept, and the last one that succeeded.
     """
-    found = _history(client, name)
+    found = _history(client, name, checkImages=number is None)
     if number is not None:
         one = client.get(f"/shoal/stacks/{name}/deployments/{number}")
         _show_one(one) if style == "table" else fmt.show_object(one, style)
         return
     if not found["Deployments"]:
         client.get(f"/shoal/stacks/{name}")
-    checked = client.get(f"/shoal/stacks/{name}/deployments", checkImages=True)
-    lost = checked.get("WithoutImages") or ()
+    lost = found.get("WithoutImages") or ()
     rows = [
         (
             one["Number"],
@@ -258,9 +256,9 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         show_object_changes(found["Changes"], verbose=False)
 
 
-def _history(client: Client, stack: str) -> DeploymentHistory:
-    client.require_shoal_daemon()
-    found = output.fetch_history(client, stack)
+def _history(client: Client, stack: str, **query: object) -> DeploymentHistory:
+    found = output.fetch_history(client, stack, **query)
+    client.require_shoal_daemon()  # after Shoal's answer, it needs no request
     if found is None or not found["Enabled"]:
         client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
         raise CliError(NOT_STORED)

@@ -1,7 +1,8 @@
 // Reads the deployments of a stack, and rolls it back.
 
 import { ApiError, get, post } from "./api";
-import type { History } from "./types";
+import { followObjects } from "./streams";
+import type { Deployment, History } from "./types";
 
 const pathOf = (stack: string): string => `/shoal/stacks/${encodeURIComponent(stack)}`;
 
@@ -20,6 +21,13 @@ export async function loadHistory(stack: string): Promise<History> {
     Enabled: found.Enabled ?? false,
   };
 }
+
+/**
+ * Follow the progress of a deployment. Call the result to stop, also once it has ended.
+ * A leader of 0.5.0 sends nothing that ends a line, so there the history's own reloads show the progress.
+ */
+export const followDeployment = (stack: string, number: number, onChange: (deployment: Deployment) => void) =>
+  followObjects(`${pathOf(stack)}/deployments/${number}?follow=1`, onChange, () => {});
 
 export interface Rollback {
   To: number;

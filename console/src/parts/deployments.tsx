@@ -1,8 +1,8 @@
 // Lists the deployments of a stack, with their differences, progress and outcome.
 
 import type { JSX } from "preact";
-import { useState } from "preact/hooks";
-import { loadHistory } from "../daemon/deployments";
+import { useEffect, useState } from "preact/hooks";
+import { followDeployment, loadHistory } from "../daemon/deployments";
 import type { Deployment, DeploymentStep, History, ServiceRow } from "../daemon/types";
 import { hrefOf } from "../route";
 import { Ago, Empty, State } from "./basics";
@@ -10,18 +10,27 @@ import { span } from "./format";
 import { useLoaded, useTicks, type Loaded } from "./load";
 import { changedOf, StackParts } from "./stack_parts";
 
-const PROGRESS_MS = 1000;
-const IDLE_TICKS = 5; // while none runs; a deployment that waits for its first step changes no row
+const HISTORY_MS = 5000; // a deployment that waits for its first step changes no row
 
 /** Follow the deployments of the stack that has the services `rows`. Undefined: the user does not see it. */
 export function useHistory(stack: string | undefined, rows: readonly ServiceRow[]): Loaded<History | undefined> {
-  const [isRunning, setRunning] = useState(false);
-  const tick = useTicks(PROGRESS_MS);
-  return useLoaded(async () => {
-    const history = stack === undefined ? undefined : await loadHistory(stack);
-    setRunning(history?.Deployments[0]?.State === "running");
-    return history;
-  }, [stack, isRunning ? tick : Math.floor(tick / IDLE_TICKS), rows.map((row) => row.UpdatedAt).join()]);
+  const history = useLoaded(
+    async () => (stack === undefined ? undefined : await loadHistory(stack)),
+    [stack, useTicks(HISTORY_MS), rows.map((row) => row.UpdatedAt).join()],
+  );
+  const [streamed, setStreamed] = useState<Deployment>();
+  const [newest, ...earlier] = history.data?.Deployments ?? [];
+  const running = newest?.State === "running" ? newest.Number : undefined;
+  useEffect(() => {
+    setStreamed(undefined);
+    if (stack === undefined || running === undefined) return undefined;
+    return followDeployment(stack, running, (deployment) => {
+      setStreamed(deployment);
+      if (deployment.State !== "running") history.reload();
+    });
+  }, [stack, running]);
+  if (history.data === undefined || streamed === undefined || streamed.Number !== running) return history;
+  return { ...history, data: { ...history.data, Deployments: [streamed, ...earlier] } };
 }
 
 /** A deployment that runs is not done, so it is not green like a task that runs. */

@@ -3,7 +3,7 @@
 import asyncio
 import datetime as dt
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -15,13 +15,13 @@ from common.model.caller_context import acting_as, non_admin_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.usage_history import OF_DAY, UsageSeries
+from node.api.cluster.leader_routing import while_leading
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import stream_json_objects
+from node.api.server.streaming import JSON_LINES, stream_json_objects
 
-_LINES = "application/x-ndjson"
 _DAY_S = 86400
 PAUSE_S = 0.25  # shortest time between two messages to a client of `stream_overview`, in seconds
 LOOK_S = 5.0  # after this many seconds without a change in the store, look for new problems
@@ -190,23 +190,11 @@ class DiagnosisRoutes:
             await params.read_body(request, VerdictRequest),
         )
         await manager.catch_up()
-        term, services = (
-            manager.leader_components,
-            [*map(manager.api.services.get, dict.fromkeys(asked.services))],
-        )
+        services = [*map(manager.api.services.get, dict.fromkeys(asked.services))]
         flags = {name: params.strict_flag(request, name) for name in ("rollback", "forced")}
-
-        async def while_leading() -> AsyncGenerator[object, None]:
-            found = stream_reports(
-                manager.store, self._daemon.clock, term.routes, services, **flags
-            )
-            async with aclosing(found):
-                async for report in found:
-                    if not manager.is_leader or manager.leader_components is not term:
-                        return
-                    yield report
-
-        return await stream_json_objects(request, while_leading(), _LINES)
+        routes = manager.leader_components.routes
+        reports = stream_reports(manager.store, self._daemon.clock, routes, services, **flags)
+        return await stream_json_objects(request, while_leading(manager, reports), JSON_LINES)
 
     async def stream_overview(self, request: web.Request) -> web.StreamResponse:
         """Send an overview of services, nodes and problems, and then its changes.
@@ -215,7 +203,7 @@ class DiagnosisRoutes:
         """
         manager = leading_manager(self._daemon)
         changes = _changes(manager, self._daemon.clock)
-        return await stream_json_objects(request, changes, _LINES)
+        return await stream_json_objects(request, changes, JSON_LINES)
 
 
 @asynccontextmanager

@@ -13,6 +13,7 @@ that cannot be reached counts as no leader. A manager whose disk is full forward
 import asyncio
 import contextlib
 import enum
+from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -128,6 +129,18 @@ async def sync_with_leader(manager: "Manager") -> bool:
                 await asyncio.sleep(_PAUSE_S)
     except (TimeoutError, Unavailable):
         return False
+
+
+async def while_leading(
+    manager: "Manager", reports: AsyncGenerator[object, None]
+) -> AsyncGenerator[object, None]:
+    """Yield `reports` until the term of `manager` ends. The client then asks the next leader."""
+    term = manager.leader_components if manager.is_leader else None
+    async with contextlib.aclosing(reports):
+        async for report in reports:
+            if not manager.is_leader or manager.leader_components is not term:
+                return
+            yield report
 
 
 def check_store_loaded(manager: "Manager") -> None:

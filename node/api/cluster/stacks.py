@@ -4,7 +4,9 @@ Docker's API has no stacks: Docker's clients mark the objects of a stack with a 
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+import functools
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -17,13 +19,16 @@ from common.model.caller_context import non_admin_caller
 from common.model.deployment import RUNNING, DeploymentRequest, Loss, RollbackRequest
 from common.model.stack import StackObjectChange, StackSpec
 from node.api.cluster import data_loss_warnings, spec_validation
+from node.api.cluster.leader_routing import while_leading
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.daemon_interface import Backend
 from node.api.server.route import Route, json_response
+from node.api.server.streaming import JSON_LINES, stream_json_objects
 
 if TYPE_CHECKING:
     from manager.api.deployments import DryRun
+    from manager.deployments.describe import DeploymentInfo
     from manager.store.store import Tx
 
 
@@ -40,7 +45,13 @@ class StackRoutes:
             Route("DELETE", one, self.remove, on_leader=True),
             # Not stale: clients wait for the outcome, and refuse to overtake other deployments.
             Route("GET", f"{one}/deployments", self.list_deployments, on_leader=True),
-            Route("GET", f"{one}/deployments/{{number}}", self.inspect_deployment, on_leader=True),
+            Route(
+                "GET",
+                f"{one}/deployments/{{number}}",
+                self.inspect_deployment,
+                on_leader=True,
+                endless=True,
+            ),
             Route("POST", f"{one}/deployments", self.start_deployment, on_leader=True),
             Route("POST", f"{one}/rollback", self.roll_back, on_leader=True),
         ]
@@ -100,7 +111,7 @@ class StackRoutes:
 
         parts: list[StackObjectChange] = []
         planner = leading_manager(self._daemon).api.planner
-        warn = service_warnings.collect_deployment_warnings if lists_losses else None
+        warn = service_warnings.for_deployment(spec) if lists_losses else None
         plan = await planner.plan(lambda tx: parts.extend(change(tx)), warn)
         warnings = await self._with_losses(plan.warnings, spec) if spec else plan.warnings
         shown = to_builtins(replace(plan, warnings=()))
@@ -139,9 +150,30 @@ class StackRoutes:
         return tuple(number for number, needed in images.items() if needed & lost)
 
     async def inspect_deployment(self, request: web.Request) -> web.StreamResponse:
+        """Return a deployment. With `follow`, send it in a line after each change, until it ends.
+
+        The lines end earlier if this manager stops leading, or the stack is removed.
+        """
+        from manager.deployments.progress_stream import stream_progress  # only managers need it
+
+        name = request.match_info["name"]
         number = _number(request.match_info["number"])
+        manager = leading_manager(self._daemon)
+        look = functools.partial(manager.api.deployments.get, name, number)
+        if not params.strict_flag(request, "follow"):
+            return json_response(await self._with_warnings(await look()))
+        await manager.catch_up()  # a new leader may not have applied the deployment yet
+        first = await look()
+
+        async def reports() -> AsyncGenerator[object, None]:
+            async with aclosing(stream_progress(first, look, self._daemon.clock)) as states:
+                async for state in states:
+                    yield await self._with_warnings(state)
+
+        return await stream_json_objects(request, while_leading(manager, reports()), JSON_LINES)
+
+    async def _with_warnings(self, found: "DeploymentInfo") -> object:
         deployments = leading_manager(self._daemon).api.deployments
-        found = await deployments.get(request.match_info["name"], number)
         # Some images are only known once their tasks have containers.
         names = [one.name for one in found.services if found.state != RUNNING]
         warnings = await data_loss_warnings.warnings_after_start(self._daemon, names)
@@ -149,7 +181,7 @@ class StackRoutes:
         if found.state != RUNNING:
             changed = [service.name for service in found.services if service.is_changed]
             warnings += deployments.ignored_check_warnings(changed)
-        return json_response(to_builtins(found) | {"Warnings": warnings})
+        return to_builtins(found) | {"Warnings": warnings}
 
     async def start_deployment(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""

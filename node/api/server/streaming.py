@@ -20,7 +20,8 @@ RAW = "application/vnd.docker.raw-stream"
 MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 BROKEN = 3  # Docker's stream number for errors of the daemon itself
 CLIENT_CHECK_S = 1.0  # seconds between two checks that the client is still connected
-_LINES = ("application/x-ndjson", "application/jsonl")
+JSON_LINES = "application/x-ndjson"
+_LINES = (JSON_LINES, "application/jsonl")
 _SEQUENCE = "application/json-seq"
 
 

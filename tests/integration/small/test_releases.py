@@ -82,7 +82,7 @@ def test_the_old_task_stops_first_and_the_command_says_so(cluster, machine):
 def test_the_old_release_comes_back_if_the_new_one_fails(cluster, machine):
     done = deploy(cluster, 3, script="exit 1")
     assert done.returncode == 1
-    assert "non-zero exit (1)" in done.stdout
+    assert "exited with code 1" in done.stdout
     assert "the old task had stopped first" in done.stdout
     assert_site_runs(cluster, machine, 2)
 

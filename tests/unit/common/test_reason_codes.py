@@ -94,6 +94,12 @@ def test_a_wrapped_error_keeps_its_code():
         'said = task.status.err; f"volume {name} " in said',
         "any(one.startswith(FULL) for one in node.warnings)",
         "any(words in status.err for words in WORDS)",
+        '": " in service["Status"]',
+        'service["Status"] == "rolled back"',
+        'any(reason.partition(": ") for reason in problem["Reasons"])',
+        'part["Text"].startswith(_LOGS)',
+        'status.message.partition(" ")[2]',
+        '"waits" in progress.text',
         'match status.message:\n case "started": pass',
     ],
 )

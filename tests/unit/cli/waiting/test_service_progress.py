@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cli.client.errors import ApiError, CliError, NoResponse
+from cli.client.errors import ApiError, CliError, NoResponse, OutcomeUnknown
 from cli.commands.stacks import stack_deployments
 from cli.waiting import legacy_polling, manager_retry
 from cli.waiting.service_progress import wait_converged
@@ -82,10 +82,12 @@ def test_only_a_verdict_ends_the_wait(capsys, verdict, code):
     assert (daemon.answers, capsys.readouterr().out) == ([], "" if code else "converged\n")
 
 
-def test_a_daemon_that_stays_away_leaves_the_result_unknown(monkeypatch):
-    monkeypatch.setattr(manager_retry, "RESTART_S", -1)
-    with pytest.raises(CliError, match="result is not known"):
-        wait_converged(Daemon([report("waiting")], NoResponse("gone")), "web", quiet=True)
+@pytest.mark.parametrize("away", BREAKS)
+def test_a_daemon_that_stays_away_leaves_the_result_unknown(monkeypatch, away):
+    monkeypatch.setattr(manager_retry, "SILENCE_S", -1)
+    with pytest.raises(CliError, match="result is not known") as raised:
+        wait_converged(Daemon(away), "web", quiet=True)
+    assert raised.value.exit_code == 3
 
 
 @verdicts
@@ -100,7 +102,8 @@ def test_a_move_is_followed_under_the_next_leader(capsys, verdict, code):
 
 def test_the_success_of_another_move_does_not_count():
     daemon = Daemon([{"ID": "2"}], [{"ID": "1"}, {"IsDone": True}])
-    assert exit_code(VolumeMoveWatcher(daemon, "data").wait) == 1
+    with pytest.raises(OutcomeUnknown):
+        VolumeMoveWatcher(daemon, "data").wait()
 
 
 @verdicts

@@ -8,9 +8,10 @@ from msgspec.structs import replace
 
 from common.model import extension_labels
 from common.model.mounts import Mount
-from common.model.service import Service, UpdateConfig
-from common.model.task import ContainerSpec, TaskState
-from manager.api.service_warnings import collect_warnings
+from common.model.service import EndpointSpec, Service, UpdateConfig
+from common.model.stack import StackSpec
+from common.model.task import SECOND, ContainerSpec, PortConfig, TaskState
+from manager.api.service_warnings import collect_warnings, for_deployment
 from manager.specs.revisions import with_new_revision
 from tests.support import build
 from tests.unit.manager.api.conftest import World
@@ -93,11 +94,59 @@ async def test_the_gap_behind_a_routed_service_is_named(world: World) -> None:
     assert "the route of nginx loses requests" in await said(world, web("web:2"), web())
 
 
-@pytest.mark.parametrize("labels", [ROUTED, STACK])
-async def test_who_follows_that_advice_is_warned_of_shared_files_only_once(world, labels) -> None:
-    first = web(labels=labels, update=UpdateConfig(order="start-first"))
-    assert "both write" in await said(world, replace(first, previous_spec=web(labels=labels).spec))
-    assert not await said(world, replace(first, previous_spec=first.spec))
+@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize("way", ["route", "nginx", "port"])
+async def test_who_follows_that_advice_gets_no_warning(world: World, way, is_new) -> None:
+    def app(image: str, **settings: Any) -> Service:
+        made = web(image, labels=ROUTED if way == "route" else STACK, **settings)
+        port = PortConfig(target_port=80, published_port=80, publish_mode="ingress")
+        endpoint = EndpointSpec(ports=(port,) * (way == "port"))
+        return replace(made, spec=replace(made.spec, endpoint_spec=endpoint))
+
+    if way == "nginx":
+        front = ROUTED | {extension_labels.DEPENDS_ON: "web"}
+        await world.put(build.service("nginx", labels=front))
+    [advice] = (await said(world, app("web:2"), app("web:1"))).splitlines()
+    assert ("healthcheck" in advice) == (way != "route")
+    followed = app("web:2", update=UpdateConfig(order="start-first"))
+    previous = None if is_new else app("web:1").spec
+    assert not await said(world, replace(followed, previous_spec=previous))
+
+
+def worker(image: str, grace_s: int = 3600, mounts=(), **settings: Any) -> Service:
+    container = ContainerSpec(image=image, stop_grace_period=grace_s * SECOND, mounts=mounts)
+    return build.service(**{"labels": STACK, "container_spec": container} | settings)
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({}, "order: start-first"),
+        ({"labels": {}}, "--update-order start-first"),
+        ({"replicas": 2, "update": UpdateConfig(parallelism=0)}, "order: start-first"),
+        ({"replicas": 2}, ""),  # the other one works meanwhile
+        ({"image": "jobs:1"}, ""),  # its task stays
+        ({"labels": ROUTED}, ""),  # it starts first
+        ({"update": UpdateConfig(order="stop-first")}, ""),
+        ({"update": UpdateConfig(order="start-first"), "mounts": (MEDIA,)}, ""),
+    ],
+)
+async def test_the_gap_of_a_long_grace_period_is_named(world: World, settings, advice) -> None:
+    text = await said(world, worker(**{"image": "jobs:2"} | settings), worker("jobs:1"))
+    assert ("up to 3600 s" in text and advice in text) if advice else not text
+
+
+@pytest.mark.parametrize("order", ["", "stop-first"])
+async def test_only_an_order_in_the_request_counts_as_chosen(world: World, order: str) -> None:
+    stored = worker("jobs:2", update=UpdateConfig(monitor=SECOND, order="stop-first"))
+    asked = replace(stored.spec, update_config=UpdateConfig(monitor=SECOND, order=order))
+    await said(world, stored, worker("jobs:1"))
+    warn = for_deployment(StackSpec(name="shop", services=(asked,)))
+    assert len(warn(world.store.view(), stored)) == (0 if order else 1)
+
+
+async def test_only_the_grace_period_of_the_old_task_makes_a_gap(world: World) -> None:
+    assert not await said(world, worker("jobs:2"), worker("jobs:1", grace_s=10))
 
 
 PGDATA = replace(MEDIA, target="/var/lib/postgresql/data")

@@ -71,7 +71,7 @@ async def test_a_service_whose_tasks_fail_is_reported():
     new = build.task(web, id="b", node="m1", state=TaskState.READY)
     [problem] = await problems(build.node("m1"), web, old, new)
     assert problem.reasons == (
-        "the last task that failed, on m1: task: non-zero exit (1): no such table",
+        "the last task that failed, on m1: exited with code 1: no such table",
     )
     assert problem.tried == "1 failure in the last hour, each followed by a new task"
     assert problem.remedy == "see what the containers print: shoal service logs --tail 50 web"
@@ -95,7 +95,7 @@ async def test_a_failed_task_that_is_not_replaced_is_reported():
     [problem] = await problems(
         build.node("m1"), web, build.task(web, node="m1", status=failed, desired=TaskState.SHUTDOWN)
     )
-    assert problem.reasons == ("the last task that failed, on m1: task: non-zero exit (1)",)
+    assert problem.reasons == ("the last task that failed, on m1: exited with code 1",)
     assert problem.tried == "1 failure in the last hour; the restart policy allows no new task"
 
 

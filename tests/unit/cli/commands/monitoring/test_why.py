@@ -101,21 +101,21 @@ def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
     assert said.stdout.endswith("shop: created\n")
 
 
-@pytest.mark.parametrize("error", ["task: non-zero exit (1)", "GET a.test/ got status 500"])
+@pytest.mark.parametrize("error", ["exited with code 1", "GET a.test/ got status 500"])
 def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch, error):
     at, paused = dt.datetime.now(dt.UTC).isoformat(), f"update paused due to task x: {error}"
     web = DOWN | {"ID": "1", "Kind": "service", "Name": "s_web", "Remedy": ""}
     answers = {
         "/shoal/problems": [
             web | {"Kind": "stack", "Name": "s", "Reasons": [f"s_web: {paused}"]},
-            web | {"Reasons": [paused]},
+            web | {"Reasons": [paused], "TaskErrors": [error]},
             web | {"Text": "1 of 2 tasks running", "Reasons": [f"{error} (1 task)"]},
             web | {"Name": "s_api", "Reasons": [error]},
         ],
         "/shoal/incidents": [web | {"SubjectID": "1", "Start": at, "Text": f"failed: {error}"}],
         "/shoal/history": [
             web | {"At": at, "Text": f"a task failed: {text}"}
-            for text in (error, "task: non-zero exit (2)")
+            for text in (error, "exited with code 137")
         ],
     }
     # As with a leader of release 0.5.0
@@ -126,6 +126,6 @@ def test_the_reason_of_a_bad_release_is_shown_once_for_each_service(monkeypatch,
     )
     monkeypatch.setattr(Client, "get", lambda _, path, **__: answers[path])
     said = " ".join(CliRunner().invoke(shoal, ["-H", "unix:///none", "why", "s"]).stdout.split())
-    assert (said.count(error), said.count("see above")) == (2, 4)
+    assert (said.count(f"{error} "), said.count("see above")) == (2, 4)
     assert said.startswith(f"error s_web: is down why: {paused}")
-    assert said.endswith("task: non-zero exit (2)")
+    assert said.endswith("exited with code 137")

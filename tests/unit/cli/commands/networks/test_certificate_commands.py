@@ -65,12 +65,19 @@ def test_enable_keeps_the_authority_unless_another_is_named(monkeypatch, words, 
     assert [(body["Directory"], body["AcceptTerms"]) for body in daemon.sent] == sent
 
 
+def test_valid_certificates_cost_one_request():
+    valid = {"Host": "a.test", "Services": ["web"], "State": "valid"}
+    answers = [[valid | {"NotAfter": "2999-01-01T00:00:00Z"}]]
+    client = SimpleNamespace(get=lambda *_, **__: answers.pop())
+    assert list(certificates.report_certificates(client, "shop", ["web"])) == ["a.test"]
+
+
 def test_a_quiet_deployment_warns_if_visitors_cannot_open_the_site(monkeypatch, capsys):
     one = {"Host": "app.test", "Trouble": {"Reason": "it loops", "Remedy": "mend it"}}
     client = SimpleNamespace(get=lambda path, visit: [one] * (visit == "shop"))
-    started = {"Deployment": {"State": "running"}, "Parts": []}
+    started = {"Deployment": {"State": "running", "Number": 1}, "Parts": []}
     monkeypatch.setattr(stack_deployments, "_wait", lambda *_: {"State": "succeeded"})
-    how = SimpleNamespace(is_quiet=True, detach=False, as_json=False, _replace=dict)
+    how = SimpleNamespace(is_quiet=True, detach=False, as_json=False)
     stack_deployments.follow_deployment(client, "shop", started, how)
     warning = "WARNING: visitors cannot open https://app.test: it loops; mend it\n"
     assert capsys.readouterr() == ("", warning)

@@ -1,10 +1,15 @@
 """Tests how the commands report the outcome that the leader has stored."""
 
+import io
+import itertools
+import json
+from types import SimpleNamespace
+
 import pytest
 from click.testing import CliRunner
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, NoResponse
 from cli.main import shoal
 from cli.waiting.stack_progress import ProgressDisplay, ProgressLine
 
@@ -24,10 +29,15 @@ def deployment(state, number=4, **more):
 
 @pytest.fixture
 def deploy(tmp_path, monkeypatch):
-    """Return a function that deploys, and gets `answers` to its POST and then to its polls."""
+    """Return a function that deploys, and gets `answers` to its POST and then to its GETs.
+
+    A list is a stream. A single deployment is the answer of release 0.5.0, which does not stream.
+    """
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: web}}")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("cli.waiting.deployment.POLL_S", 0)
+    monkeypatch.setattr("cli.waiting.manager_retry.PAUSE_S", 0)
+    clock = SimpleNamespace(monotonic=itertools.count().__next__)
+    monkeypatch.setattr("cli.waiting.deployment.time", clock)
 
     def run(*answers, earlier="succeeded", flags=(), objects=None):
         left, posted = list(answers), []
@@ -39,12 +49,22 @@ def deploy(tmp_path, monkeypatch):
                 return (objects or {}).get(path, [])
             if query and query.get("dryRun"):
                 return {}
-            posted.extend([body] if body else [])
+            posted.append(body)
+            return {"Deployment": next_answer(), "Parts": [PART]}
+
+        def open_stream(*_, **__):
+            answer = next_answer()
+            if isinstance(answer, list):
+                return io.BytesIO("".join(f"{json.dumps(line)}\n" for line in answer).encode())
+            return io.BytesIO(answer if isinstance(answer, bytes) else json.dumps(answer).encode())
+
+        def next_answer():
             if isinstance(answer := left.pop(0), Exception):
                 raise answer
-            return {"Deployment": answer, "Parts": [PART]} if body else answer
+            return answer
 
         monkeypatch.setattr(Client, "call", call)
+        monkeypatch.setattr(Client, "open", open_stream)
         words = ["-H", "unix:///none", "stack", "deploy", "--resolve-image", "never"]
         return CliRunner().invoke(shoal, [*words, *flags]), posted
 
@@ -53,7 +73,8 @@ def deploy(tmp_path, monkeypatch):
 
 def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
     away = ApiError(503, "no leader")
-    said, posted = deploy(away, deployment("running"), away, OSError(), deployment("succeeded"))
+    breaks = away, NoResponse("it restarts"), [deployment("running")], b'{"Number": 4, "Sta', []
+    said, posted = deploy(away, deployment("running"), *breaks, [deployment("succeeded")])
     assert said.exit_code == 0
     assert said.stdout.splitlines() == [
         "~ update service s_web (Image)",
@@ -97,6 +118,60 @@ def test_a_rollback_is_advised_only_if_a_deployment_has_succeeded(deploy, earlie
     assert ("shoal stack rollback s" in str(said.exception)) == (earlier == "succeeded")
 
 
+def with_web(state, number=4, **fields):
+    made = deployment(state, number)
+    return made | {"Services": [made["Services"][0] | {"IsHeld": False} | fields]}
+
+
+@pytest.mark.parametrize("is_back", [True, False])
+def test_no_rollback_is_advised_for_a_service_that_has_gone_back_by_itself(deploy, is_back):
+    failed = with_web("failed", Status="whatever", IsRolledBack=is_back)
+    error = str(deploy(deployment("running"), [failed])[0].exception)
+    assert ("s_web: rolled back to deployment 3" in error) is is_back
+    assert ("To go back" in error) is not is_back
+
+
+def test_no_rollback_is_advised_after_the_automatic_one_has_failed(deploy):
+    ends = [deployment("failed", RolledBackBy=5)], [deployment("failed", 5, RollbackTo=3)]
+    error = deploy(deployment("running"), *ends)[0].exception
+    assert ("To go back" in str(error), error.exit_code) == (False, 1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        ({"Status": "it waits", "HasCause": True}, 1),
+        ({"Status": "next run: soon", "HasCause": False}, 0),
+        ({"Status": "0 of 1 tasks running: no such image"}, 1),  # from release 0.5.0
+        ({"Status": "0 of 1 tasks running"}, 0),
+    ],
+)
+def test_a_pipe_gets_each_cause_once(deploy, fields, count):
+    waiting = with_web("running", **fields)
+    said, _ = deploy(waiting, [waiting, waiting, deployment("succeeded")])
+    assert said.stdout.count(fields["Status"]) == count
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(2, 0), (9, 1)])
+def test_a_long_wait_for_the_routes_is_named_once(deploy, seconds, count):
+    ready = deployment("succeeded", State="running")
+    said, _ = deploy(ready, [*[ready] * seconds, deployment("succeeded")])
+    assert said.stdout.count("Waiting for the routes") == count
+
+
+def test_an_open_outcome_at_the_timeout_is_exit_code_3(deploy):
+    said, _ = deploy(deployment("running"), [deployment("running")] * 9, flags=["--timeout=5s"])
+    assert "not done after 5 s: s_web (waits for s_migrate)" in str(said.exception)
+    assert said.exception.exit_code == 3
+
+
+@pytest.mark.parametrize("before", [[], [deployment("running")]])
+def test_a_leader_that_stays_away_is_exit_code_3(deploy, monkeypatch, before):
+    monkeypatch.setattr("cli.waiting.manager_retry.SILENCE_S", -1)
+    error = deploy(*before, ApiError(503, "no leader"))[0].exception
+    assert (error.exit_code, "shoal stack history" in str(error)) == (3, True)
+
+
 def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     display = ProgressDisplay(quiet=False)
@@ -108,7 +183,7 @@ def test_a_line_that_goes_is_erased_and_earlier_output_stays(capsys, monkeypatch
 
 
 def test_a_detached_deployment_that_has_failed_already_is_an_error(deploy):
-    said, _ = deploy(OSError(), deployment("failed", Error="exit (3)"), flags=["--detach"])
+    said, _ = deploy(NoResponse("lost"), deployment("failed", Error="exit (3)"), flags=["--detach"])
     assert "deployment 4 of s failed: exit (3)" in str(said.exception)
 
 
@@ -116,7 +191,7 @@ def test_a_release_is_announced_once_when_all_its_services_are_live(deploy):
     [web] = deployment("running")["Services"]
     live = web | {"IsLive": True}
     partly, whole = (deployment("running", Services=[live, one]) for one in (web, live))
-    assert " is live" not in deploy(partly, deployment("failed"))[0].output
+    assert " is live" not in deploy(partly, [partly, deployment("failed")])[0].output
     assert deploy(partly, whole, whole, deployment("succeeded"))[0].output.count(" is live") == 1
 
 

@@ -1,0 +1,69 @@
+"""Says what the tasks of a service wait for while nothing is wrong with them. Does no I/O."""
+
+import dataclasses
+import datetime as dt
+from collections.abc import Sequence
+
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.reason_codes import Reason
+from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
+from manager.specs import defaults
+from manager.store.view import View
+from manager.verdicts.progress import ProgressState, ServiceProgress
+
+# Each task passes through these waits. Naming the short ones would flood the log of a CI job.
+NOTICEABLE = dt.timedelta(seconds=3)
+
+
+def with_wait(view: View, progress: ServiceProgress, now: dt.datetime) -> ServiceProgress:
+    """Return `progress` with what it waits for, unless it has a reason already."""
+    if progress.state is not ProgressState.WAITING or progress.reason or progress.service is None:
+        return progress
+    wait = describe_wait(view, progress.service, progress.tasks, now)
+    if not wait:
+        return progress
+    return dataclasses.replace(progress, text=f"{progress.text}: {wait}", reason=wait)
+
+
+def describe_wait(view: View, service: Service, tasks: Sequence[Task], now: dt.datetime) -> str:
+    """Return what `tasks`, which have the current spec, have been waiting for; or ""."""
+    wanted = [task for task in tasks if should_run(task)]
+    slow = [task for task in wanted if now - task.updated_at >= NOTICEABLE]
+    for task in slow:
+        if text := _describe_task_wait(view, task):
+            return text
+    delay = defaults.update_rules(service.spec.update_config).delay
+    is_between_steps = 0 < len(slow) == len(wanted) and all(task.status.is_up for task in slow)
+    is_updating = service.update_status is not None and service.update_status.state == "updating"
+    if delay and is_between_steps and is_updating:
+        return f"waits {delay.total_seconds():.0f} s between tasks, its update delay"
+    return ""
+
+
+def stopping_predecessor(view: View, task: Task) -> Task | None:
+    """Return the task in the slot of `task` that was told to stop, and whose node can end it."""
+    for old in view.find(Task, slot=(task.service_id, slot_key(task))):
+        is_stopping = not old.desired_state.to_run and old.status.state.on_node
+        if is_stopping and not node_is_down(view.get(Node, old.node_id)):
+            return old
+    return None
+
+
+def _describe_task_wait(view: View, task: Task) -> str:
+    state = task.status.state
+    if state is TaskState.PREPARING:
+        return "waits for its image and container"
+    if state < TaskState.STARTING and (old := stopping_predecessor(view, task)):
+        limit = defaults.stop_timeout(old.spec)
+        return f"waits for the earlier task to stop, for at most {limit.total_seconds():.0f} s"
+    if task.status.reason is Reason.AWAITING_PORT:
+        return "waits until its program listens"
+    if task.status.reason is Reason.AWAITING_RESPONSE:
+        return "waits for a good answer to its status check"
+    if state is TaskState.STARTING:
+        return "waits for its health check"
+    if state is TaskState.RUNNING and task.job_iteration is not None:
+        return "waits for its command to end"
+    return ""

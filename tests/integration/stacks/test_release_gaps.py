@@ -1,0 +1,98 @@
+"""Follows the command's advice against gaps in a release, with a visitor and a long job."""
+
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from lab import greedy
+from lab.api import wait_until
+from lab.routes import Client
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+
+WAIT_S = 60
+SHOP = """
+services:
+  web:
+    image: greedy:1
+    command: [sh, -c, "sleep 1; exec entry"]
+    environment: {{RELEASE: "{release}"}}
+    stop_grace_period: 1s
+    volumes: ["uploads:/uploads"]
+    deploy:
+      labels: {{shoal.route: "shop.test:80"}}
+      update_config: {{monitor: 1s{order}}}
+volumes:
+  uploads:
+"""
+JOBS = """
+services:
+  app:
+    image: greedy:1
+    command: [sh, -c, "trap 'sleep 600; exit' TERM; while sleep 0.2; do :; done"]
+    environment: {{RELEASE: "{release}"}}
+    healthcheck: {{test: [CMD, sh, -c, ":"], interval: 200ms}}
+    stop_grace_period: 1h
+    deploy:
+      update_config: {{monitor: 1s{order}}}
+"""
+START_FIRST = ", order: start-first"
+
+
+@pytest.fixture(scope="module")
+def deploy(cluster):
+    cluster.up(1)
+    cluster.load(greedy.archive(cluster.directory))
+
+    def run(stack, text, release, *flags, order="", code=0):
+        path = cluster.directory / f"{stack}.yaml"
+        path.write_text(text.format(release=release, order=order))
+        words = "stack", "deploy", "--resolve-image", "never", "-c", str(path), *flags, stack
+        done = subprocess.run(
+            [sys.executable, "-m", "cli.main", "-H", cluster.machines[0].host, *words],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+            timeout=120,
+        )
+        sys.stdout.write(done.stdout)
+        assert done.returncode == code
+        return done.stdout
+
+    return run
+
+
+def warnings_in(output):
+    return re.findall(r"^Warning: .*", output, re.MULTILINE)
+
+
+def test_an_app_with_uploads_gets_one_advice_that_closes_the_gap(cluster, deploy):
+    assert not warnings_in(deploy("shop", SHOP, 1))
+    [advice] = warnings_in(deploy("shop", SHOP, 2))
+    assert "order: start-first" in advice
+    visitor = Client(cluster, cluster.machines[0].ip)
+    statuses = []
+    with ThreadPoolExecutor(1) as thread:
+        deploying = thread.submit(deploy, "shop", SHOP, 3, order=START_FIRST)
+        while not deploying.done():
+            statuses.append(visitor.get("shop.test/").status)
+    assert not warnings_in(deploying.result())
+    assert set(statuses) == {200}
+
+
+def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
+    api = cluster.machines[0].api
+    deploy("jobs", JOBS, 1)
+    assert not warnings_in(deploy("jobs", JOBS, 2, order=START_FIRST))  # the old task works on
+    [advice] = warnings_in(deploy("jobs", JOBS, 3, "--detach"))
+    assert "no new work for up to 3600 s" in advice
+    reason = "waits for the earlier task to stop, for at most 3600 s"
+    wait_until(
+        lambda: reason in str(api.get("/shoal/stacks/jobs/deployments/3")), "it is named", WAIT_S
+    )
+    output = deploy("jobs", JOBS, 3, "--timeout=1s", code=3)
+    assert f"jobs_app: 0 of 1 tasks running: {reason}\n" in output
