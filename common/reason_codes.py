@@ -107,6 +107,8 @@ class Reason(enum.StrEnum):
     DOCKERFILE_SYNTAX = enum.auto()
 
 
+# The subject of OUT_OF_MEMORY, if the task has not reached a limit of its own
+NODE_MEMORY = "memory of the node"
 DEPENDENCIES = (Reason.DEPENDENCY, Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
 # Why an update replaces no task yet
 UPDATE_HELD = (*DEPENDENCIES, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)

@@ -20,6 +20,7 @@ from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
 from manager.orchestrator.reconcile_state import Slot, SlotKey, is_unassigned, should_run, slot_key
 from manager.orchestrator.update import is_in_progress
+from manager.scheduler.room_need import was_killed_by_full_node
 from manager.specs import defaults
 from manager.store.store import Event, Tx, View
 from manager.volume_rules.move_placeholder import preserve_move_state
@@ -42,6 +43,8 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
         return []
     if max_attempts:
         limit = max(limit, max_attempts + 1)
+    if any(map(was_killed_by_full_node, slot.tasks[-2:])):
+        limit = max(limit, 3)  # its second try depends on it, and on the old task beside it
     keep = max(limit - len(slot.active), 0)
     runs = any(task.status.state is TaskState.RUNNING for task in slot.active)
     if slot.active and not runs:

@@ -4,10 +4,11 @@ The scheduler reports NO_ROOM_FOR_TWO. The new task is then marked, so that a ne
 has happened, and continues as in a stop-first update: its node prepares it, the old task stops, and
 it starts. The user has counted on the old task if the new one fails, so the update then goes back.
 
-A new task that is killed for memory beside the old one does not make that one stop: a release that
-leaks looks the same, and would then cause an outage. Its user is told how to stop first.
+A release that has grown is killed beside the old task. That is no failure yet: its successor asks
+for the room that it would have alone (`room_need.py`), and so goes to another node or stops first.
 """
 
+import datetime as dt
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
@@ -19,11 +20,14 @@ from manager.orchestrator.reconcile_state import (
     Slot,
     SlotKey,
     TaskPlan,
+    has_exited,
     has_stopped,
     is_unassigned,
     node_is_drained,
     should_run,
 )
+from manager.scheduler.room_need import was_killed_by_full_node
+from manager.specs import defaults
 from manager.specs.outdated_tasks import is_task_outdated
 
 STOPS_FIRST = "no room for two copies, so the old task stops first"
@@ -42,7 +46,19 @@ def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
     if task is None:
         return
     if not any(_is_changing(context, other) for other in tasks):
-        task_plan.put(replace(task, desired_state=TaskState.READY, stops_first=True))
+        # A restart delay would only prolong the gap.
+        marked = replace(task, desired_state=TaskState.READY, stops_first=True, start_after=None)
+        task_plan.put(marked)
+
+
+def gets_second_try(context: ServiceContext, slot: Slot, task: Task, since: dt.datetime) -> bool:
+    """Whether `task` is the first of an update to end, and only lacked memory beside an old one."""
+    if not was_killed_by_full_node(task) or defaults.restart_rules(task.spec).condition == "none":
+        return False
+    earlier = slot.tasks[: slot.tasks.index(task)]
+    if any(has_exited(other) and other.created_at >= since for other in earlier):
+        return False
+    return any(_is_old(context, old) and _ran_at_end_of(old, task) for old in earlier)
 
 
 def must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -80,8 +96,14 @@ def running_predecessor(killed: Task, tasks: Iterable[Task]) -> Task | None:
 
 def is_crowded_out(task: Task, tasks: Iterable[Task]) -> bool:
     """Whether `task` has been killed beside its predecessor, and no limit of its own did that."""
-    limits = task.spec.resources.limits if task.spec.resources else None
-    return not (limits and limits.memory_bytes) and running_predecessor(task, tasks) is not None
+    return was_killed_by_full_node(task) and running_predecessor(task, tasks) is not None
+
+
+def _ran_at_end_of(old: Task, task: Task) -> bool:
+    """Whether `old` ran on the node of `task` when that ended, even if it was being stopped."""
+    status = old.status
+    has_ended_later = status.state.has_ended and status.timestamp >= task.status.timestamp
+    return old.node_id == task.node_id and (status.state is TaskState.RUNNING or has_ended_later)
 
 
 def _lacks_room(task: Task) -> bool:

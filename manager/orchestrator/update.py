@@ -461,7 +461,7 @@ def _failure(context: ServiceContext, slot: Slot) -> Task | None:
             continue
         ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task, since))
         if has_exited(task) and ran <= monitor and not _is_done(context.service, task):
-            return task
+            return None if tight_updates.gets_second_try(context, slot, task, since) else task
         if _is_overdue(context, slot, task):
             return task
     return None

@@ -5,6 +5,7 @@ A wrong estimate must not keep a service from running, so each has a limit:
 - A peak counts only for the release that had it, and for the task that replaces a running one.
 - After a crash, the peak may be that of a leak. Only what the service needs to start counts.
 - A task that takes the place of its predecessor needs no room beyond that.
+- A release that was killed beside its predecessor needs the room that it would have in its place.
 """
 
 import zlib
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from common.model.service import Service, ServiceSize
 from common.model.task import ContainerSpec, Task, TaskSpec, TaskState
-from common.reason_codes import WAITS_FOR_ROOM
+from common.reason_codes import NODE_MEMORY, WAITS_FOR_ROOM, Reason
 from manager.queries.nodes import was_ever_placed
 from manager.scheduler.node_room import MIB, NO_NEED, NodeRoom, RoomNeed
 from manager.scheduler.nodeset import NodeSet, is_ready
@@ -25,6 +26,8 @@ from manager.store.view import View
 
 STEP = 8 * MIB
 UNKNOWN_IMAGE = 256 * MIB  # nodes with less disk space come last for an image of unknown size
+# An old task with less than this part of the room is not what a killed one has lacked.
+_WORTH_STOPPING = 1 / 16
 
 _EXITED = (TaskState.COMPLETE, TaskState.FAILED)
 
@@ -78,6 +81,8 @@ def estimate_room(view: View, nodes: NodeSet, task: Task) -> RoomNeed:
     # Rounded, so that the tasks of an update share a cached order of nodes
     old_peak = wanted.within_limit(-(-old_peak // STEP) * STEP)
     memory = max(old_peak, more_reserved)
+    if _has_outgrown_room(view, room, task, old):
+        memory = max(memory, room.free + charge.usual)
     need = replace(need, memory=memory, peak=memory, is_peak=True)
     if waits_for_predecessor(view, task):
         return replace(need, at_home=max(more_reserved - charge.usual, 0))
@@ -117,6 +122,14 @@ def predecessor(view: View, task: Task) -> Task | None:
     return max(reversed(earlier), key=lambda other: (other.status.state.on_node, _serves(other)))
 
 
+def was_killed_by_full_node(task: Task) -> bool:
+    """Whether `task` has run out of memory, and no limit of its own did that."""
+    if task.status.reason is not Reason.OUT_OF_MEMORY:
+        return False
+    limits = task.spec.resources.limits if task.spec.resources else None
+    return not (limits and limits.memory_bytes) or task.status.reason_subject == NODE_MEMORY
+
+
 def waits_for_predecessor(view: View, task: Task) -> bool:
     """Whether `task` starts only after the other tasks of its slot have stopped."""
     if task.desired_state is not TaskState.READY:
@@ -138,6 +151,19 @@ def is_room_coming(view: View, room: NodeRoom, node_id: str, need: RoomNeed) -> 
 def largest(needs: Sequence[RoomNeed]) -> RoomNeed:
     """Return one need for tasks that are placed together, whatever their predecessors."""
     return replace(max(needs, key=lambda need: need.memory), home="", at_home=None)
+
+
+def _has_outgrown_room(view: View, room: NodeRoom, task: Task, old: Task) -> bool:
+    """Whether a task like `task` was killed beside `old`, whose memory may be what it lacked."""
+    if task.spec_version == old.spec_version:
+        return False
+    was_killed = any(
+        (other.spec_version, other.node_id) == (task.spec_version, old.node_id)
+        and was_killed_by_full_node(other)
+        for other in view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    )
+    held = room.measured[old.id].used if old.id in room.measured else 0
+    return was_killed and held >= (room.free + room.charges[old.id].usual) * _WORTH_STOPPING
 
 
 def _is_outgoing(view: View, task: Task) -> bool:

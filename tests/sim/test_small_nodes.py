@@ -203,6 +203,64 @@ async def test_without_any_room_the_old_task_stops_first_as_planned(reserved: in
         assert STOPS_FIRST in verdict.text
 
 
+@pytest.mark.parametrize("new_leader_after", range(0, 16, 2))
+@pytest.mark.parametrize(("history", "replicas"), [(5, 1), (1, 1), (5, 2)])
+async def test_a_release_that_has_grown_and_fits_only_alone_stops_the_old_task_first(
+    new_leader_after: int, history: int, replicas: int
+) -> None:
+    async with SmallNodes(**{f"n{number}": 640 for number in range(replicas)}) as cluster:
+        await cluster.limit_history(history)
+        await cluster.create("web", "app:200", replicas=replicas, update=START_FIRST)
+        await cluster.wait(10)
+        since = cluster.loops.now
+        await cluster.release("web", "heavy:500")
+        await cluster.wait(new_leader_after)
+        cluster.new_leader()
+        assert await watch(cluster, "web", 60) >= replicas - 1
+        assert images(cluster, "web") == ["heavy:500"] * replicas
+        assert set(map(image_of, cluster.kills)) == {"heavy:500"}
+        assert len(cluster.kills) <= replicas
+        view = cluster.store.view()
+        verdict = progress.evaluate_service(view, cluster.service("web"), None, since)
+        assert verdict.is_ready
+        assert STOPS_FIRST in verdict.text
+
+
+async def test_a_release_that_has_grown_goes_to_a_node_with_room() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:200", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "heavy:500")
+        await cluster.wait(2)
+        await cluster.add_node("b", 640)
+        assert await watch(cluster, "web", 40) == 1
+        assert [(image_of(t), t.node_id) for t in cluster.serving("web")] == [("heavy:500", "b")]
+        assert len(cluster.kills) == 1
+
+
+@pytest.mark.parametrize("history", [1, 5])
+async def test_the_old_release_comes_back_if_the_new_one_does_not_fit_alone(history: int) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.limit_history(history)
+        await cluster.create("web", "app:200", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "heavy:900")
+        await cluster.wait(60)
+        assert images(cluster, "web") == ["app:200"]
+        assert list(map(image_of, cluster.kills)) == ["heavy:900"] * 2
+        assert cluster.service("web").update_status.state == "rollback_completed"
+
+
+async def test_a_small_old_task_is_not_stopped_for_a_release_that_takes_all_memory() -> None:
+    async with SmallNodes(a=2000) as cluster:
+        await cluster.create("web", "app:20", update=START_FIRST)
+        await cluster.wait(130)
+        await cluster.release("web", "heavy:3000")
+        assert await watch(cluster, "web", 90) == 1
+        assert images(cluster, "web") == ["app:20"]
+        assert cluster.service("web").update_status.state == "paused"
+
+
 async def test_replicas_start_first_in_turn_if_there_is_room_for_one_more() -> None:
     async with SmallNodes(a=640) as cluster:
         await cluster.create("web", "app:200", replicas=2, update=START_FIRST)

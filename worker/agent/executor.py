@@ -644,6 +644,7 @@ def _seen(container: "Container") -> ObservedContainer:
         pid=container.pid,
         exit_code=container.exit_code,
         oom_killed=container.oom_killed,
+        killed_below_limit=container.killed_at_own_limit is False,
         error=container.current.error if has_run else container.error,
         health=container.health,
         failed_check=_last_check(container) if container.health == "unhealthy" else "",

@@ -25,7 +25,7 @@ from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.probes import boot_watch, health_rules
 from common.probes.boot_watch import BootWatch
 from common.protocol.timeouts import retry_backoff
-from common.reason_codes import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
 from common.waiting import at_most, wait_for_event
 from worker.agent import http_error_grace
 from worker.agent.executor import Executor
@@ -538,12 +538,14 @@ class TaskManager:
                 container_id=seen.id, pid=seen.pid, exit_code=seen.exit_code
             )
             address, ports = seen.node_address, seen.ports
+        is_node_full = reason is Reason.OUT_OF_MEMORY and seen and seen.killed_below_limit
         self.status = TaskStatus(
             timestamp=at or self._clock.now(),
             state=state,
             message=message,
             err=err,
             reason_code=reason.value,
+            reason_subject=NODE_MEMORY if is_node_full else "",
             container_status=container,
             port_status=ports,
             node_address=address if seen is not None and seen.is_live else before.node_address,

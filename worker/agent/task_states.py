@@ -30,6 +30,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     exit_code: int = 0
     oom_killed: bool = False
+    killed_below_limit: bool = False  # because the node had no more memory
     error: str = ""
     health: str = ""  # "" (no health check), starting, healthy, unhealthy
     failed_check: str = ""  # output of the last health check, if the container is unhealthy

@@ -93,3 +93,14 @@ def test_a_second_replica_waits_with_a_reason(cluster, machine):
     wait_until(lambda: "insufficient memory" in shoal(cluster, *tasks).stdout, "it waits", WAIT_S)
     assert "by its recent use" in shoal(cluster, "why").stdout
     assert_site_runs(cluster, machine, 2)
+
+
+def test_a_release_that_has_grown_and_fits_only_alone_gets_a_second_try(cluster, machine):
+    assert shoal(cluster, "stack", "rm", "shop").returncode == 0
+    wait_until(lambda: not running_releases(machine), "the stack is gone", WAIT_S)
+    assert deploy(cluster, 4, script="entry & exec eat-memory 220").returncode == 0
+    done = deploy(cluster, 5, script="ONCE=1 eat-memory 480 && exec entry")
+    assert done.returncode == 0
+    assert "no room for two copies, so the old task stops first" in done.stdout
+    assert "out of memory" in shoal(cluster, "service", "ps", "--no-trunc", "shop_web").stdout
+    assert running_releases(machine) == ["RELEASE=5"]

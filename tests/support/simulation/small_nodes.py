@@ -2,8 +2,9 @@
 
 An image says how its tasks behave: "app:400" grows to 400 MiB, "leak:5" grows by 5 MiB each second,
 and "broken:400" exits at its start. "bursts:400" has 100 MiB, and 400 for five seconds in each
-five minutes. "errors:400" runs, but answers 500 on its route.
-A node that runs out of memory kills its largest task.
+five minutes. "heavy:400" runs only once it has its 400 MiB.
+"errors:400" runs, but answers 500 on its route.
+A node that runs out of memory kills a task that is starting, or else its largest one.
 """
 
 import asyncio
@@ -15,15 +16,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
+from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport, TaskMemory
-from common.reason_codes import Reason
+from common.reason_codes import NODE_MEMORY, Cause, Reason
 from manager.api.services import Services
 from manager.dispatcher.size_recorder import record_sizes
 from manager.dry_run.planner import DryRunPlan, Planner
 from manager.leader_loops import service_loops
+from manager.orchestrator.task_reaper import Reaper
 from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
@@ -72,7 +75,8 @@ class SmallNodes:
         if self._recorder is not None:
             assert self._recorder.cancel(), self._recorder.exception()
         self.reports = ResourceReports()
-        self.loops = Loops(self.store, *service_loops(self._ids, Scheduler(self.reports)))
+        loops = service_loops(self._ids, Scheduler(self.reports))
+        self.loops = Loops(self.store, *loops, Reaper())
         recording = record_sizes(self.store, LoopClock(), self.reports)
         self._recorder = asyncio.get_running_loop().create_task(recording)
 
@@ -97,6 +101,12 @@ class SmallNodes:
         service = self.service(name)
         mode = ServiceMode(replicated=ReplicatedService(replicas=replicas))
         await self.services.update(name, service.version.index, replace(service.spec, mode=mode))
+
+    async def limit_history(self, limit: int) -> None:
+        [cluster] = self.store.view().find(Cluster)
+        kept = replace(cluster.spec.orchestration, task_history_retention_limit=limit)
+        spec = replace(cluster.spec, orchestration=kept)
+        await self.store.update(lambda tx: tx.put(replace(cluster, spec=spec)))
 
     async def add_node(self, id: str, memory: int) -> None:
         self.memory[id] = memory
@@ -158,8 +168,11 @@ class SmallNodes:
                 self._advance(tx, task)
         running = [task for task in tx.find(Task, node_id=node_id) if task.id in self._ages]
         if sum(map(self._used, running)) > (self.memory[node_id] + self.swap) * MIB:
-            self.kills.append(max(running, key=self._used))
-            self._set_state(tx, self.kills[-1], TaskState.FAILED)
+            starting = [task for task in running if task.status.state is TaskState.STARTING]
+            killed = max(starting or running, key=self._used)
+            self.kills.append(killed)
+            status = killed.status.with_cause(Cause(Reason.OUT_OF_MEMORY, "killed", NODE_MEMORY))
+            self._set_state(tx, replace(killed, status=status), TaskState.FAILED)
 
     def _advance(self, tx: Tx, task: Task) -> None:
         state = self._next_state(task)
@@ -178,7 +191,8 @@ class SmallNodes:
         if task.desired_state is TaskState.READY or task.status.state < TaskState.READY:
             return TaskState.READY
         self._ages[task.id] = self._ages.get(task.id, 0) + 1
-        if self._ages[task.id] < 3:
+        kind, _, size = image_of(task).partition(":")
+        if self._ages[task.id] < 3 + (int(size) // _GROWTH_MIB if kind == "heavy" else 0):
             return TaskState.STARTING
         return TaskState.FAILED if image_of(task).startswith("broken") else TaskState.RUNNING
 
