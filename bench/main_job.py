@@ -6,7 +6,8 @@ The peers' services get no requests: Nomad has no load balancer, and that of Swa
 not every kernel has. Shoal's update with requests is compared with their update without. Nomad's
 tasks have no network to share, so its one update also stands for that beside another service.
 
-Exits with 1 if a request failed, or if a peer could not be measured.
+The table is printed again with each new column. Exits with 1 if a request failed, or if a peer
+could not be measured.
 """
 
 import argparse
@@ -102,6 +103,7 @@ def main() -> int:
     }
     version, figures = measures["shoal"]()
     columns = {f"Shoal {version}": figures}
+    _show(columns)
     for peer in args.peer:
         try:
             version, found = measures[peer]()
@@ -111,7 +113,8 @@ def main() -> int:
             columns[f"{peer.capitalize()} {version}"] = (
                 dict.fromkeys((BESIDE, BUSY_UPDATE), found[UPDATE]) | found
             )
-    _show(columns)
+            print()
+            _show(columns)
     return 1 if figures.get(FAILED) or len(columns) <= len(args.peer) else 0
 
 
@@ -145,7 +148,7 @@ def _show(columns: dict[str, Figures]) -> None:
             is_compared = goal in peer and goal.unit != "x"
             ahead = f" ({peer[goal] / own[goal]:4.1f} times)" if is_compared else ""
             line += f"{_text(goal, peer) + ahead:>24}"
-        print(line.rstrip())
+        print(line.rstrip(), flush=True)
 
 
 def _text(goal: Goal, figures: Figures) -> str:
