@@ -142,6 +142,7 @@ class Worker:
             background.start(self.log_archive.run_cleanup(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
             if self._config.resource_guards:
+                await self.disk_guard.open()
                 background.start(self.disk_guard.run(), "guarding the disk")
             else:
                 background.start(self.disk_guard.clean_up(), "removing the disk's ballast")

@@ -10,7 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
@@ -21,32 +21,23 @@ from common.model.alert import Consumer, Shortage, ShortageKind
 from worker.background_tasks import BackgroundTasks
 from worker.engine.engine import Engine
 from worker.engine.model.container import Container
-from worker.pressure import disk_policy, disk_writers
+from worker.pressure import disk_policy, disk_writers, log_tail
 from worker.pressure.disk_ballast import Ballast
-from worker.pressure.disk_policy import LOG, OWN_FILES, Growth, Level, Sample, Writer
+from worker.pressure.disk_holds import Hold, Holds, spec_digest
+from worker.pressure.disk_policy import LOG, OWN_FILES, Growth, Level, Place, Sample, Writer
 from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.shortage_log import ShortageLog
-from worker.runtime import logfile
 
 if TYPE_CHECKING:
     from common.model.task import Task
 
 RECLAIM_AGAIN_S = 10.0  # pause after a clean-up that has not freed enough
 COUNT_AGAIN_S = 60.0
+_LOG_TAIL_MAX = 8 << 20
 _SAMPLES = 8
 _EVICTED_MAX = 100
 
 log = logging.getLogger(__name__)
-
-
-class _Hold(NamedTuple):
-    """Keeps tasks with a spec from starting, until a disk has `free` bytes or inodes again."""
-
-    spec: object
-    directory: Path
-    inodes: bool
-    free: int
-    text: str
 
 
 class _Disk:
@@ -58,6 +49,7 @@ class _Disk:
         self.seen_at = 0.0
         self.samples = {inodes: deque[Sample](maxlen=_SAMPLES) for inodes in (False, True)}
         self.was_judged = {False: False, True: False}  # whether a stop was due at the last sample
+        self.scanned: set[Place] = set()  # see `disk_policy.places_to_scan`
         self.measuring_s = 0.0
         self.is_reclaiming = False
         self.reclaim_at = 0.0
@@ -78,6 +70,7 @@ class DiskGuard:
     ) -> None:
         """`directories` returns a directory of each disk to watch."""
         self._state_dir = state_dir
+        self._containers = (state_dir / "containers").resolve()
         self._directories = directories
         self._engine = engine
         self._reclaimer = reclaimer
@@ -90,7 +83,7 @@ class DiskGuard:
         self._counted_free = 0
         self._count_at = 0.0
         self._disks: dict[Path, _Disk] = {}
-        self._holds: dict[str, _Hold] = {}  # by the id of the service
+        self._holds = Holds(state_dir / "disk-holds.json")
         self._evicted = deque[str](maxlen=_EVICTED_MAX)  # ids of tasks
 
     def capacity(self) -> tuple[int, int]:
@@ -115,8 +108,8 @@ class DiskGuard:
 
     def start_blocker(self, task: "Task") -> str:
         """Return why a task must not start yet: it would go on where its predecessor stopped."""
-        hold = self._holds.get(task.service_id)
-        return hold.text if hold is not None and hold.spec == task.spec else ""
+        hold = self._holds.by_service.get(task.service_id)
+        return hold.text if hold is not None and hold.spec == spec_digest(task.spec) else ""
 
     async def clean_up(self) -> None:
         """Give back the ballast of an earlier daemon, on a node whose guards are off."""
@@ -124,9 +117,13 @@ class DiskGuard:
         if self._ballast.exists:
             await run_in_thread_shielded(self._ballast.release)
 
+    async def open(self) -> None:
+        """Take over from an earlier daemon. Call this before a task can start."""
+        await read_in_thread(self._ballast.open)
+        await self._holds.load()
+
     async def run(self) -> None:
         """Watch the disks until cancelled."""
-        await read_in_thread(self._ballast.open)
         try:
             while True:
                 wait_s = await self._look()
@@ -136,13 +133,12 @@ class DiskGuard:
 
     async def _look(self) -> float:
         """Check all disks, and return the time until the next look."""
-        rooms = await read_in_thread(_read_rooms, {self._state_dir, *self._directories()})
+        holds = self._holds.by_service
+        held = (Path(hold.directory) for hold in holds.values())
+        rooms = await read_in_thread(_read_rooms, {self._state_dir, *self._directories(), *held})
         self._disks = {at: self._disks.get(at) or _Disk(at, room) for at, room in rooms.items()}
-        self._holds = {
-            service_id: hold
-            for service_id, hold in self._holds.items()
-            if hold.directory in rooms and _free(rooms[hold.directory], hold.inodes) < hold.free
-        }
+        self._holds.by_service = {id: hold for id, hold in holds.items() if hold.is_needed(rooms)}
+        await self._holds.save()
         for directory, room in rooms.items():
             try:
                 await self._check(self._disks[directory], room)
@@ -196,6 +192,8 @@ class DiskGuard:
         step = disk_policy.sample_step(level.reserve)
         if not level.needs_measuring or self._reclaimer.tasks is None:
             samples.clear()
+            if not inodes:
+                disk.scanned.clear()
             return
         free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
         if samples and free > samples[-1].free + step:
@@ -210,11 +208,16 @@ class DiskGuard:
         writers, sample = await self._measure(disk, inodes=inodes)
         before = disk_policy.baseline(samples, sample.free, level.reserve)
         samples.append(sample)
-        if not needs_stop or before is None or not self._has_data(disk, writers):
+        if before is None or not self._has_data(disk, writers):
             return
-        if offender := disk_policy.find_offender(writers, before, sample, inodes=inodes):
+        offender = disk_policy.find_offender(writers, before, sample, inodes=inodes)
+        if offender and needs_stop:
             with contextlib.suppress(NotFound, Conflict):  # it has ended by itself
-                await self._evict(disk, offender, sample, inodes=inodes)
+                await self._evict(disk, offender, before, sample, inodes=inodes)
+        elif not offender and (places := disk_policy.places_to_scan(writers, before, sample)):
+            disk.scanned |= places
+            _, sample = await self._measure(disk, inodes=inodes)
+            samples.append(sample)  # the next one shows whether these places grow
 
     async def _measure(self, disk: _Disk, *, inodes: bool) -> tuple[list[Writer], Sample]:
         containers = {container.id: container for container in self._engine.list()}
@@ -227,6 +230,7 @@ class DiskGuard:
                 writers,
                 lambda id: self._engine.freezer.pids([containers[id]]),
                 inodes=inodes,
+                scanned=disk.scanned,
             )
 
         began = asyncio.get_running_loop().time()
@@ -237,7 +241,7 @@ class DiskGuard:
     def _writer(self, container: Container) -> Writer:
         tasks = self._reclaimer.tasks
         task = tasks.task_of(container) if tasks else None
-        directory = self._state_dir / "containers" / container.id
+        directory = self._containers / container.id
         return Writer(
             id=container.id,
             service_id=task.service_id if task else "",
@@ -251,8 +255,10 @@ class DiskGuard:
             return True
         return any(writer.places and not writer.may_stop for writer in writers)
 
-    async def _evict(self, disk: _Disk, offender: Growth, now: Sample, *, inodes: bool) -> None:
-        """Kill a task, delete its own files, and hold its successor back unless that has helped."""
+    async def _evict(
+        self, disk: _Disk, offender: Growth, before: Sample, now: Sample, *, inodes: bool
+    ) -> None:
+        """Kill a task, delete what may go, and hold its successor back unless that has helped."""
         container = self._engine.find(offender.writer.id)
         tasks = self._reclaimer.tasks
         task = tasks.task_of(container) if tasks else None
@@ -266,17 +272,10 @@ class DiskGuard:
         )
         self._evicted.append(task.id)
         await self._engine.kill(container.id)  # in a grace period, it would take the rest
-        room = await read_in_thread(read_disk_space, disk.directory)
-        reserve = room.reserved_files if inodes else room.reserved_bytes
         name = task.service_annotations.name
-        self._holds[task.service_id] = _Hold(
-            spec=task.spec,
-            directory=disk.directory,
-            inodes=inodes,
-            free=max(_free(room, inodes), reserve) + reserve // 2,
-            text=f"waiting for disk space, because the last task filled {place.name}; make room "
-            f"on this node, or run: shoal service update --force {name}",
-        )
+        room = await read_in_thread(read_disk_space, disk.directory)
+        self._holds.by_service[task.service_id] = _hold(task, place, disk.directory, room, inodes)
+        await self._holds.save()
         victim = Consumer(
             name=name,
             service_id=task.service_id,
@@ -294,15 +293,30 @@ class DiskGuard:
         )
         self._shortages.record(shortage)
         if place.kind == LOG:
-            await run_in_thread_shielded(_empty_log, Path(place.path))
-        is_deleted = await tasks.delete_files(container)
-        if place.kind == LOG or (place.kind == OWN_FILES and is_deleted):
-            del self._holds[task.service_id]
+            tail = min(room.reserved_bytes // 8, _LOG_TAIL_MAX)
+            now_ns = int(self._clock.now().timestamp() * 1e9)
+            await run_in_thread_shielded(log_tail.keep_tail, Path(place.path), tail, now_ns)
+        elif place.kind == OWN_FILES:
+            await tasks.delete_files(container, disk_policy.runaway_file(offender, before, now))
+        free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
+        if place.kind in (LOG, OWN_FILES) and free - now.free > offender.amount // 2:
+            del self._holds.by_service[task.service_id]
+            await self._holds.save()
         disk.room = await read_in_thread(read_disk_space, disk.directory)
 
 
-def _free(room: DiskSpace, inodes: bool) -> int:
-    return room.free_files if inodes else room.free
+def _hold(task: "Task", place: Place, directory: Path, room: DiskSpace, inodes: bool) -> Hold:
+    free = room.free_files if inodes else room.free
+    reserve = room.reserved_files if inodes else room.reserved_bytes
+    way = "give them up" if place.kind == OWN_FILES else "run"
+    return Hold(
+        spec=spec_digest(task.spec),
+        directory=str(directory),
+        inodes=inodes,
+        free=max(free, reserve) + reserve // 2,
+        text=f"waiting for disk space, because the last task filled {place.name}; make room on "
+        f"this node, or {way}: shoal service update --force {task.service_annotations.name}",
+    )
 
 
 def _read_rooms(directories: Collection[Path]) -> dict[Path, DiskSpace]:
@@ -311,8 +325,3 @@ def _read_rooms(directories: Collection[Path]) -> dict[Path, DiskSpace]:
         with contextlib.suppress(OSError):  # it was unmounted
             rooms[directory] = read_disk_space(directory)
     return rooms
-
-
-def _empty_log(directory: Path) -> None:
-    for path in directory.glob(f"{logfile.NAME}*"):
-        os.truncate(path, 0)

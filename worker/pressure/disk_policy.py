@@ -101,8 +101,9 @@ class Sample(NamedTuple):
     """What the containers have on a disk at one moment, in bytes or in inodes."""
 
     free: int  # of the disk, with the part that only root may use
-    sizes: Mapping[Place, int | None]  # None: it has too many files to measure them in time
+    sizes: Mapping[Place, int | None]  # None: it has too many files for a quick look
     written: Mapping[str, int]  # bytes that each running container has sent to any disk
+    large_files: Mapping[str, int] = {}  # bytes of the containers' own large files, by path
 
 
 class Growth(NamedTuple):
@@ -137,36 +138,48 @@ def find_offender(
     return max(growths, key=lambda growth: growth.amount, default=None)
 
 
+def places_to_scan(writers: Sequence[Writer], before: Sample, now: Sample) -> set[Place]:
+    """Return the places with too many files for a quick look, whose task has written much.
+
+    That is no evidence: it may overwrite its files, or write to another disk.
+    """
+    lost = before.free - now.free
+    return {
+        place
+        for writer in writers
+        if writer.may_stop and _written(writer, before, now) > lost // 8
+        for place in writer.places
+        if now.sizes.get(place, 0) is None
+    }
+
+
+def runaway_file(offender: Growth, before: Sample, now: Sample) -> str:
+    """Return the own file of a task that was seen to make most of its growth, or ""."""
+    if offender.place.kind != OWN_FILES:
+        return ""
+    for path, size in now.large_files.items():
+        added = size - before.large_files.get(path, size)
+        if path.startswith(f"{offender.place.path}/") and 2 * added > offender.amount:
+            return path
+    return ""
+
+
 def _growth(
     writer: Writer, writers: Sequence[Writer], before: Sample, now: Sample, *, inodes: bool
 ) -> Growth:
-    written = _written(writer, before, now)
     grown: dict[Place, int] = {}
-    unmeasured = []
     for place in writer.places:
         added = _added(place, before, now)
-        if added is None:
-            unmeasured.append(place)
-        elif place.kind in (OWN_FILES, LOG):
+        if place.kind in (OWN_FILES, LOG):
             grown[place] = added
         elif not inodes:
             # Others can write there, too. So the container must have written that much itself.
-            grown[place] = min(added, written)
+            grown[place] = min(added, _written(writer, before, now))
         else:
             # The kernel does not count who creates files, so no other service may have the volume.
             users = [other for other in writers if place in other.places]
             is_alone = all(other.service_id == writer.service_id for other in users)
             grown[place] = added // len(users) if is_alone and place.kind == VOLUME else 0
-    if unmeasured:
-        # Its other writes have gone there, unless the files of other containers explain the loss.
-        explained = sum(_added(place, before, now) or 0 for place in now.sizes)
-        explained += sum(
-            _written(other, before, now)
-            for other in writers
-            if not other.may_stop and any(_added(at, before, now) is None for at in other.places)
-        )
-        unexplained = before.free - now.free - explained
-        grown[unmeasured[-1]] = max(min(written - sum(grown.values()), unexplained), 0)
     return Growth(writer, sum(grown.values()), max(grown, key=grown.__getitem__))
 
 
@@ -174,8 +187,8 @@ def _written(writer: Writer, before: Sample, now: Sample) -> int:
     return max(now.written.get(writer.id, 0) - before.written.get(writer.id, 0), 0)
 
 
-def _added(place: Place, before: Sample, now: Sample) -> int | None:
+def _added(place: Place, before: Sample, now: Sample) -> int:
     # A new container's own files were empty. What a volume had before it was mounted is unknown.
     old = before.sizes.get(place, 0 if place.kind in (OWN_FILES, LOG) else now.sizes.get(place))
     new = now.sizes.get(place)
-    return None if old is None or new is None else max(new - old, 0)
+    return 0 if old is None or new is None else max(new - old, 0)

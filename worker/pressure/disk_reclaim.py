@@ -160,7 +160,7 @@ class DiskReclaimer:
     async def _files_of_dead_tasks(self, missing: int) -> Deletions:
         tasks = self.tasks
         for container in tasks.dead_containers() if tasks else ():
-            if tasks and tasks.has_files(container) and await tasks.delete_files(container):
+            if tasks and await tasks.delete_files(container):
                 yield
 
     async def _pulled_images(self, missing: int) -> Deletions:

@@ -1,6 +1,5 @@
 """What the guard of the disk may do to the tasks of its node, and what it has done to them."""
 
-import contextlib
 import logging
 import os
 from collections.abc import Awaitable, Callable, Collection
@@ -19,6 +18,9 @@ from worker.engine.model.container import Container
 if TYPE_CHECKING:
     from worker.engine.engine import Engine
 
+# No program may count on files in these directories (Filesystem Hierarchy Standard).
+TEMPORARY = ("tmp", "var/tmp", "var/cache")
+
 log = logging.getLogger(__name__)
 
 
@@ -31,7 +33,11 @@ class AgentTasks(NamedTuple):
 
 
 class TaskFiles:
-    """Deletes the files that tasks have written outside their volumes, unless they are data."""
+    """Deletes files that ended tasks have written outside their volumes. No later task gets them.
+
+    These go: temporary files, the file that was seen to fill the disk, and all files of a task
+    whose service the user has changed since, as with Compose. A sign of data keeps even those.
+    """
 
     def __init__(
         self, engine: "Engine", agent: AgentTasks, find_data: Callable[[Path], Collection[str]]
@@ -41,7 +47,7 @@ class TaskFiles:
         self._engine = engine
         self._agent = agent
         self._holds_data: set[str] = set()  # ids of ended containers
-        self._emptied: set[str] = set()
+        self._cleared: dict[str, bool] = {}  # by id: whether all files are gone
 
     def task_of(self, container: Container) -> Task | None:
         return self._agent.find(container.task_id) if container.task_id else None
@@ -72,7 +78,7 @@ class TaskFiles:
         containers = self._engine.list(all=True)
         existing = {container.id for container in containers}
         self._holds_data &= existing
-        self._emptied &= existing
+        self._cleared = {id: is_empty for id, is_empty in self._cleared.items() if id in existing}
         needed = {task.id for task in unfinished}
         return [
             container
@@ -81,21 +87,21 @@ class TaskFiles:
             if self.may_stop(container) and container.id not in self._holds_data
         ]
 
-    def has_files(self, container: Container) -> bool:
-        """Whether `delete_files` has not emptied this ended container yet."""
-        return container.id not in self._emptied
-
-    async def delete_files(self, container: Container) -> bool:
-        """Empty the writable layer of an ended container. Return False if it has to stay."""
-        if not await self._is_scratch(container):
+    async def delete_files(self, container: Container, runaway_file: str = "") -> bool:
+        """Delete what may go of an ended container's files. Return whether there was any."""
+        is_outdated = self._is_outdated(container)
+        is_cleared = self._cleared.get(container.id) in (True, is_outdated)
+        if (is_cleared and not runaway_file) or not await self._has_no_sign_of_data(container):
             return False
+        layer = self._engine.files.upper_dir(container.id)
         async with container.lock:
             if container.has_process or container.removed:
                 return False
-            await run_in_thread_shielded(_empty, self._engine.files.upper_dir(container.id))
+            paths = await read_in_thread(_expendable_paths, layer, is_outdated, runaway_file)
+            await run_in_thread_shielded(_delete, paths)
         if container in self.dead_containers():  # otherwise, its node may start it again
-            self._emptied.add(container.id)
-        return True
+            self._cleared[container.id] = is_outdated
+        return bool(paths)
 
     def is_removable(self, container: Container) -> bool:
         """Whether a dead container has no anonymous volume, which would go with it."""
@@ -103,12 +109,27 @@ class TaskFiles:
 
     async def remove(self, container: Container) -> bool:
         """Remove a dead container, but not its log. Return False if it has to stay."""
-        if not await self._is_scratch(container) or container not in self.dead_containers():
+        layer = self._engine.files.upper_dir(container.id)
+        if not self._is_outdated(container) and await read_in_thread(_has_lasting_files, layer):
+            return False
+        if not await self._has_no_sign_of_data(container):
+            return False
+        if container not in self.dead_containers():
             return False
         await self._agent.remove_container(container.task_id)
         return True
 
-    async def _is_scratch(self, container: Container) -> bool:
+    def _is_outdated(self, container: Container) -> bool:
+        """Whether a later task of the container's service, with another spec, is on this node."""
+        task = self.task_of(container)
+        return task is not None and any(
+            other.service_id == task.service_id
+            and other.created_at > task.created_at
+            and other.spec != task.spec
+            for other in self._agent.unfinished() or ()
+        )
+
+    async def _has_no_sign_of_data(self, container: Container) -> bool:
         task = self.task_of(container)
         if task is None or container.removed:
             return False
@@ -124,10 +145,36 @@ class TaskFiles:
         return True
 
 
-def _empty(layer: Path) -> None:
-    for entry in list(os.scandir(layer)):
-        if entry.is_dir(follow_symlinks=False):
-            remove_tree(Path(entry.path))
+def _expendable_paths(layer: Path, is_outdated: bool, runaway_file: str) -> list[Path]:
+    layer = layer.resolve()
+    if is_outdated:
+        return list(layer.iterdir())
+    # The container has made the links in its layer, and they may lead to files of the host.
+    directories = (layer / name for name in TEMPORARY)
+    paths = [
+        path
+        for directory in directories
+        if os.path.realpath(directory) == str(directory) and directory.is_dir()
+        for path in directory.iterdir()
+    ]
+    if runaway_file and os.path.realpath(runaway_file) == runaway_file:
+        paths.append(Path(runaway_file))
+    return paths
+
+
+def _has_lasting_files(layer: Path) -> bool:
+    """Whether a layer has a file with contents outside the temporary directories."""
+    skipped = {layer / name for name in (*TEMPORARY, "run", "var/run")}
+    for top, directories, files in os.walk(layer):
+        directories[:] = [name for name in directories if Path(top, name) not in skipped]
+        if any(os.lstat(Path(top, name)).st_blocks for name in files):
+            return True
+    return False
+
+
+def _delete(paths: list[Path]) -> None:
+    for path in paths:
+        if not path.is_symlink() and path.is_dir():
+            remove_tree(path)
         else:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(entry.path)
+            path.unlink(missing_ok=True)

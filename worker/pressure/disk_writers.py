@@ -11,7 +11,8 @@ from common.disk.mount_table import read_mounts
 from worker.engine.model.container import Container
 from worker.pressure.disk_policy import BIND, LOG, OWN_FILES, VOLUME, Place, Sample, Writer
 
-ENTRIES_MAX = 20_000  # the sizes of more files cannot be read while a disk fills quickly
+ENTRIES_MAX = 20_000  # of a quick look; more would delay the stop of a fast writer elsewhere
+_LARGE_FILE = 1 << 20
 _BLOCK = 512  # the unit of st_blocks
 
 
@@ -51,8 +52,12 @@ def take_sample(
     pids: Callable[[str], Iterable[int]],
     *,
     inodes: bool,
+    scanned: Collection[Place],
 ) -> Sample:
-    """Measure the bytes or inodes of `writers` on the disk of `directory`. Raises OSError."""
+    """Measure the bytes or inodes of `writers` on the disk of `directory`. Raises OSError.
+
+    The places in `scanned` are measured however many files they have.
+    """
     free = free_for_root(directory, inodes=inodes)
     mounts = {mount.point for mount in read_mounts()}
     places = {place for writer in writers for place in writer.places}
@@ -60,7 +65,8 @@ def take_sample(
         # A bind mount can hold the whole disk, and its new files cannot be traced to a container.
         counts = {place: _count(place, mounts) for place in places if place.kind != BIND}
         return Sample(free, counts, {})
-    sizes = {place: _size(place, mounts) for place in places}
+    large_files: dict[str, int] = {}
+    sizes = {place: _size(place, mounts, large_files, whole=place in scanned) for place in places}
     written = {}
     for writer in writers:
         processes = list(pids(writer.id))
@@ -68,24 +74,30 @@ def take_sample(
         for place in writer.places:
             if place.kind == OWN_FILES and (size := sizes[place]) is not None:
                 sizes[place] = size + _deleted_bytes(processes)
-    return Sample(free, sizes, written)
+    return Sample(free, sizes, written, large_files)
 
 
 def _count(place: Place, mounts: Collection[str]) -> int:
     return 0 if place.kind == LOG else sum(1 for _ in _entries(place.path, mounts))
 
 
-def _size(place: Place, mounts: Collection[str]) -> int | None:
+def _size(
+    place: Place, mounts: Collection[str], large_files: dict[str, int], *, whole: bool
+) -> int | None:
+    """Return the bytes in `place`, and add a container's own large files to `large_files`."""
     if place.kind == LOG:
         return usage_breakdown.log_size(Path(place.path))
     size = 0
     with contextlib.suppress(OSError):
         size = os.stat(place.path).st_blocks * _BLOCK  # a single file can be mounted, too
     for number, entry in enumerate(_entries(place.path, mounts)):
-        if number == ENTRIES_MAX:
+        if number == ENTRIES_MAX and not whole:
             return None
         with contextlib.suppress(OSError):  # the file was deleted during the scan
-            size += entry.stat(follow_symlinks=False).st_blocks * _BLOCK
+            used = entry.stat(follow_symlinks=False).st_blocks * _BLOCK
+            size += used
+            if used >= _LARGE_FILE and place.kind == OWN_FILES:
+                large_files[entry.path] = used
     return size
 
 

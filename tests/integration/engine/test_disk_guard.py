@@ -1,5 +1,6 @@
 """Checks what the guard of the disk deletes and what it keeps, with real containers on a tmpfs."""
 
+import datetime as dt
 import os
 import random
 import subprocess
@@ -52,9 +53,14 @@ class SmallDisk:
             clock=SystemClock(),
         )
         self._tasks: dict[str, Task] = {}
+        self.waiting: list[Task] = []
         agent = AgentTasks(self._tasks.get, self._unfinished, self._remove)
         self.reclaimer.tasks = TaskFiles(self.engine, agent, lambda _: ())
-        self.guard = DiskGuard(
+        self.guard = self.new_guard()
+        backups.restic.make_room = self.reclaimer.make_room
+
+    def new_guard(self) -> DiskGuard:
+        return DiskGuard(
             state_dir=self.directory,
             directories=list,
             engine=self.engine,
@@ -62,7 +68,6 @@ class SmallDisk:
             shortages=self.log,
             clock=SystemClock(),
         )
-        backups.restic.make_room = self.reclaimer.make_room
 
     def _images(self) -> Mock:
         image_id = self.backups.node.images.get("busybox").id
@@ -76,7 +81,8 @@ class SmallDisk:
         return images
 
     def _unfinished(self) -> list[Task]:
-        return [self._tasks[each.task_id] for each in self.engine.list() if each.task_id]
+        running = [self._tasks[each.task_id] for each in self.engine.list() if each.task_id]
+        return running + self.waiting
 
     async def _remove(self, task_id: str) -> None:
         await self.engine.remove(task_id, force=True, volumes=True)  # as the agent does
@@ -97,6 +103,15 @@ class SmallDisk:
         container = await self.start("ended", script)
         await self.engine.wait(container.id)
         return container
+
+    def successor(self, container: Container, **changes: int) -> Task:
+        task = self._tasks[container.task_id]
+        later = task.created_at + dt.timedelta(seconds=1)
+        return replace(task, id="next", created_at=later, spec=replace(task.spec, **changes))
+
+    def own_files(self, container: Container) -> set[str]:
+        layer = self.engine.files.upper_dir(container.id)
+        return {path.name for path in layer.rglob("*") if path.is_file() and path.stat().st_size}
 
     def fill(self, *, leaving: int) -> None:
         """Take space as a program of the host does."""
@@ -172,6 +187,58 @@ async def test_an_anonymous_volume_survives_an_eviction(disk: SmallDisk) -> None
     assert ShortageKind.DISK_EVICTION in [entry.latest.kind for entry in disk.log.entries]
     await disk.reclaimer.make_room(disk.directory, 50 * MIB)
     assert photo(app) == "photo\n"
+
+
+async def test_an_ended_task_keeps_unknown_files_until_its_service_is_changed(
+    disk: SmallDisk, tmp_path: Path
+) -> None:
+    (tmp_path / "host/cache").mkdir(parents=True)
+    (tmp_path / "host/cache/index").touch()
+    script = f"echo a >/notes; echo b >/tmp/export; rm -rf /var; ln -s {tmp_path}/host /var"
+    ended = await disk.start("ended", script)
+    await disk.engine.wait(ended.id)
+    disk.waiting = [disk.successor(ended)]
+    disk.fill(leaving=MIB)
+    await disk.reclaimer.make_room(disk.directory, 0)
+    assert disk.own_files(ended) == {"notes"}
+    assert not await disk.reclaimer.tasks.remove(ended)
+    disk.waiting = [disk.successor(ended, force_update=1)]
+    await disk.reclaimer.make_room(disk.directory, 0)
+    assert not disk.own_files(ended)
+    assert (tmp_path / "host/cache/index").exists()
+
+
+async def test_an_evicted_task_loses_only_the_file_that_filled_the_disk(disk: SmallDisk) -> None:
+    app = await disk.start("app", "exec sleep 999")
+    append(f"/proc/{app.pid}/root/rows", bytes(20 * MIB))
+    disk.fill(leaving=3 * RESERVE)
+    while app.has_process:
+        append(f"/proc/{app.pid}/root/export", bytes(MIB))
+        append(f"/proc/{app.pid}/root/rows", b"row")
+        await disk.look()
+    assert disk.own_files(app) == {"rows"}
+    assert not disk.guard.start_blocker(disk.successor(app))
+
+
+async def test_many_files_stay_and_the_successor_waits_under_a_new_daemon(disk: SmallDisk) -> None:
+    app = await disk.start("app", "exec sleep 999")
+    disk.fill(leaving=3 * RESERVE)
+    pictures = set()
+    while app.has_process:
+        pictures.add(name := f"picture{len(pictures)}")
+        append(f"/proc/{app.pid}/root/{name}", bytes(MIB))
+        await disk.look()
+    await disk.guard._background.close()
+    disk.guard = disk.new_guard()
+    await disk.guard.open()
+    assert disk.guard.start_blocker(disk.successor(app))
+    await disk.look()
+    assert disk.own_files(app) == pictures
+    assert disk.guard.start_blocker(disk.successor(app))
+    assert not disk.guard.start_blocker(disk.successor(app, force_update=1))
+    (disk.directory / "filler").unlink()
+    await disk.look()
+    assert not disk.guard.start_blocker(disk.successor(app))
 
 
 async def test_a_backup_gets_room_only_with_guards(disk: SmallDisk) -> None:

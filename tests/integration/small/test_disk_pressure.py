@@ -17,6 +17,7 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.size import MB, Size
 from tests.support.paths import ROOT
+from worker.pressure.disk_writers import ENTRIES_MAX
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -138,7 +139,7 @@ def filler(node: Machine) -> Iterator[str]:
             "exec 3>/tmp/a; rm /tmp/a; while head -c 1000000 /dev/zero >&3; do usleep 15000; done",
             "its own files",
         ),
-        ("while :; do head -c 1000000 /dev/zero; usleep 15000; done", "its log"),
+        ("while :; do yes last words | head -c 1100000; usleep 15000; done", "its log"),
     ],
     ids=["own files", "file without a name", "log"],
 )
@@ -149,7 +150,9 @@ def test_a_task_that_fills_the_disk_is_stopped_and_its_files_go(
     wait_for_error(node, "app", "stopped because it was filling the disk")
     assert statuses(node, "app")[0]["Err"].endswith(place)
     wait_until(lambda: free_bytes(node) > 80 * MB, "its files are gone", WAIT_S)
-    assert "began" not in script or "began" in shoal(node, "service", "logs", "app")
+    logs = shoal(node, "service", "logs", "--tail", "20", "app")
+    assert "began" not in script or "began" in logs
+    assert place != "its log" or ("last words" in logs and "filled the disk" in logs)
     remove(node, "app")
 
 
@@ -177,6 +180,28 @@ def test_a_volume_keeps_its_files_and_the_successor_waits_for_room(
     wait_until(lambda: " ".join(shell) in shoal(node, "why", "app"), "why offers a shell", WAIT_S)
     shoal(node, *shell, "-c", "test -e /uploads/photo && rm -r /uploads/[sv]*")
     wait_until(lambda: statuses(node, "app")[-1]["State"] == "running", "it runs again", WAIT_S)
+    remove(node, "app", "uploads")
+
+
+def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grows(
+    node: Machine, filler: str
+) -> None:
+    overwrite = "dd if=/dev/zero of=/uploads/rows bs=1M count=2 conv=notrunc,fsync status=none"
+    script = f"until [ -e /uploads/go ]; do {overwrite}; done; fill-disk /uploads/video 20"
+    mount = ("--mount", "source=uploads,target=/uploads")
+    create(node, "app", script, "--restart-condition", "none", *mount)
+    wait_until(lambda: any(node.state_dir.glob("volumes/uploads/*/rows")), "it writes", WAIT_S)
+    [rows] = node.state_dir.glob("volumes/uploads/*/rows")
+    (rows.parent / "0").touch()
+    for number in range(1, ENTRIES_MAX + 100):
+        os.link(rows.parent / "0", rows.parent / str(number))
+    grow = f"head -c {MB} /dev/zero >>{filler}.2"
+    while free_bytes(node) > RESERVE * 3 // 4:
+        node.exec("sh", "-c", f"{grow}; sleep 0.05; {grow}")
+    assert statuses(node, "app")[0]["State"] == "running"
+    node.exec("rm", f"{filler}.2")
+    (rows.parent / "go").touch()
+    wait_for_error(node, "app", "in volume uploads")
     remove(node, "app", "uploads")
 
 

@@ -49,6 +49,7 @@ from worker.network.local.config_only import ConfigOnlyNetwork
 from worker.network.local.spec import LocalNetwork
 from worker.network.overlay.overlay import OverlayRecord
 from worker.network.sandbox.sandbox import SandboxRecord
+from worker.pressure.disk_holds import Hold
 from worker.runtime.oci.containers import RuntimeState
 from worker.runtime.state_file import ProcessRecord
 from worker.volumes.api_json import Volume
@@ -154,6 +155,7 @@ FORMATS: Formats = {
     # A node's files
     "run-dir and state-dir": Example(examples.paired_directories),
     "usage-history": SavedUsage,
+    "disk-holds.json": dict[str, Hold],
     "swarm/state.json": NodeIdentity,
     "agent journal": Example(examples.agent_journal),
     "containers/ID/container.json": ContainerRecord,

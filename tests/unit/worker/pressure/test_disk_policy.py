@@ -56,17 +56,32 @@ def test_replicas_that_fill_the_disk_together_are_blamed() -> None:
     assert blamed(writers, 100, {UPLOADS: 100}, {}, inodes=True) == ("web.1", UPLOADS)
 
 
-def test_a_volume_with_too_many_files_is_judged_by_what_its_task_has_written() -> None:
-    writers = [writer("web", UPLOADS), writer("db", ROWS, may_stop=False)]
-    assert blamed(writers, 100, {UPLOADS: None}, {"web": 100}) == ("web", UPLOADS)
-    assert blamed(writers, 100, {UPLOADS: None, ROWS: 100}, {"web": 100, "db": 100}) is None
+def test_a_volume_with_too_many_files_is_scanned_before_its_task_is_blamed() -> None:
+    """The task may only overwrite its files, while a program of the host fills the disk."""
+    writers = [writer("web", UPLOADS), writer("idle", HOST), writer("db", ROWS, may_stop=False)]
+    unmeasured: dict[Place, int | None] = {UPLOADS: None, HOST: None, ROWS: None}
+    written = {"web": 100, "idle": 1, "db": 100}
+    assert blamed(writers, 100, unmeasured, written) is None
+    before = Sample(1100, unmeasured, {})
+    now = Sample(1000, unmeasured, written)
+    assert disk_policy.places_to_scan(writers, before, now) == {UPLOADS}
 
 
-def test_what_a_database_with_too_many_files_has_written_is_not_blamed_on_a_task() -> None:
-    writers = [writer("web", UPLOADS), writer("db", ROWS, may_stop=False)]
-    unmeasured: dict[Place, int | None] = {UPLOADS: None, ROWS: None}
-    assert blamed(writers, 100, unmeasured, {"web": 60, "db": 100}) is None
-    assert blamed(writers, 100, unmeasured, {"web": 90, "db": 10}) == ("web", UPLOADS)
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        ({"web/export": 10, "web/rows": 900}, {"web/export": 105, "web/rows": 905}, "web/export"),
+        ({"web/rows": 900}, {"web/rows": 905}, ""),  # many small files have grown
+        ({}, {"web/rows": 900}, ""),  # it may have been renamed, or copied from the image
+        ({"web2/export": 10}, {"web2/export": 110}, ""),
+    ],
+)
+def test_only_a_file_that_was_seen_to_grow_is_the_runaway(
+    before: dict[str, int], now: dict[str, int], expected: str
+) -> None:
+    offender = disk_policy.Growth(writer("web"), 100, Place(OWN_FILES, "web"))
+    samples = Sample(1100, {}, {}, before), Sample(1000, {}, {}, now)
+    assert disk_policy.runaway_file(offender, *samples) == expected
 
 
 @given(
