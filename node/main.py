@@ -21,7 +21,13 @@ from common.asyncio_tasks import read_in_thread
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig, load_config
 from common.errors import Forbidden, Invalid, ShoalError
-from common.host.memory_tuning import configure_malloc, freeze_gc
+from common.host.memory_tuning import (
+    configure_malloc,
+    drop_docstrings,
+    freeze_gc,
+    import_aiohttp_without_authorities,
+    trim_heap,
+)
 from common.ids import IdGenerator
 from common.version import VERSION
 from common.wire.http_proxies import effective_proxies
@@ -55,6 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 "Python does: install shoald with the distribution's, /usr/bin/python3"
             )
         configure_malloc()
+        import_aiohttp_without_authorities()
         before = raise_nofile_limit()
         files = settings.container_open_files or before
         proxies = effective_proxies(settings.proxies, os.environ)
@@ -204,6 +211,8 @@ async def _serve(
     loop.add_signal_handler(
         signal.SIGPWR, stop_with_containers, False
     )  # a shutdown without systemd
+    background.start(trim_heap(), "giving free memory back")
+    drop_docstrings()
     freeze_gc()
     try:
         with log.log_context(host=settings.hostname or socket.gethostname()):
@@ -225,8 +234,10 @@ def _make_parts(
 
     Their modules take 3 MB of memory. They are imported here, so that workers do not load them.
     """
+    drop_docstrings()  # first, so that the import can use their memory
     from manager.components import ManagerComponents
 
+    drop_docstrings()
     freeze_gc()
     return ManagerComponents(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
 

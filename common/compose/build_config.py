@@ -8,11 +8,10 @@ import msgspec
 
 from common.compose.error_collector import ComposeProblems
 from common.compose.section_reader import Section
-from common.docker.image_reference import SHARED_HOST, parse
+from common.docker.image_reference import SHARED_HOST, UNBUILT, parse
 from common.errors import Invalid
 
 REMOTE = re.compile(r"[a-z][a-z0-9+]*://|git@|github\.com/")  # contexts that are no directory
-UNBUILT = "to-be-built"  # the tag that stands in a spec until its image is built
 _IN_DOCKERFILE = "write it into the Dockerfile"
 _BY_HAND = "use `shoal build` and `shoal image share`, and name the result as image:"
 _REFUSED = {

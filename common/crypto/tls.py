@@ -10,6 +10,7 @@ create and sign certificates.
 
 import contextlib
 import datetime as dt
+import functools
 import hashlib
 import os
 import ssl
@@ -110,6 +111,12 @@ def internet_client_context(authorities: str = "") -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=authorities or None)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
+
+
+@functools.cache
+def shared_internet_context() -> ssl.SSLContext:
+    """Return settings for frequent requests, which nobody may change. The first call blocks."""
+    return internet_client_context()
 
 
 def load_credentials(context: ssl.SSLContext, credentials: Credentials) -> None:

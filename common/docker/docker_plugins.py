@@ -36,7 +36,7 @@ from aiohttp import (
 from common.asyncio_tasks import gather_or_cancel, read_in_thread
 from common.backoff import Backoff
 from common.config import HttpProxyConfig
-from common.crypto.tls import internet_client_context
+from common.crypto.tls import internet_client_context, shared_internet_context
 from common.docker import go_json_reader
 from common.errors import Invalid, Unavailable, describe_error
 from common.wire.http_proxies import proxy_for
@@ -305,7 +305,8 @@ async def _post(
         context = await read_in_thread(_context, place.tls)
         connector, base = TCPConnector(ssl=context), f"https://{parts.netloc}"
     else:
-        connector, base = TCPConnector(), f"http://{parts.netloc}"
+        context = await read_in_thread(shared_internet_context)  # for a proxy with TLS
+        connector, base = TCPConnector(ssl=context), f"http://{parts.netloc}"
     headers = {"Accept": _MEDIA_TYPE, "Content-Type": _MEDIA_TYPE}
     proxy = None if parts.scheme == "unix" else proxy_for(urlsplit(base), proxies)
     async with (

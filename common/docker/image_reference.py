@@ -15,6 +15,7 @@ from common.errors import Invalid
 DEFAULT_HOST = "docker.io"
 # The host in the names of shared images, which the cluster keeps. RFC 6761 reserves .invalid.
 SHARED_HOST = "shoal.invalid"
+UNBUILT = "to-be-built"  # the tag that stands in a spec until its image is built
 SHARED_LOST = "no node can send the shared image"  # the beginning of an error of tasks
 _LIBRARY = "library"
 _COMPONENT = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"

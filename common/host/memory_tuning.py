@@ -1,7 +1,13 @@
 """Keeps a process's resident memory small, and its buffers cheap."""
 
+import asyncio
 import ctypes
 import gc
+import importlib
+import os
+import sys
+import time
+from types import FunctionType, ModuleType
 
 # Parameters of glibc's mallopt(3).
 _M_TRIM_THRESHOLD = -1
@@ -11,6 +17,8 @@ _M_ARENA_MAX = -8
 # take four times as long as the transfer itself.
 _TRIM_BYTES = 4 << 20
 _MMAP_BYTES = 1 << 20
+_CALM_S = 2.0
+_WORK_S = 0.15  # of CPU time
 
 # Number of new objects that starts Python's cyclic garbage collector. The default is 700, or 2000
 # since Python 3.13.
@@ -40,3 +48,59 @@ def freeze_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_MAX)
+
+
+def import_aiohttp_without_authorities() -> None:
+    """Keep aiohttp from loading two copies of the trusted certificates, which take 2 MB.
+
+    Its default TLS settings may then trust nobody, so requests need `internet_client_context`.
+    Call this before other threads start.
+    """
+    file = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        importlib.import_module("aiohttp")
+    finally:
+        del os.environ["SSL_CERT_FILE"]
+        if file is not None:
+            os.environ["SSL_CERT_FILE"] = file
+
+
+async def trim_heap() -> None:
+    """Give the free pages within glibc's heap back to the kernel after work, until cancelled.
+
+    That can take milliseconds, so it waits for a calm moment.
+    """
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trimmed_at = 0.0
+    while trim is not None:
+        before = time.process_time()
+        await asyncio.sleep(_CALM_S)
+        now = time.process_time()
+        if now - before < _WORK_S < now - trimmed_at:
+            trim(0)
+            trimmed_at = now
+
+
+def drop_docstrings() -> None:
+    """Free the docstrings of the loaded modules and their functions.
+
+    `python -OO` would also remove assertions, and needs compiled files of its own.
+    """
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType:
+            module.__doc__ = None
+            for value in list(vars(module).values()):
+                _drop_docstring(value)
+
+
+def _drop_docstring(value: object) -> None:
+    if type(value) is FunctionType:
+        code = value.__code__
+        if value.__doc__ and code.co_consts and code.co_consts[0] is value.__doc__:
+            value.__code__ = code.replace(co_consts=(None, *code.co_consts[1:]))
+            value.__doc__ = None
+    elif issubclass(type(value), type):  # `isinstance` would ask proxies for their class
+        for member in vars(value).values():
+            if type(member) is FunctionType:
+                _drop_docstring(member)

@@ -6,10 +6,9 @@ The errors for networks, secrets and configs of others are those for missing one
 import re
 from collections.abc import Iterator
 
-from common.compose.build_config import UNBUILT
 from common.compose.renamed_volumes import decode_renames
 from common.compose.stack_labels import decode_mount_decisions
-from common.docker.image_reference import is_shared_image, parse
+from common.docker.image_reference import UNBUILT, is_shared_image, parse
 from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access_control import ALL_STACKS, Caller, ImageWithAuth

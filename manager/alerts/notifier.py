@@ -21,8 +21,6 @@ from manager.alerts import notifications
 from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import find_alert
 from manager.api.manager_status import Managers
-from manager.diagnosis.checks import diagnose
-from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
 from manager.routes.monitor import RouteMonitor
@@ -103,6 +101,10 @@ class Notifier:
             await asyncio.sleep(max(pause - loop.time(), 1.0))
 
     async def _problems(self, history: History) -> list[Problem] | None:
+        # Imported on first use, because they take 1 MB, and many clusters have no alerts.
+        from manager.diagnosis.checks import diagnose
+        from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):

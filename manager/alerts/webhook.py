@@ -14,7 +14,9 @@ from urllib.parse import urlsplit
 import aiohttp
 from yarl import URL
 
+from common.asyncio_tasks import read_in_thread
 from common.config import HttpProxyConfig
+from common.crypto.tls import shared_internet_context
 from common.model.alert import Alert
 from common.wire.http_proxies import proxy_for
 
@@ -52,6 +54,7 @@ def build_payload(text: str, host: str = "") -> dict[str, object]:
 
 async def call(proxies: HttpProxyConfig, alert: Alert, text: str) -> DeliveryResult:
     """Post `text`, or get the URL of a heartbeat."""
+    context = await read_in_thread(shared_internet_context)
     try:
         async with (
             asyncio.timeout(TIMEOUT_S),
@@ -64,6 +67,7 @@ async def call(proxies: HttpProxyConfig, alert: Alert, text: str) -> DeliveryRes
                 else build_payload(text, urlsplit(alert.url).hostname or ""),
                 headers=None if alert.is_heartbeat else _FOR_NTFY,
                 allow_redirects=False,
+                ssl=context,
                 proxy=proxy_for(urlsplit(alert.url), proxies),
             ) as answer,
         ):

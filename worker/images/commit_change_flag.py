@@ -1,6 +1,6 @@
 """Applies the Dockerfile instructions of `--change`, for import and commit."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any
 
 from common.errors import Invalid
@@ -12,11 +12,14 @@ _KNOWN = (
 )  # fmt: skip
 
 
-def apply(changes: Iterable[str], before: Config | None = None) -> Config:
+def apply(changes: Sequence[str], before: Config | None = None) -> Config:
     """Return the image configuration `before`, changed by the instructions in `changes`.
 
     Raises Invalid with the text of the wrong instruction.
     """
+    config: Config = before or {}
+    if not changes:
+        return config
     # Imported on first use, because these modules take memory that most nodes do not need.
     from worker.dockerfile.build_args import parse_env_lines
     from worker.dockerfile.image_config import apply_instruction
@@ -24,7 +27,6 @@ def apply(changes: Iterable[str], before: Config | None = None) -> Config:
     from worker.dockerfile.parser import split_instructions
     from worker.dockerfile.stages import BuildStep
 
-    config: Config = before or {}
     own_command = False
     for change in changes:
         try:

@@ -42,6 +42,9 @@ BUFFER_BYTES = 74 * 1024
 _DESCRIPTORS_MAX = 131072
 # A connection takes two descriptors. If all stall with a full buffer, they take half of the memory.
 _MEMORY_PER_DESCRIPTOR = BUFFER_BYTES
+# HAProxy fills its cache of TLS sessions at once: 5 MB by default. Clients with tickets need none.
+_SESSIONS_MAX = 20_000
+_MEMORY_PER_SESSION = 1 << 19
 
 # The cache of patterns costs more than it saves, because all maps are trees.
 _FIXED = f"""\
@@ -218,7 +221,8 @@ def render_files(
     for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
         lines.append(f"  setenv {name} :{port}" + f",:::{port}" * ipv6)
     descriptors = min(memory // _MEMORY_PER_DESCRIPTOR or _DESCRIPTORS_MAX, _DESCRIPTORS_MAX)
-    lines += (f"  fd-hard-limit {descriptors}", _FIXED)
+    sessions = min(memory // _MEMORY_PER_SESSION or _SESSIONS_MAX, _SESSIONS_MAX)
+    lines += (f"  fd-hard-limit {descriptors}", f"  tune.ssl.cachesize {sessions}", _FIXED)
     for scheme in ("http", "https"):
         lines += _frontend(scheme, trusts=bool(state.maps["trusted"]))
     lines += (_SPECIAL, file_requests.second_pass(_ROUTING))

@@ -22,7 +22,7 @@ from common.protocol.route_table import RouteEntry
 DIRECTORY = "/run/proxy"  # in the container
 CRT_LIST = f"{DIRECTORY}/files/crt-list"
 PLAIN, SPECIAL = "r", "s"  # the kinds of backends, and the first letters of their names
-SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
+SPARE_MIN = {PLAIN: 50, SPECIAL: 20}  # each takes 10 KB
 # The maps from a special backend to its options
 OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret", "guard")
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it

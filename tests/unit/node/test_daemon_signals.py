@@ -57,4 +57,5 @@ async def test_a_daemon_that_should_stop_does_not_reload_its_settings(
     monkeypatch.setattr(FakeDaemon, "signals", signals)
     monkeypatch.setattr(node.daemon, "Daemon", FakeDaemon)
     monkeypatch.setattr(shoald, "freeze_gc", lambda: None)
+    monkeypatch.setattr(shoald, "drop_docstrings", lambda: None)
     assert await shoald._serve(DaemonConfig(), DaemonConfig) == sockets

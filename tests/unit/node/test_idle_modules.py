@@ -1,4 +1,4 @@
-"""Tests which modules a daemon outside a cluster loads, because each of them uses memory."""
+"""Tests which modules an idle daemon loads, because each of them uses memory."""
 
 import json
 import subprocess
@@ -32,3 +32,22 @@ def test_a_daemon_without_a_cluster_loads_no_unneeded_modules() -> None:
     loaded = set(json.loads(found.stdout))
     assert "node.daemon" in loaded
     assert not loaded & NOT_LOADED
+
+
+def test_a_manager_loads_no_parsers_of_compose_files_and_no_certificates() -> None:
+    code = """
+import json, os, sys, node.main
+before = dict(os.environ)
+node.main.import_aiohttp_without_authorities()
+assert os.environ == before
+import node.api.app, node.daemon, node.agent_factory, node.membership.create_cluster
+import manager.components, aiohttp.connector
+assert not aiohttp.connector._SSL_CONTEXT_VERIFIED.get_ca_certs()
+node.main.drop_docstrings()
+assert node.main.main.__doc__ is node.daemon.Daemon.run.__doc__ is None
+print(json.dumps([*sys.modules]))
+"""
+    done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, check=True)
+    loaded = set(json.loads(done.stdout))
+    assert "manager.diagnosis.checks" not in loaded
+    assert not loaded & {"click", "cryptography", "worker.dockerfile", "yaml", "zstandard"}

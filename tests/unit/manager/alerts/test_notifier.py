@@ -12,10 +12,11 @@ from common.ids import IdGenerator
 from common.model.alert import Alert, AlertCreate
 from common.model.node import NodeState
 from common.protocol.problem import Problem
-from manager.alerts import notifications, notifier
+from manager.alerts import notifications
 from manager.alerts.notifier import Notifier
 from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import Alerts
+from manager.diagnosis import checks
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support.fakes.memory_proposer import LoopClock
@@ -182,7 +183,7 @@ async def test_a_diagnosis_that_fails_is_told_and_ends_no_error(heard, monkeypat
     await heard.world.node("n1", state=DOWN)
     await heard.after(120)
     with monkeypatch.context() as patch:
-        patch.setattr(notifier, "diagnose", fail)
+        patch.setattr(checks, "diagnose", fail)
         [text], beats = await heard.after(3600)
     assert ("\nerror alerts: " in text, "ended" in text, beats) == (True, False, 0)
     [text], _ = await heard.after(3600)
@@ -195,7 +196,7 @@ async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
     async def find(*_, **__):
         return problems
 
-    monkeypatch.setattr(notifier, "diagnose", find)
+    monkeypatch.setattr(checks, "diagnose", find)
     assert len((await heard.after(600))[0]) == 1
     problems.append(error("db"))
     [text], _ = await heard.after(600)
