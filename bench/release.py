@@ -13,7 +13,9 @@ start of the command. A client sends 50 requests a second, each on a new connect
 import argparse
 import contextlib
 import datetime as dt
+import itertools
 import json
+import operator
 import os
 import random
 import re
@@ -40,6 +42,7 @@ from tests.support.lab.laptop_shell import LaptopShell
 
 HOST = "app.test"
 REQUEST_S = 0.02
+OLDEST_BUILDX = (0, 17)  # Compose refuses older ones
 DOCKERFILE = """FROM web:1
 COPY requirements.txt /
 RUN busybox dd if=/dev/urandom of=/installed bs=1000000 count={megabytes}
@@ -220,6 +223,36 @@ def in_cluster(cluster: Cluster, began: float) -> dict[str, float]:
     return found
 
 
+def disk_use(*paths: Path) -> int:
+    """Return the bytes that these files and directories take of the disk."""
+    return int(subprocess.check_output(["du", "-scB1", *paths]).split()[-2])
+
+
+def image_disk_use(cluster: Cluster) -> list[int]:
+    return [disk_use(machine.state_dir / "images") for machine in cluster.machines]
+
+
+def layer_disk_use(cluster: Cluster) -> int:
+    """Return what the last `COPY` of the deployed image takes of a disk, packed and unpacked."""
+    machine = cluster.machines[0]
+    image = machine.api.get("/services/app_web")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    history = machine.api.get(f"/images/{image}/history")
+    parts = sum(line["CreatedBy"].startswith("COPY src") for line in history)
+    layers = machine.api.get(f"/images/{image}/json")["RootFS"]["Layers"][-parts:]
+    stores = [machine.state_dir / "images" / name for name in ("blobs/sha256", "layers")]
+    return disk_use(*(store / id.removeprefix("sha256:") for store in stores for id in layers))
+
+
+def report_disk(uses: list[list[int]], layer: int) -> None:
+    """`uses` has the disk use of each node, before the first release and after each."""
+    added = [max(map(operator.sub, after, before)) for before, after in itertools.pairwise(uses)]
+    usual = statistics.median(added)
+    print(
+        f"a release adds up to {usual / 1e6:.1f} MB to a node's disk, {usual / layer:.2f} of the "
+        f"layer's {layer / 1e6:.1f} MB (median; the worst release: {max(added) / 1e6:.1f} MB)"
+    )
+
+
 def round_trips(site: Site) -> list[str]:
     """Return the requests that waited for each other until the last deployment began."""
     found, answered = [], 0.0
@@ -245,6 +278,20 @@ def check_tools(buildx: Path | None) -> None:
     version = subprocess.check_output(["dockerd", "--version"], text=True).strip()
     if int(re.findall(r"\d+", version)[0]) < 25:
         sys.exit(f"{version} is too old: put dockerd 25 or later on PATH, as for `make compare`")
+    if buildx:
+        check_buildx(buildx)
+
+
+def check_buildx(plugin: Path) -> None:
+    """Exit with a message if Compose would refuse the plugin."""
+    said = subprocess.run([plugin, "version"], capture_output=True, text=True, check=False).stdout
+    version = re.search(r" v?(\d+)\.(\d+)\.", said)
+    if version is None or tuple(map(int, version.groups())) < OLDEST_BUILDX:
+        sys.exit(
+            f"--buildx {plugin} gives its version as {said.strip()!r}, and Compose needs buildx "
+            f"{'.'.join(map(str, OLDEST_BUILDX))} or later: unpack docker-buildx of Debian "
+            "unstable with `dpkg -x`"
+        )
 
 
 def report(shoal: list[Round], compose: list[Round]) -> None:
@@ -271,7 +318,6 @@ def main() -> None:
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--large", action="store_true", help="500 MB and 20,000 files")
     parser.add_argument("--round-trip", type=int, nargs="+", default=[0, 50], metavar="MS")
-    # Compose refuses conda-forge's buildx, which does not know its own version.
     parser.add_argument("--buildx", type=Path, help="this plugin lets Compose use BuildKit")
     parser.add_argument("--local-compose", action="store_true", help="give Compose no ssh or delay")
     options, has_failed = parser.parse_args(), False
@@ -290,12 +336,15 @@ def main() -> None:
         for delay in options.round_trip:
             own_site.relay.round_trip_s = peer_site.relay.round_trip_s = delay / 1000
             shoal, compose = [], []
+            uses = [image_disk_use(cluster)]
             for number in range(options.times):
                 shoal.append(done := own_site.deploy(f"change {delay} {number}"))
                 done.moments.update(in_cluster(cluster, done.began))
+                uses.append(image_disk_use(cluster))
                 compose.append(peer_site.deploy(f"change {delay} {number}"))
             print(f"\nround trip of {delay} ms")
             report(shoal, compose)
+            report_disk(uses, layer_disk_use(cluster))
             has_failed |= any(one.failed for one in shoal)
         trips = ["the multiplexer's greeting", *round_trips(own_site)]
         print(f"\nShoal's round trips before new code runs: {len(trips)}", *trips, sep="\n  ")

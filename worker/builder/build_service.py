@@ -47,7 +47,7 @@ class BuildCacheEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a step in the build cache, or the directory of a `RUN --mount=type=cache`.
 
     `size`: in bytes, including the layers of removed images that only the build cache still needs.
-    `shared`: an image has the last layer of the step's result. `in_use`: a container uses the
+    `shared`: images have all layers of the step's result. `in_use`: a container uses the
     step's result, or a build uses the directory. Times are seconds since 1970.
     """
 
@@ -66,7 +66,7 @@ class BuildCacheEntry(msgspec.Struct, frozen=True, kw_only=True):
     def is_dangling(self) -> bool:
         """Whether `docker builder prune` can remove this entry even without `--all`.
 
-        This is true for the results of steps, unless an image has their last layer.
+        This is true for the results of steps, unless images have all their layers.
         """
         return not (self.shared or self.kind == MOUNT)
 
@@ -244,7 +244,8 @@ class BuildService:
                 created=step.created,
                 used=step.used,
                 uses=step.uses,
-                shared=bool(step.record.layers) and step.record.layers[-1].diff_id in layers,
+                shared=bool(step.record.layers)
+                and all(layer.diff_id in layers for layer in step.record.layers),
                 in_use=step.record.id in used,
                 step=step,
             )
@@ -332,7 +333,7 @@ class BuildService:
 
 
 def _own_size(step: CachedStep, images: ImageService) -> int:
-    """Return the disk space of the layer that a step has added."""
+    """Return the disk space of the last layer that a step has added."""
     return images.stored_size(step.record.layers[-1]) if step.layer else 0
 
 

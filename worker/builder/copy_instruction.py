@@ -22,6 +22,7 @@ from common.errors import Invalid
 from worker.builder.chmod_flag import parent_directory_mode, parse_chmod
 from worker.builder.copy_sources import CopySource, walk_source
 from worker.builder.file_tree import FileEntry, open_entry, open_file
+from worker.builder.layer_parts import IndexedTarWriter
 from worker.builder.layer_writer import LayerWriter, is_archive
 from worker.dockerfile.instructions import Copy
 from worker.engine.filesystem.tar_extractor import FileOwner, resolve_owner
@@ -30,13 +31,14 @@ from worker.engine.filesystem.tar_writer import open_tar_writer
 
 def write_copy_layer(
     path: Path, image: int, found: Sequence[CopySource], do: Copy, target: str, now: int
-) -> None:
-    """Write the layer of a COPY or ADD to the file `path`. Raises Invalid.
+) -> IndexedTarWriter:
+    """Write the layer of a COPY or ADD to the file `path`, and return its index. Raises Invalid.
 
     `image`: file descriptor of the root directory of the unfinished image.
     """
     owner = resolve_chown(image, do.owner) if do.owner else None
-    with path.open("wb") as out, open_tar_writer(out) as tar:
+    with path.open("wb") as out:
+        tar = IndexedTarWriter(out)
         writer = LayerWriter(image, tar, now, owner, parse_chmod(do.mode))
         several = len(found) + len(do.inline) > 1
         if found and not (do.inline or do.parents):
@@ -48,6 +50,8 @@ def write_copy_layer(
             writer.add_heredoc(
                 text.content.encode(), *_place(writer, do, target, several, text.name)
             )
+        tar.close()
+    return tar
 
 
 def _copy_time(writer: LayerWriter, source: CopySource, do: Copy, target: str) -> None:

@@ -8,6 +8,7 @@ a pattern that selects files in this directory, as --exclude deselects them.
 """
 
 import contextlib
+import itertools
 import posixpath
 from collections.abc import Callable, Iterator, Sequence
 
@@ -146,6 +147,9 @@ def walk_source(source: CopySource, top: FileEntry, do: Copy) -> Iterator[FileEn
             yield top
         return
     yield top
+    if not source.only and not do.exclude:  # the usual case, which is much quicker this way
+        yield from itertools.islice(walk(top), 1, None)
+        return
     only = _Pattern(source.only)
 
     def may_lead_to_files(path: str) -> bool:

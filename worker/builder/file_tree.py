@@ -13,6 +13,7 @@ import hashlib
 import io
 import os
 import stat
+import tarfile
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -27,6 +28,8 @@ from worker.engine.filesystem.rootfs import (
 from worker.engine.filesystem.tar_writer import build_tar_header
 
 _LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_NONBLOCK | os.O_CLOEXEC
+_CHUNK = 256 * 1024
 _NOWHERE = (errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 _MAX_DEPTH = 400  # maximum depth of directories; each level needs descriptors and a function call
 
@@ -35,17 +38,38 @@ class FileEntry(NamedTuple):
     """A file or directory to copy.
 
     `path` is relative to the copied directory; "" for this directory itself. `is_implied`: whether
-    it is a directory that is only copied because of files in it.
+    it is a directory that is only copied because of files in it. `is_readable`: whether `fd` is
+    open for reading, and not only with O_PATH.
     """
 
     path: str
     fd: int
     info: os.stat_result
     is_implied: bool = False
+    is_readable: bool = False
 
     @property
     def is_directory(self) -> bool:
         return stat.S_ISDIR(self.info.st_mode)
+
+    def tar_header(self, name: str) -> tarfile.TarInfo | None:
+        """Return the file's header with this name, or None for a socket."""
+        return build_tar_header(self.fd, self.info, name, is_readable=self.is_readable)
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the content of a regular file. Raises OSError if it has become shorter."""
+        fd = self.fd if self.is_readable else reopen_path_fd(self.fd, os.O_RDONLY | os.O_NOATIME)
+        try:
+            offset, size = 0, self.info.st_size
+            while offset < size:
+                chunk = os.pread(fd, min(size - offset, _CHUNK), offset)
+                if not chunk:
+                    raise OSError(f"{self.path} became shorter while it was read")
+                offset += len(chunk)
+                yield chunk
+        finally:
+            if not self.is_readable:
+                os.close(fd)
 
 
 def glob_paths(root: int, pattern: str) -> list[str]:
@@ -130,13 +154,19 @@ def _below(directory: FileEntry, visit: Callable[[str], bool], depth: int) -> It
         raise Invalid(f"{directory.path[:80]}… is more than {_MAX_DEPTH} directories deep")
     listing = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=directory.fd)
     try:
-        for name in sorted(os.listdir(listing)):
+        with os.scandir(listing) as items:
+            kinds = [(item.name, item.is_file(follow_symlinks=False)) for item in items]
+        for name, is_regular in sorted(kinds):
             path = f"{directory.path}/{name}".lstrip("/")
             if not visit(path):
                 continue
-            fd = os.open(name, _LOOK, dir_fd=listing)
+            # Nothing writes to these trees meanwhile, so no device can take a file's place.
+            fd = os.open(name, _READ if is_regular else _LOOK, dir_fd=listing)
             try:
-                entry = FileEntry(path, fd, os.fstat(fd))
+                entry = FileEntry(path, fd, os.fstat(fd), False, is_regular)
+                if is_regular:
+                    yield entry
+                    continue
                 if _is_whiteout(entry.info):
                     continue
                 yield entry
@@ -164,7 +194,7 @@ def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
     inodes: dict[tuple[int, int], str] = {}
     total = hashlib.sha256()
     for entry in entries:
-        member = build_tar_header(entry.fd, entry.info, entry.path)
+        member = entry.tar_header(entry.path)
         if member is None:
             continue
         owner = (member.uid, member.gid) if with_owner else ()
@@ -176,7 +206,7 @@ def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
         elif member.ischr() or member.isblk():
             total.update(f"device {entry.info.st_rdev}\0".encode())
         elif member.isreg():
-            total.update(_content(entry.fd))
+            total.update(_content(entry))
             if entry.info.st_nlink > 1:
                 own = ascii(entry.path)
                 first = inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
@@ -184,11 +214,10 @@ def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
     return total.hexdigest()
 
 
-def _content(fd: int) -> bytes:
-    total = hashlib.sha256()  # `file_digest` would clear a large buffer for each small file
-    with open_file(fd) as file:
-        while data := file.read(1 << 16):
-            total.update(data)
+def _content(entry: FileEntry) -> bytes:
+    total = hashlib.sha256()
+    for chunk in entry.chunks():
+        total.update(chunk)
     return total.digest()
 
 

@@ -3,6 +3,7 @@
 import datetime as dt
 import functools
 import hashlib
+import itertools
 import json
 import re
 from collections.abc import Sequence
@@ -19,9 +20,10 @@ from worker.images.store.manifest import MAX_LAYERS, Platform, parse_platform
 
 Config = dict[str, Any]
 _WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")
-_FILE_RULES = "6"  # Increase this number if these steps create other layers from the same files.
+_FILE_RULES = "7"  # Increase this number if these steps create other layers from the same files.
 _COMMENT = "buildkit.dockerfile.v0"  # tells other programs the format of `created_by`
 _STEP = "shoal.step"  # field in an image's history that identifies the build step, for --cache-from
+_CONTINUED = "shoal.continued"  # field of a line in the history whose step has further layers
 _OF_OTHERS = ("container", "container_config", "id", "parent", "docker_version")
 
 
@@ -122,12 +124,12 @@ def append_step(
     settings: Config,
     told: str,
     created: str,
-    layer: Layer | None = None,
+    added: Sequence[Layer] = (),
     size: int = 0,
     author: str = "",
     shown: str | None = None,
 ) -> ImageState:
-    """Return the image after one more step, with new settings, layer and line of history.
+    """Return the image after one more step, with new settings, layers and lines of history.
 
     `before` is the image before the step. `told` describes the step to the build cache. `shown` is
     the text for users in the history: None means `told`, and "" means that the step gets no line
@@ -135,23 +137,34 @@ def append_step(
     layers.
     """
     ids = _layers(before)
-    if len(ids) >= MAX_LAYERS and layer is not None:
+    if added and len(ids) + len(added) > MAX_LAYERS:
         raise Invalid(f"max depth exceeded: an image can have at most {MAX_LAYERS} layers")
     history = _history(before, created)
     shown = told if shown is None else shown
     line = {"created": created, "created_by": shown, "comment": _COMMENT, _STEP: _step_id(told)}
-    lines = [line if layer is not None else {**line, "empty_layer": True}] if shown else []
+    lines = _lines_of_step(line, len(added)) if shown else []
     config = {name: value for name, value in before.config.items() if name not in _OF_OTHERS}
     config |= {
         "created": created,
         "config": settings,
         "history": [*history, *lines],
-        "rootfs": {"type": "layers", "diff_ids": [*ids, layer.diff_id] if layer else ids},
+        "rootfs": {"type": "layers", "diff_ids": [*ids, *(layer.diff_id for layer in added)]},
     }
     if author:
         config["author"] = author
-    layers = (*before.layers, layer) if layer else before.layers
+    layers = (*before.layers, *added)
     return ImageState(raw=encode_config(config), layers=layers, size=before.size + size)
+
+
+def _lines_of_step(line: Config, layers: int) -> list[Config]:
+    """Return the history of a step with this number of layers. Each layer needs its own line."""
+    if not layers:
+        return [{**line, "empty_layer": True}]
+    parts = [
+        {**line, "created_by": f"{line['created_by']} (part {number})", _CONTINUED: True}
+        for number in range(1, layers)
+    ]
+    return [*parts, line]
 
 
 def step_cache_key(before: ImageState, told: str, depends: Sequence[object] | None = None) -> str:
@@ -213,12 +226,11 @@ def _layers(state: ImageState) -> list[str]:
 
 def find_step_in_history(
     source: ImageState, before: ImageState, told: str
-) -> tuple[str, Layer | None] | None:
+) -> tuple[str, Sequence[Layer]] | None:
     """Look for the next build step in the history of `source`, an image of `--cache-from`.
 
     `before` is the image before the step, and `told` describes the step. Return the step's creation
-    time and its layer (None for a step without a layer). Return None if `source` was built with
-    other steps.
+    time and its layers. Return None if `source` was built with other steps.
     """
     lines, known = _history(source), _history(before)
     ids = _layers(before)
@@ -229,10 +241,12 @@ def find_step_in_history(
     if not same or _step_of(line) != _step_id(told):
         return None
     if line.get("empty_layer"):
-        return line["created"], None
-    if len(source.layers) <= len(ids):
+        return line["created"], ()
+    continued = itertools.takewhile(lambda part: part.get(_CONTINUED), lines[len(known) :])
+    end = len(ids) + len(list(continued)) + 1
+    if len(source.layers) < end:
         return None
-    return line["created"], source.layers[len(ids)]
+    return line["created"], source.layers[len(ids) : end]
 
 
 def _step_of(line: dict[str, Any]) -> str:

@@ -4,19 +4,19 @@ Its functions block: call them in a thread. The files of the image do not change
 read, to resolve symbolic links and to copy the attributes of directories into the layer.
 """
 
-import io
 import itertools
 import os
 import posixpath
 import stat
 import tarfile
+from collections.abc import Iterable
 from typing import IO
 
 from common.errors import Invalid
 from worker.builder.chmod_flag import Change
-from worker.builder.file_tree import FileEntry, open_entry, open_file, relative_path_of_fd
+from worker.builder.file_tree import FileEntry, open_entry, relative_path_of_fd
 from worker.engine.filesystem.tar_extractor import FileOwner
-from worker.engine.filesystem.tar_writer import FixedLengthReader, build_tar_header
+from worker.engine.filesystem.tar_writer import build_tar_header
 from worker.images.tar.fast_tar_writer import FastTarWriter
 from worker.images.tar.tar_reader import (
     ChunkReader,
@@ -24,6 +24,7 @@ from worker.images.tar.tar_reader import (
     iter_members,
     max_unpacked_bytes,
     open_tar,
+    read_member,
 )
 from worker.images.tar.unpack import MAX_DEPTH, WHITEOUT
 
@@ -89,7 +90,7 @@ class LayerWriter:
                 member = self._from_image(above) or self._new_directory(above, mode)
                 if above == path and modified is not None:
                     member.mtime = modified
-                self._append(member, None)
+                self._append(member)
         return path
 
     def add_directory(self, entry: FileEntry, directory: str, name: str) -> str:
@@ -110,7 +111,7 @@ class LayerWriter:
         member = build_tar_header(entry.fd, entry.info, path)
         assert member is not None
         member.mode = self._mode_of(member)
-        self._write(member, None)
+        self._write(member)
         return path
 
     def _link(self, directory: str, name: str) -> str:
@@ -159,22 +160,21 @@ class LayerWriter:
         `directory` is a path that the method `directory` has returned.
         """
         path = f"{directory}/{name}".lstrip("/")
-        member = build_tar_header(entry.fd, entry.info, path)
+        member = entry.tar_header(path)
         if member is None:
             return  # a socket, which layers cannot contain
         if not member.issym():
             member.mode = self._mode_of(member)
         self._check_no_directory(directory, name)
         if not member.isreg():
-            self._write(member, None)
+            self._write(member)
             return
         inode = entry.info.st_dev, entry.info.st_ino
         if (known := self._links.get(inode, path)) != path:
             member.type, member.linkname, member.size = tarfile.LNKTYPE, known, 0
-            self._write(member, None)
+            self._write(member)
             return
-        with open_file(entry.fd) as file:
-            self._write(member, FixedLengthReader(file, member.size))
+        self._write(member, entry.chunks())
         if entry.info.st_nlink > 1:
             self._links[inode], self._inodes[path] = path, inode
 
@@ -185,7 +185,7 @@ class LayerWriter:
         member.size, member.mtime = len(text), self._now
         member.mode = 0o644
         member.mode = self._mode_of(member)
-        self._write(member, io.BytesIO(text))
+        self._write(member, [text])
 
     def unpack_archive(self, source: IO[bytes], size: int, directory: str) -> None:
         """Unpack an archive of `size` bytes into `directory` in the layer. Raises Invalid.
@@ -229,10 +229,10 @@ class LayerWriter:
         if member.isdir():
             if not self._is_true_directory(path):
                 self._new.add(path)
-            self._write(made, None)
+            self._write(made)
             return
         self._check_no_directory(directory, name)
-        self._write(made, archive.extractfile(member) if member.isreg() else None)
+        self._write(made, read_member(archive, member) if member.isreg() else ())
 
     def _inside(self, top: str, path: str, *, follow_last: bool) -> str:
         """Return where `path` leads in the directory `top`, without symbolic links. Raises Invalid.
@@ -279,17 +279,13 @@ class LayerWriter:
         except OSError:
             return False
 
-    def _write(
-        self, member: tarfile.TarInfo, content: IO[bytes] | FixedLengthReader | None
-    ) -> None:
+    def _write(self, member: tarfile.TarInfo, content: Iterable[bytes] = ()) -> None:
         if self._owner is not None:
             member.uid, member.gid = self._owner
         self._append(member, content)
 
-    def _append(
-        self, member: tarfile.TarInfo, content: IO[bytes] | FixedLengthReader | None
-    ) -> None:
-        if posixpath.basename(member.name).startswith(WHITEOUT):
+    def _append(self, member: tarfile.TarInfo, content: Iterable[bytes] = ()) -> None:
+        if member.name.rpartition("/")[2].startswith(WHITEOUT):
             raise Invalid(
                 f"/{member.name} cannot be copied: names that begin with {WHITEOUT} mean removed "
                 "files in images; rename it"
@@ -301,7 +297,7 @@ class LayerWriter:
             self._directories[member.name] = member.gid if member.mode & stat.S_ISGID else None
         else:
             self._files[member.name] = member.linkname if member.issym() else ""
-        self._tar.addfile(member, content)
+        self._tar.add_chunks(member, content)
 
 
 def is_archive(source: IO[bytes]) -> bool:

@@ -22,6 +22,7 @@ from worker.builder import (
     copy_sources,
     entitlements,
     image_state,
+    layer_parts,
     run_instruction,
 )
 from worker.builder.build_request import normalize_context_name
@@ -47,7 +48,9 @@ from worker.images.store.manifest import MAX_CONFIG
 _SHORT = 12  # number of digits of an id in the output
 _MAX_QUOTED_LENGTH = 200  # maximum length of an instruction in an error message
 _NOTHING = "#(nop) "  # Docker's classic builder puts this text before steps that run no command
-Work = Callable[[], Awaitable[Layer | None]]
+# Docker takes no image with over 125 layers, and others may build on this one.
+_MAX_LAYERS_WITH_PARTS = 80
+Work = Callable[[], Awaitable[list[Layer]]]
 
 
 class StageResult(NamedTuple):
@@ -225,8 +228,8 @@ class StageBuilder:
         space = "" if name == "WORKDIR" else " "
         await self._commit(f"{_NOTHING}{space}{told}", shown, after, work, depends=depends)
 
-    async def _make_directory(self, directory: str, owner: str) -> Layer | None:
-        """Return the layer of a WORKDIR, or None if the image already has the directory."""
+    async def _make_directory(self, directory: str, owner: str) -> list[Layer]:
+        """Return the layer of a WORKDIR, or none if the image already has the directory."""
         now = self._now
         with self._shared.images.incoming.temporary_paths(1) as (path,):
             await self._with_root(
@@ -344,27 +347,29 @@ class StageBuilder:
 
     async def _write(
         self, do: Copy, found: list[copy_sources.CopySource], target: str
-    ) -> Layer | None:
+    ) -> list[Layer]:
         now = self._now
-
-        def write(path: Path) -> Callable[[int], None]:
-            return lambda image: copy_instruction.write_copy_layer(
-                path, image, found, do, target, now
-            )
-
+        steps = self._planned.stage.steps
+        reserved = sum(isinstance(step.do, Copy | Run) for step in steps)
+        most = _MAX_LAYERS_WITH_PARTS - len(self._state.layers) - reserved
         incoming = self._shared.images.incoming
         with incoming.temporary_paths(1) as (path,):
-            await self._with_root(write(path))
-            return await self._store_layer(path)
 
-    async def _store_layer(self, path: Path) -> Layer | None:
-        """Add the layer in the file `path` to the image store, and return it.
+            def write(image: int) -> list[layer_parts.Part]:
+                tar = copy_instruction.write_copy_layer(path, image, found, do, target, now)
+                return layer_parts.plan_parts(tar, most)
 
-        Return None if the layer is empty.
-        """
+            parts = await self._with_root(write)
+            if not parts:
+                return await self._store_layer(path)
+            fresh = self._shared.request.fresh
+            return await layer_parts.store_parts(incoming, path, parts, fresh=fresh)
+
+    async def _store_layer(self, path: Path) -> list[Layer]:
+        """Add the layer in the file `path` to the image store, and return it unless it is empty."""
         if await read_in_thread(_is_empty, path):
-            return None
-        return await self._shared.images.incoming.add_layer(path)
+            return []
+        return [await self._shared.images.incoming.add_layer(path)]
 
     async def _with_root(self, work: Callable[[int], Any]) -> Any:
         """Call the blocking function `work` with the root directory of the unfinished image."""
@@ -403,7 +408,7 @@ class StageBuilder:
             work = partial(self._execute, line, script, mounts)
             await self._commit(told, text, work=work, depends=depends)
 
-    async def _execute(self, line: list[str], script: str, mounts: RunMounts) -> Layer | None:
+    async def _execute(self, line: list[str], script: str, mounts: RunMounts) -> list[Layer]:
         shared = self._shared
         async with contextlib.AsyncExitStack() as stack:
             host = await mounts.prepare_host_config(stack, script)
@@ -431,15 +436,15 @@ class StageBuilder:
         await self._output.write_text(f"Removing intermediate container {ref[:_SHORT]}\n")
         return made
 
-    async def _changes(self, ref: str) -> Layer | None:
-        """Return a layer with the changes of a container; None if nothing has changed."""
+    async def _changes(self, ref: str) -> list[Layer]:
+        """Return a layer with the changes of a container; none if nothing has changed."""
         incoming = self._shared.images.incoming
         with incoming.temporary_paths(1) as (path,):
             async with incoming.staging_directory() as directory:
                 size = await self._shared.engine.files.commit_layer(ref, path, directory / "fs")
                 if await read_in_thread(_is_empty, path):
-                    return None
-                return await incoming.add_unpacked_layer(path, directory, size)
+                    return []
+                return [await incoming.add_unpacked_layer(path, directory, size)]
 
     async def _commit(
         self,
@@ -460,12 +465,12 @@ class StageBuilder:
         if told.startswith(_NOTHING):
             told = " ".join([*(chosen.get("Shell") or image_config.DEFAULT_SHELL), told])
 
-        def grow(created: str, layer: Layer | None) -> ImageState:
-            size = images.layer_size(layer) if layer else 0
+        def grow(created: str, layers: Sequence[Layer]) -> ImageState:
+            size = sum(map(images.layer_size, layers))
             if self._shared.built_in.created is not None:
                 created = image_state.format_timestamp(self._moment)
             state = image_state.append_step(
-                before, chosen, told, created, layer, size, author, shown
+                before, chosen, told, created, layers, size, author, shown
             )
             # Each step reads and stores all of it, and no node could pull such an image.
             if len(state.raw) > MAX_CONFIG:
@@ -479,8 +484,8 @@ class StageBuilder:
         if found is not None:
             await self._output.write_text(" ---> Using cache\n")
         else:
-            layer = await work() if work is not None else None
-            found = grow(image_state.format_timestamp(self._moment), layer)
+            layers = await work() if work is not None else []
+            found = grow(image_state.format_timestamp(self._moment), layers)
             await self._shared.cache.save(before, told, found, depends)
         self._state = found
 

@@ -52,14 +52,14 @@ class StepCache:
         self,
         before: ImageState,
         told: str,
-        grow: Callable[[str, Layer | None], ImageState],
+        grow: Callable[[str, Sequence[Layer]], ImageState],
         depends: Sequence[object] | None = None,
     ) -> ImageState | None:
         """Return the saved result of a step, or None if the step has to be run.
 
         `before` is the image before the step, and `told` describes the step. `grow` creates the
-        result from the step's time and layer. `depends`: the image settings that influence the
-        layer; None for a step without a layer. A result that was found in `sources` is also stored
+        result from the step's time and layers. `depends`: the image settings that influence the
+        layers; None for a step without a layer. A result that was found in `sources` is also stored
         in the build cache.
         """
         if self._fresh:
@@ -67,8 +67,8 @@ class StepCache:
         key, now = self._key(before, told, depends), self._clock.now().timestamp()
         step = await self._images.build_cache.find(key, now)
         if step is not None:
-            layer = step.record.layers[-1] if step.layer else None
-            made = grow(json.loads(step.config)["created"], layer)
+            added = step.record.layers[len(before.layers) :]
+            made = grow(json.loads(step.config)["created"], added)
             # The image can have other settings now, such as new labels. If so, store the result
             # again.
             if made.raw.decode() != step.config:
@@ -96,14 +96,14 @@ class StepCache:
     ) -> None:
         """Store the result of a step for later builds."""
         now = self._clock.now().timestamp()
-        layer = made.layers[-1] if len(made.layers) > len(before.layers) else None
+        added = made.layers[len(before.layers) :]
         step = CachedStep(
             key=self._key(before, told, depends),
             record=made.image_record,
             config=made.raw.decode(),
             told=told,
-            layer=layer.diff_id if layer is not None else "",
-            size=made.size - before.size + layer.blob_size if layer is not None else 0,
+            layer=added[-1].diff_id if added else "",
+            size=made.size - before.size + sum(layer.blob_size for layer in added),
             created=now,
             used=now,
         )

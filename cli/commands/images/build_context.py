@@ -8,6 +8,7 @@ import os
 import stat
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -185,7 +186,7 @@ def _ignored(listings: list[Path]) -> str:
 
 def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
     try:
-        entries = sorted(os.scandir(directory / below), key=lambda entry: entry.name)
+        entries = sorted(os.scandir(directory / below), key=attrgetter("name"))
     except (PermissionError, FileNotFoundError):
         if below and below in ignored:  # it is only searched for exceptions
             return
@@ -228,16 +229,18 @@ def _member(path: str, name: str, linked: dict[tuple[int, int], str]) -> Iterato
 
 
 def _file(path: str, member: tarfile.TarInfo) -> Iterator[Piece]:
-    with open(path, "rb", buffering=0) as source:
-        member.size = left = os.fstat(source.fileno()).st_size
+    source = os.open(path, os.O_RDONLY)  # `open` takes longer than reading a small file
+    try:
+        member.size = left = os.fstat(source).st_size
         yield member
         while left:
-            piece = source.read(min(CHUNK, left))
+            piece = os.read(source, min(CHUNK, left))
             if not piece:
                 raise CliError(f"{path} became shorter while it was sent; build again")
             left -= len(piece)
-            yield piece
-    yield bytes(-member.size % tarfile.BLOCKSIZE)
+            yield piece if left else piece + bytes(-member.size % tarfile.BLOCKSIZE)
+    finally:
+        os.close(source)
 
 
 def _text(name: str, data: bytes) -> bytes:

@@ -340,15 +340,21 @@ class FixedLengthReader:
         return data.ljust(wanted, b"\0")
 
 
-def build_tar_header(fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
-    """Return the tar header of a file, or None for a socket, which a tar cannot contain."""
+def build_tar_header(
+    fd: int, info: os.stat_result, name: str, *, is_readable: bool = False
+) -> tarfile.TarInfo | None:
+    """Return the tar header of a file, or None for a socket, which a tar cannot contain.
+
+    `is_readable`: `fd` was opened without O_PATH, which spares the slow way through /proc.
+    """
     member = tarfile.TarInfo(name)
     member.mode, member.uid, member.gid = stat.S_IMODE(info.st_mode), info.st_uid, info.st_gid
     member.mtime = int(info.st_mtime)
     kind = stat.S_IFMT(info.st_mode)
     if kind == stat.S_IFREG:
         member.size = info.st_size
-        _add_capability(fd, member)
+        if not is_readable or _has_capability(fd):
+            _add_capability(fd, member)
     elif kind == stat.S_IFDIR:
         member.type = tarfile.DIRTYPE
     elif kind == stat.S_IFLNK:
@@ -361,6 +367,13 @@ def build_tar_header(fd: int, info: os.stat_result, name: str) -> tarfile.TarInf
     else:
         return None
     return member
+
+
+def _has_capability(fd: int) -> bool:
+    try:
+        return CAPABILITY in os.listxattr(fd)
+    except OSError:  # the file system has no such attributes
+        return False
 
 
 def _add_capability(fd: int, member: tarfile.TarInfo) -> None:

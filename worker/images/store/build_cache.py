@@ -35,8 +35,8 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True):
     record: ImageRecord  # the image after the step
     config: str  # the image's configuration as JSON; read from disk only when it is needed
     told: str  # description of the step, which users see in lists of the build cache
-    layer: str = ""  # diff id of the layer that the step added; "" if it added none
-    size: int = 0  # disk space of `layer`, packed and unpacked, in bytes
+    layer: str = ""  # diff id of the last layer that the step added; "" if it added none
+    size: int = 0  # disk space of the added layers, packed and unpacked, in bytes
     created: float  # in seconds since 1970, like `used`
     used: float
     uses: int = 0

@@ -101,6 +101,12 @@ class ImageIngest:
             await run_in_thread_shielded(move_to_store)
         return Layer(blob=digest, diff_id=digest, blob_size=length, media_type=manifest.OCI_LAYER)
 
+    def find_layer(self, digest: str, size: int) -> Layer | None:
+        """Return the layer of the uncompressed tar `digest`, if it is here packed and unpacked."""
+        if not (self._store.has_blob(digest, size) and self._store.has_layer(digest)):
+            return None
+        return Layer(blob=digest, diff_id=digest, blob_size=size, media_type=manifest.OCI_LAYER)
+
     async def add_layer(self, path: Path, diff_id: str = "") -> Layer:
         """Add the layer in the file `path` to the store, and unpack it.
 

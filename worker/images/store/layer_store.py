@@ -17,6 +17,7 @@ from worker.images.tar.unpack import LayerTooLarge, UnpackResult, unpack
 # Layers above these limits are unpacked by a separate process. It takes 0.1 s to start, but does
 # not block the daemon's event loop through Python's global lock.
 _THREAD_LIMIT = 4 * 1024 * 1024  # largest packed layer that is unpacked in a thread, in bytes
+_THREAD_LIMIT_PLAIN = 4 * _THREAD_LIMIT  # the same for one that is not compressed
 # maximum unpacked size in a thread, in bytes; a separate process unpacks larger layers
 _THREAD_MOST = 16 * _THREAD_LIMIT
 _RECENT = 256
@@ -76,7 +77,7 @@ class LayerStore:
             with translate_disk_full(self._store.directory):
                 async with self._slots:
                     await run_in_thread_shielded(_fresh, files)
-                    done = await self._run(blob, files)
+                    done = await self._run(blob, files, is_plain=expected == f"sha256:{blob.name}")
                 if expected and done.diff_id != expected:
                     raise Invalid(
                         f"a layer unpacks to {done.diff_id}, but the image's configuration says "
@@ -96,10 +97,10 @@ class LayerStore:
     async def close(self) -> None:
         await self._flights.close()
 
-    async def _run(self, blob: Path, files: Path) -> UnpackResult:
+    async def _run(self, blob: Path, files: Path, *, is_plain: bool) -> UnpackResult:
         size = (await read_in_thread(blob.stat)).st_size
         limit = max_unpacked_bytes(size)
-        if size <= _THREAD_LIMIT:
+        if size <= (_THREAD_LIMIT_PLAIN if is_plain else _THREAD_LIMIT):
             try:
                 return await run_in_thread_shielded(unpack, blob, files, _THREAD_MOST)
             except LayerTooLarge:

@@ -17,7 +17,7 @@ def layer(digit: str) -> Layer:
 
 
 def step(before: ImageState, told: str, with_layer: str = "", created: str = "now") -> ImageState:
-    added = layer(with_layer) if with_layer else None
+    added = [layer(digit) for digit in with_layer]
     return states.append_step(before, {"Cmd": [told]}, told, created, added, 5 if added else 0)
 
 
@@ -57,9 +57,9 @@ def test_the_cache_key_of_a_step_with_a_layer_ignores_labels() -> None:
 def test_cache_from_reuses_layers_while_the_history_is_the_same() -> None:
     other = step(step(step(EMPTY, "a", "1"), "b"), "c", "2")
     mine = step(EMPTY, "a", "1", created="elsewhere")
-    assert states.find_step_in_history(other, EMPTY, "a") == ("now", layer("1"))
-    assert states.find_step_in_history(other, mine, "b") == ("now", None)
-    assert states.find_step_in_history(other, step(mine, "b"), "c") == ("now", layer("2"))
+    assert states.find_step_in_history(other, EMPTY, "a") == ("now", (layer("1"),))
+    assert states.find_step_in_history(other, mine, "b") == ("now", ())
+    assert states.find_step_in_history(other, step(mine, "b"), "c") == ("now", (layer("2"),))
     assert states.find_step_in_history(other, mine, "c") is None
     assert states.find_step_in_history(other, step(EMPTY, "a", "3"), "b") is None
     assert states.find_step_in_history(other, other, "d") is None
@@ -69,7 +69,7 @@ def test_cache_from_accepts_images_of_earlier_releases() -> None:
     config = json.loads(step(EMPTY, "a", "1").raw)
     config["history"] = [{"created": "then", "created_by": "a"}]
     old = ImageState(raw=json.dumps(config).encode(), layers=(layer("1"),))
-    assert states.find_step_in_history(old, EMPTY, "a") == ("then", layer("1"))
+    assert states.find_step_in_history(old, EMPTY, "a") == ("then", (layer("1"),))
 
 
 def test_an_image_that_has_only_labels_is_not_empty() -> None:
@@ -87,7 +87,7 @@ def test_a_base_image_without_path_gets_the_default_path() -> None:
 def test_cache_from_works_with_a_base_image_without_history() -> None:
     config = json.loads(step(step(EMPTY, "a", "1"), "b", "2").raw) | {"history": None}
     base = ImageState(raw=json.dumps(config).encode(), layers=(layer("1"), layer("2")))
-    assert states.find_step_in_history(step(base, "c", "3"), base, "c") == ("now", layer("3"))
+    assert states.find_step_in_history(step(base, "c", "3"), base, "c") == ("now", (layer("3"),))
 
 
 @pytest.mark.parametrize("text", ["COPY file:1 in /a ", "ADD file:1 in /a ", "WORKDIR /a"])
@@ -96,7 +96,7 @@ def test_layers_that_were_written_by_other_rules_are_not_reused(
 ) -> None:
     told = f"/bin/sh -c #(nop) {text}"
     image, key = step(EMPTY, told, "1"), states.step_cache_key(EMPTY, told, [])
-    assert states.find_step_in_history(image, EMPTY, told) == ("now", layer("1"))
+    assert states.find_step_in_history(image, EMPTY, told) == ("now", (layer("1"),))
     config = json.loads(image.raw)
     config["history"][0]["shoal.step"] = states.hash_strings(told)  # as release 0.2.0 wrote it
     old = ImageState(raw=json.dumps(config).encode(), layers=image.layers)

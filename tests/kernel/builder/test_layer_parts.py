@@ -1,0 +1,245 @@
+"""However a project changes, an image with a COPY in parts has the files of one without parts."""
+
+import io
+import json
+import os
+import random
+import shutil
+import stat
+import struct
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from common.clock import SystemClock
+from common.config import DaemonConfig
+from common.docker.image_reference import parse
+from tests.kernel.images.archives import directory, member, pieces, tar
+from worker.background_tasks import BackgroundTasks
+from worker.builder import layer_parts
+from worker.builder.build import Builder
+from worker.builder.build_request import BuildRequest
+from worker.engine.filesystem.changes import open_image_root
+from worker.images.image_service import ImageService
+
+pytestmark = pytest.mark.root
+
+FILES = 180
+NAMES = [f"src/p{number // 60}/q{number // 6}/f{number}" for number in range(FILES)]
+EPOCH = {"SOURCE_DATE_EPOCH": "1700000000"}  # the time of directories that a build creates
+CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
+PLAIN = "FROM scratch\nCOPY src /app/\n"
+DOCKERFILES = (
+    PLAIN,
+    "FROM scratch\nCOPY base /\nCOPY --chown=7:8 --chmod=g+w src /link/in/\nCOPY base/old /last\n",
+    "FROM scratch\nCOPY base /\nCOPY src base/app /app/\nENV A=1\n",
+    "FROM scratch AS first\nCOPY src /a/\nFROM scratch\nCOPY base /\nCOPY --from=first /a /app\n",
+)
+
+
+class Node:
+    """An image store with a builder."""
+
+    def __init__(self, state_dir: Path) -> None:
+        state_dir.mkdir()
+        self.images = ImageService(DaemonConfig(state_dir=state_dir))
+        self.background = BackgroundTasks()
+        self.output = ""
+        self._builder = Builder(
+            cast(Any, None), self.images, SystemClock(), self.background, state_dir, state_dir
+        )
+
+    async def build(self, project: Path, **options: Any) -> str:
+        async def report(item: dict[str, Any]) -> None:
+            self.output += item.get("stream", "")
+
+        self.output = ""
+        return await self._builder.build(BuildRequest(arguments=EPOCH, **options), project, report)
+
+    async def save(self, image: str) -> bytes:
+        return b"".join([chunk async for chunk in self.images.archives.save([image])])
+
+    def layers(self, image: str) -> dict[str, int]:
+        return {layer.diff_id: layer.blob_size for layer in self.images.get_record(image).layers}
+
+    def files(self, image: str) -> dict[str, object]:
+        """Return all that a container sees of each file."""
+        root = open_image_root(self.images.lower_dirs(image))
+        top = Path(f"/proc/self/fd/{root}")
+        first_names: dict[int, str] = {}
+        files: dict[str, object] = {}
+        try:
+            for path in sorted(top.rglob("*")):
+                info = path.lstat()
+                name = str(path.relative_to(top))
+                content: object = None
+                if stat.S_ISLNK(info.st_mode):
+                    content = path.readlink()
+                elif stat.S_ISREG(info.st_mode):
+                    attributes = {key: os.getxattr(path, key) for key in os.listxattr(path)}
+                    first_name = first_names.setdefault(info.st_ino, name)
+                    content = path.read_bytes(), attributes, info.st_nlink, first_name
+                files[name] = info.st_mode, info.st_uid, info.st_gid, info.st_mtime, content
+        finally:
+            os.close(root)
+        return files
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
+    monkeypatch.setattr(layer_parts, "MIN_MEMBERS", FILES // 4)
+    nodes = [Node(tmp_path / name) for name in ("node", "other")]
+    for node in nodes:
+        await node.images.open()
+    yield nodes
+    for node in nodes:
+        await node.background.wait()
+        await node.images.close()
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    rng = random.Random(1)
+    project = tmp_path / "project"
+    for name in (*NAMES, "base/old", "base/app/p1/kept", "base/app/p2/q29/f179"):
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).write_bytes(rng.randbytes(rng.randrange(2000)))
+    (project / "base/app").chmod(0o2751)
+    (project / "base/link").symlink_to("app")
+    (project / "Dockerfile").write_text(PLAIN)
+    return project
+
+
+def edit(source: Path, rng: random.Random) -> None:
+    paths = [path for path in sorted(source.rglob("*")) if not path.is_symlink()]
+    file = rng.choice([path for path in paths if path.is_file()])
+    parent = rng.choice([path for path in paths if path.is_dir()])
+    new = parent / (rng.choice(["new", "ü" * 60, "a.b", "\udcff"]) + str(rng.random()))
+    match rng.randrange(11):
+        case 0:
+            file.write_bytes(rng.randbytes(file.stat().st_size))
+        case 1:
+            new.write_bytes(rng.randbytes(rng.choice([0, 100, 200_000])))
+        case 2:
+            file.unlink()
+        case 3:
+            rng.choice([file, parent]).chmod(rng.choice([0o700, 0o2775, 0o4755, 0o1777]))
+        case 4:
+            new.symlink_to(rng.choice(["..", "/nowhere", file.name]))
+        case 5:
+            new.hardlink_to(file)
+        case 6:
+            file.rename(new)
+        case 7:
+            new.mkdir()
+        case 8:
+            os.setxattr(file, "security.capability", CAPABILITY)
+        case 9:
+            os.chown(rng.choice([file, parent]), 5, 6)
+        case 10 if file.parent.parent != source:
+            shutil.rmtree(file.parent)
+
+
+def saved_files(archive: bytes) -> list[tuple[str, bytes]]:
+    """Return the regular files in all layers of a saved image, also those that are hidden."""
+    files = []
+    with tarfile.open(fileobj=io.BytesIO(archive)) as outer:
+        (manifest,) = json.load(outer.extractfile("manifest.json"))
+        for name in manifest["Layers"]:
+            with tarfile.open(fileobj=outer.extractfile(name)) as layer:
+                regular = filter(tarfile.TarInfo.isreg, layer)
+                files += [(file.name, layer.extractfile(file).read()) for file in regular]
+    return files
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("LAYER_SEEDS", "4"))))
+async def test_each_release_has_the_files_of_a_build_from_nothing(
+    nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    node, other = nodes
+    rng = random.Random(seed)
+    (project / "Dockerfile").write_text(DOCKERFILES[seed % len(DOCKERFILES)])
+    previous = ""
+    for release in range(4):
+        image = await node.build(project)
+        with monkeypatch.context() as patch:
+            patch.setattr(layer_parts, "MIN_MEMBERS", 10**9)
+            whole = await other.build(project, fresh=True)
+        if previous:  # it shares most of its layers with the new image
+            for step in node.images.build_cache:
+                await node.images.build_cache.remove(step)
+            await node.images.remove(previous, True, lambda _: ())
+        else:
+            assert len(node.layers(image)) > 10
+        assert node.files(image) == other.files(whole)
+        assert saved_files(await node.save(image)) == saved_files(await other.save(whole))
+        previous = image
+        for _ in range(rng.randrange(1, 6)):
+            edit(project / "src", rng)
+        (project / "src/release").write_text(str(release))
+
+
+async def test_a_changed_line_adds_at_most_a_tenth_of_the_layer(
+    nodes: list[Node], project: Path
+) -> None:
+    node, rng = nodes[0], random.Random(2)
+    before = node.layers(await node.build(project))
+    for name in rng.sample(NAMES, 8):
+        file = project / name
+        content = file.read_bytes()
+        file.unlink()  # as an editor does it, which changes the time of the directory
+        file.write_bytes(content[::-1] + b"!")
+        os.utime(project / "src", (0, rng.randrange(10**9)))
+        after = node.layers(await node.build(project))
+        parts = list(after)[:-1]  # the last has only directories, which are many in this project
+        added = sum(after[part] for part in parts if part not in before)
+        assert 0 < added <= sum(after.values()) / 10
+        assert len(after) < 30
+        before = after
+
+
+async def test_the_cache_and_cache_from_give_all_parts_of_a_step(
+    nodes: list[Node], project: Path
+) -> None:
+    node, other = nodes
+    (project / "Dockerfile").write_text(f"{PLAIN}COPY src /app/\nCOPY base /base\nENV A=1\n")
+    image = await node.build(project, names=(parse("app:1"),))
+    assert len(node.layers(image)) > 10
+    assert sum(bool(row["size"]) for row in node.images.history(image)) > 20
+    assert await node.build(project) == image
+    assert node.output.count("Using cache") == 4
+    await other.images.archives.load(pieces(await node.save("app:1"), 1 << 20))
+    assert await other.build(project, cache_from=("app:1",)) == image
+    assert other.output.count("Using cache") == 4
+    assert other.files(image) == node.files(image)
+
+
+async def test_no_cache_writes_a_damaged_part_again(nodes: list[Node], project: Path) -> None:
+    node = nodes[0]
+    first = next(iter(node.layers(await node.build(project))))
+    blob = node.images.directory / "blobs/sha256" / first.removeprefix("sha256:")
+    sound = blob.read_bytes()
+    blob.write_bytes(sound[::-1])
+    await node.build(project, fresh=True)
+    assert blob.read_bytes() == sound
+
+
+async def test_many_large_copies_leave_room_below_dockers_limit_of_layers(
+    nodes: list[Node], project: Path
+) -> None:
+    copies = "".join(f"COPY src /app{number}/\n" for number in range(8))
+    (project / "Dockerfile").write_text(f"FROM scratch\n{copies}")
+    assert 40 < len(nodes[0].layers(await nodes[0].build(project))) <= 80
+
+
+async def test_a_directory_of_an_archive_replaces_its_file(
+    nodes: list[Node], project: Path
+) -> None:
+    files = [member(f"f{number}", b"x") for number in range(FILES)]
+    archive = tar(member("d", b"old"), *files, directory("d"), member("d/in", b"new"))
+    (project / "all.tar").write_bytes(archive)
+    (project / "Dockerfile").write_text("FROM scratch\nADD all.tar /\n")
+    assert len(nodes[0].layers(await nodes[0].build(project))) == 1
