@@ -60,6 +60,20 @@ def test_a_build_uses_cached_steps_until_a_file_changes(
     assert len(shoal("events", "--since=1m", "--until=0s", *made).splitlines()) == 2
 
 
+def test_commands_see_all_files_of_a_large_copy_and_change_none_of_its_layers(
+    shoal: Docker, directory: Directory
+) -> None:
+    text = "FROM box:1\nCOPY f* /app/\nRUN cat /app/* | wc -c >/size && rm /app/f1 && echo >/app/f2"
+    files = {f"f{number}": "x" for number in range(2000)}
+    shoal("build", "-t", "large:1", directory(text, **files))
+    shoal("container", "run", "--rm", "large:1", "sh", "-c", "echo more | tee -a /app/f?00")
+    shoal("build", "-t", "large:2", directory(text, f7="xx"))
+    assert "(part 10)" in shoal("image", "history", "--no-trunc", "large:2")
+    shoal("image", "rm", "large:1")
+    seen = shoal("container", "run", "--rm", "large:2", "sh", "-c", "cat /size; ls /app | wc -l")
+    assert seen.split() == ["2001", "1999"]
+
+
 def test_copy_stays_cached_when_a_build_arg_changes(shoal: Docker, directory: Directory) -> None:
     text = (
         "FROM box:1\nARG DAY\nLABEL day=$DAY\nCOPY data /data\nENV DAY=$DAY\nRUN cat /data >/copy"
