@@ -24,6 +24,7 @@ from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, poll_interval
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
+QUICK_TICK = dt.timedelta(seconds=0.02)  # most routes and ports answer within it
 STEPS_PER_PASS = 50
 _LONG_AGO = dt.datetime.min.replace(tzinfo=dt.UTC)
 
@@ -46,10 +47,12 @@ class _TrackedDeployment:
     is_stirred: bool = True
     checked_at: dt.datetime | None = None
     pause: dt.timedelta = dt.timedelta()
+    ready_looks: int = 0  # in a row, at which only the answers of routes and ports were awaited
 
     @property
     def due_at(self) -> dt.datetime | None:
-        wait = self.pause if self.is_stirred else max(self.pause, TICK)
+        tick = min(QUICK_TICK * self.ready_looks, TICK) or TICK
+        wait = self.pause if self.is_stirred else max(self.pause, tick)
         return self.checked_at and self.checked_at + wait
 
 
@@ -124,6 +127,8 @@ class Deployer:
             outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
             self._writes.finish(tx, deployment, outcome, RolloutFailure(reason, task))
             return
+        are_ready = all(service.is_ready for service in found.values())
+        followed.ready_looks = followed.ready_looks + 1 if are_ready else 0
         _resume_updates(tx, found.values(), now)
         if names := _due(deployment, found):
             try:

@@ -28,7 +28,12 @@ from manager.store.store import Store, View
 PAUSE_S = 0.25
 PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
 _READY = Verdict(VerdictState.READY, "")
-_WORST_FIRST = (VerdictState.FAILED, VerdictState.WAITING, VerdictState.UNVERIFIED)
+_WORST_FIRST = (
+    VerdictState.FAILED,
+    VerdictState.WAITING,
+    VerdictState.UNVERIFIED,
+    VerdictState.READY,
+)
 
 
 class RouteChecks:
@@ -47,8 +52,11 @@ class RouteChecks:
         """Judge the answers of these services. The first call with `key` starts the requests."""
         if key not in self._verdicts:
             view = self._store.view()
-            has_routes = any(map(service_routes, _affected(view, service_ids)))
-            if not has_routes and not self._judged_ports(view, service_ids):
+            services = _affected(view, service_ids)
+            has_pages = any(map(service_routes, services)) or self.monitor.port_pages(
+                view, services
+            )
+            if not has_pages and not self._judged_ports(view, service_ids):
                 return _READY
             self._verdicts[key] = Verdict(VerdictState.WAITING, "trying its routes and ports")
             self._asked[key] = service_ids
@@ -80,16 +88,17 @@ class RouteChecks:
             view = self._store.view()
             services = _affected(view, ids)
             listed = route_statuses(view, (r for each in services for r in service_routes(each)))
-            answers, _ = await asyncio.gather(
-                self.monitor.probe(view, proofs.unproven(listed), start),
-                self.monitor.probe_ports(port for _, port in self._judged_ports(view, ids)),
-            )
+            listed += self.monitor.port_pages(view, services)
+            # Ports first: a program that has just begun to listen has to give its page, too.
+            await self.monitor.probe_ports(port for _, port in self._judged_ports(view, ids))
+            port_verdicts = list(self._judge_ports(self._store.view(), ids, start))
+            answers = await self.monitor.probe(view, proofs.unproven(listed), start)
             proofs.record(answers)
             view = self._store.view()
             verdicts = [
                 self._judge_route(view, route, ids, start) for route in proofs.unproven(listed)
             ]
-            verdicts += self._judge_ports(view, ids, start)
+            verdicts += port_verdicts
             worst = min(verdicts, key=lambda each: _WORST_FIRST.index(each.state), default=_READY)
             self._verdicts[key] = worst
             if worst.state is VerdictState.READY:
@@ -102,8 +111,13 @@ class RouteChecks:
     def _judge_route(
         self, view: View, route: RouteStatus, ids: Collection[str], start: float
     ) -> Verdict:
+        if route.published:
+            result = self.monitor.pages.results.get(route.name)
+            if result is None or not result.value.answer:
+                return _READY  # the verdict on the port says why there is no connection
+            start = max(start, result.failing_since)  # it may have been slow to listen
         if route.is_working:
-            return Verdict(VerdictState.WAITING, f"route {route.name} answers again")
+            return Verdict(VerdictState.WAITING, f"{_title(route)} answers again")
         worked = self.monitor.has_worked(route.service_id, route.name)
         service = view.get(Service, route.service_id)
         has_stack = service is not None and STACK in service.spec.labels
@@ -211,7 +225,7 @@ def route_verdict(
     limit_s = http_probe.WARM_UP_S
     about = route.service
     hint = ""
-    if not route.proxies:
+    if not (route.proxies or route.published):
         text = "does not answer: no proxy runs"
         about = routes.PROXY
     elif not route.answer:
@@ -223,7 +237,7 @@ def route_verdict(
         text = f"does not answer: the proxy cannot connect to port {route.port} of the tasks"
     else:
         text = f"fails: {route.result_text}"
-        hint = f"; {http_probe.if_intended(route.status, has_stack=has_stack)}"
+        hint = f"; {route.if_intended(has_stack=has_stack)}"
         if worked is False:
             state = VerdictState.UNVERIFIED
             text += ", and it failed before this change, too"
@@ -232,8 +246,14 @@ def route_verdict(
     if state is VerdictState.UNVERIFIED:
         limit_s = http_probe.ERROR_S
     if waited_s < limit_s:
-        return Verdict(VerdictState.WAITING, f"route {route.name} {text}")
-    return Verdict(state, f"route {route.name} {text}{hint}; see: shoal why {about}")
+        return Verdict(VerdictState.WAITING, f"{_title(route)} {text}")
+    return Verdict(state, f"{_title(route)} {text}{hint}; see: shoal why {about}")
+
+
+def _title(route: RouteStatus) -> str:
+    if route.published:
+        return f"published port {route.published} of {route.service}"
+    return f"route {route.name}"
 
 
 def closed_port_verdict(

@@ -28,7 +28,7 @@ from manager.diagnosis.deployment_problems import (
 from manager.diagnosis.manager_problems import manager_problems
 from manager.diagnosis.node_problems import host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
-from manager.diagnosis.route_probes import QUICK_S, probe_now
+from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import probed_problems, traffic_problems
 from manager.diagnosis.service_problems import service_problems, with_task_errors
 from manager.diagnosis.shortage_problems import (
@@ -85,7 +85,7 @@ async def diagnose(
     """
     view = snapshot.view
     if subject is None or subject.node_id:
-        routed = view.find(Service, routed=True)
+        routed = exposed_services(view)
     else:
         routed = list(subject.services)
     steps = view.count(Task) * view.count(Node)

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from common.model import routes
+from common.model.extension_labels import ROUTE
 from common.model.service import Service
 from common.waiting import at_most
 from manager.acme import https_checks
@@ -28,7 +29,7 @@ async def probe_now(
     async with at_most(timeout_s):
         if tasks := _start(monitor, whole, services, is_urgent=True):
             await asyncio.wait(tasks)
-        names = [route.name for service in services for route in service_routes(service)]
+        names = [route.name for route in monitor.watched_pages(whole, services)]
         while tasks and any(_is_repeated(monitor.pages.results.get(name)) for name in names):
             await monitor.pages.wait_for_result()
 
@@ -37,12 +38,17 @@ def probe_if_due(monitor: RouteMonitor, whole: View, services: Sequence[Service]
     """Start the probes whose results are old. Return whether some route has no result yet."""
     if not _start(monitor, whole, services, is_urgent=False):
         return False
-    served = (route for route in status.sample_services(whole, services) if route.tasks)
+    served = (route for route in monitor.watched_pages(whole, services) if route.tasks)
     hosts = {route.host for service in services for route in service_routes(service)}
     return not (
         all(route.name in monitor.pages.results for route in served)
         and hosts <= monitor.visits.results.keys()
     )
+
+
+def exposed_services(view: View) -> list[Service]:
+    """Return the services with routes or published ports."""
+    return [each for each in view.find(Service) if ROUTE in each.spec.labels or each.endpoint.ports]
 
 
 def concerns_proxy(services: Sequence[Service]) -> bool:
@@ -52,9 +58,9 @@ def concerns_proxy(services: Sequence[Service]) -> bool:
 def _start(
     monitor: RouteMonitor, whole: View, services: Sequence[Service], *, is_urgent: bool
 ) -> list[asyncio.Task[Any]]:
-    nodes = status.proxy_nodes(whole)
-    if not (nodes and monitor.is_probing and concerns_proxy(services)):
+    if not monitor.is_probing:
         return []
+    nodes = status.proxy_nodes(whole) if concerns_proxy(services) else []
     # A request that hangs says nothing about what the user has just mended.
     since = loop_time() - QUICK_S if is_urgent else -math.inf
 
@@ -67,7 +73,7 @@ def _start(
 
     pages = [
         route
-        for route in status.sample_services(whole, services)
+        for route in monitor.watched_pages(whole, services)
         if is_due(monitor.pages, route.name, route.service_id)
     ]
     proxies = {

@@ -24,7 +24,7 @@ from manager.routes import proxy_service
 from manager.routes.listing import service_routes
 from manager.routes.monitor import FAILURES_MIN, RouteMonitor
 from manager.routes.probes import R, SharedProbes, loop_time
-from manager.routes.status import RouteStatus, proxy_nodes, sample_services
+from manager.routes.status import RouteStatus, proxy_nodes
 from manager.routes.traffic_history import TrafficHistory
 from manager.store.view import View
 
@@ -40,17 +40,15 @@ def probed_problems(
 
     With `is_hurried`, the caller cannot wait for the end of a request, so its silence counts.
     """
-    if not concerns_proxy(services):
-        return []
     hanging = [
         node
-        for node in proxy_nodes(whole)
+        for node in (proxy_nodes(whole) if concerns_proxy(services) else ())
         if _last_value(monitor.proxies, node.id, failures_min=1)
         or (is_hurried and monitor.proxies.silent_s(node.id) >= SILENT_S)
     ]
     answers = [
         route.with_answer(_last_value(monitor.pages, route.name) if route.tasks else None)
-        for route in sample_services(whole, services)
+        for route in monitor.watched_pages(whole, services)
     ]
     problems = [*route_problems(whole, answers), *_proxy_problems(whole, hanging)]
     if is_hurried and not hanging:
@@ -174,6 +172,8 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
 
 def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     """Return the reason why `route` does not answer, and the remedy; or None."""
+    if route.published:
+        return _response_cause(service, route)
     if (proxy := proxy_service.find(view)) is None:
         return f"service {routes.PROXY} was removed", "create it again: " + service_update_command(
             service
@@ -196,6 +196,10 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + OR
             + guess(f"name its port in the label {extension_labels.ROUTE}"),
         )
+    return _response_cause(service, route)
+
+
+def _response_cause(service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     if route.answer == routes.NO_RESPONSE:
         return route.result_text, _hang_remedy(service)
     if route.maintenance:
@@ -206,7 +210,7 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             "see its log, and those of the services behind it: "
             + command("service", "logs", service.spec.name)
             + OR
-            + guess(http_probe.if_intended(route.status, has_stack=STACK in service.spec.labels)),
+            + guess(route.if_intended(has_stack=STACK in service.spec.labels)),
         )
     return None
 

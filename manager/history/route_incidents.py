@@ -89,8 +89,9 @@ def _lasting_failures(
         has_started = now - port.task.updated_at >= start_limit(port.target, port.listeners)
         if port.is_open is False and port.name in answers and has_started:
             yield now, f"published port {port.published}"
-    for route in service_routes(service):
-        result = monitor.pages.results.get(route.name)
+    names = [route.name for route in service_routes(service)]
+    for name in names + [page.name for page in monitor.port_pages(view, [service])]:
+        result = monitor.pages.results.get(name)
         if result and result.failures and loop_time() - result.failing_since >= _LASTING_S:
             got = f"status {result.value.status}" if result.value.status else "no response"
-            yield monitor.date(result.failing_since), f"{route.name} ({got})"
+            yield monitor.date(result.failing_since), f"{name} ({got})"

@@ -38,6 +38,10 @@ def port_name(service: Service, published: int, target: int) -> str:
     return f"{published if is_fixed else target}/tcp"
 
 
+def http_port_name(published: int) -> str:
+    return f"{published}/http"
+
+
 def stored_answers(view: View, service_id: str) -> Answers:
     baseline = view.get(ServiceBaseline, service_id)
     return {} if baseline is None else baseline.answers
@@ -50,13 +54,25 @@ def running_deployment(view: View, service: Service) -> Deployment | None:
 
 def updated_answers(view: View, service: Service, known: Answers, seen: Answers) -> Answers:
     """Return what `service` has to answer from now on. `seen` are its latest good answers."""
-    status = service.update_status
     if cutoff := _given_up_since(view, service):
         return {name: since for name, since in known.items() if since < cutoff}
-    if status is not None and status.state == "rollback_completed" and status.completed_at:
-        seen = {name: at for name, at in seen.items() if at >= status.completed_at}
+    restart = _last_restart(view, service)
+    seen = {name: at for name, at in seen.items() if at >= restart}
     offered = _offered(service)
     return {name: since for name, since in {**seen, **known}.items() if name in offered}
+
+
+def gives_up_answers(deployment: Deployment) -> bool:
+    return deployment.no_compare or bool(deployment.rollback_to)
+
+
+def _last_restart(view: View, service: Service) -> dt.datetime:
+    """Return when the last change has ended that gave answers up. Earlier results do not count."""
+    history = view.find(Deployment, stack=service.spec.labels.get(STACK, ""))
+    ends = [deployment.finished_at for deployment in history if gives_up_answers(deployment)]
+    if service.update_status is not None and service.update_status.state == "rollback_completed":
+        ends.append(service.update_status.completed_at)
+    return max(filter(None, ends), default=ZERO_TIME)
 
 
 def _given_up_since(view: View, service: Service) -> dt.datetime | None:
@@ -80,5 +96,7 @@ def _offered(service: Service) -> set[str]:
         for scheme in SCHEMES
         if route.check != routes.CHECK_OFF
     }
-    ports = service.endpoint.ports
-    return pages | {f"{port.published_port or port.target_port}/tcp" for port in ports}
+    for port in service.endpoint.ports:
+        number = port.published_port or port.target_port
+        pages |= {f"{number}/tcp", http_port_name(number), page_url("http", f":{number}", "", "")}
+    return pages

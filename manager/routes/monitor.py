@@ -33,7 +33,7 @@ from common.model.service import Service, ServiceBaseline
 from common.protocol.problem import HttpsProblem
 from common.protocol.usage_history import RouteTraffic
 from common.waiting import wait_for_event
-from manager.routes import baselines, status, traffic_history
+from manager.routes import baselines, port_pages, status, traffic_history
 from manager.routes.listing import all_routes, service_routes
 from manager.routes.port_status import DEBUGGER_PORTS, PortResults, PortStatus
 from manager.routes.probes import Result, SharedProbes, ended_within, loop_time
@@ -84,14 +84,32 @@ class RouteMonitor:
         self, view: View, wanted: Iterable[RouteStatus], since: float = -math.inf
     ) -> dict[str, asyncio.Task[RouteStatus | None]]:
         """See `SharedProbes.start`. Routes without tasks are left out. `view` has the proxy."""
-        nodes = status.proxy_nodes(view)
-        if not nodes or not self.is_probing:
+        if not self.is_probing:
             return {}
         # A firewall may close the ports of the other nodes.
-        address = max(nodes, key=lambda node: node.id == self._own_id).status.addr
-        served = (route for route in wanted if route.tasks)
-        probes = {route.name: partial(self._probe, view, address, route) for route in served}
+        proxy = max(status.proxy_nodes(view), key=lambda n: n.id == self._own_id, default=None)
+        address = proxy.status.addr if proxy is not None else ""
+        probes = {
+            route.name: partial(self._probe, view, address, route)
+            for route in wanted
+            if route.tasks and (address or route.published)
+        }
         return self.pages.start(probes, since)
+
+    def port_pages(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
+        """Return the published ports that have spoken HTTP. They are tried like routes."""
+        return [page for each in services for page in port_pages.watched(view, each, self._own_id)]
+
+    def watched_pages(self, view: View, services: Sequence[Service]) -> list[RouteStatus]:
+        """Return the routes and published ports of `services` whose responses are judged."""
+        return status.sample_services(view, services) + self.port_pages(view, services)
+
+    def _web_ports(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
+        """Return the published ports that may speak HTTP, of those services that are in a stack."""
+        members = (service for service in services if STACK in service.spec.labels)
+        return [
+            page for each in members for page in port_pages.candidates(view, each, self._own_id)
+        ]
 
     async def probe(
         self, view: View, wanted: Sequence[RouteStatus], since: float
@@ -128,7 +146,7 @@ class RouteMonitor:
         """Whether a route or port worked before the last change. A new leader does not know."""
         return self._worked.get(service_id, {}).get(name)
 
-    def mark_verified(self, view: View, services: Iterable[Service]) -> None:
+    def mark_verified(self, view: View, services: Sequence[Service]) -> None:
         """Note that a change of `services` has ended well."""
         for service in services:
             self._note_ports(view, service)
@@ -141,7 +159,10 @@ class RouteMonitor:
         return self._clock.now() - dt.timedelta(seconds=loop_time() - at)
 
     async def _probe(self, view: View, address: str, route: RouteStatus) -> RouteStatus:
-        answered = await status.probe_route(view, address, route)
+        if route.published:
+            answered = await port_pages.probe(view, route)
+        else:
+            answered = await status.probe_route(view, address, route)
         # Afterwards, because `pages` has to record the answer first.
         asyncio.get_running_loop().call_soon(self._on_answer, answered)
         return answered
@@ -152,8 +173,8 @@ class RouteMonitor:
         if _is_failure(route):
             self._has_failure.set()
         service = view.get(Service, route.service_id)
-        is_known = route.page_url in baselines.stored_answers(view, route.service_id)
-        if service is not None and route.has_page and not is_known:
+        known = baselines.stored_answers(view, route.service_id)
+        if service is not None and any(name not in known for name in route.good_answers()):
             self._update_baseline(view, service)
 
     # Published ports
@@ -209,7 +230,8 @@ class RouteMonitor:
             present = all_routes(view)
             names = {route.name for route in present}
             nodes = status.proxy_nodes(view)
-            self.pages.keep_only(names)
+            published = self._web_ports(view, view.all(Service))
+            self.pages.keep_only(names | {page.name for page in published})
             self.visits.keep_only({route.host for route in present})
             self.proxies.keep_only({node.id for node in nodes})
             self.traffic.record(await read(nodes) if names else {}, names, self._clock.now())
@@ -237,11 +259,12 @@ class RouteMonitor:
                 if result.failures and loop_time() >= result.ended_at + _pause_s(result)
             }
             view = self._store.view()
-            services = filter(None, (view.get(Service, id) for id in set(due.values())))
+            services = [each for id in set(due.values()) if (each := view.get(Service, id))]
             listed = (route for service in services for route in service_routes(service))
             wanted = status.route_statuses(view, (route for route in listed if route.name in due))
+            wanted += (page for page in self.port_pages(view, services) if page.name in due)
             for name in due.keys() - self.start_probes(view, wanted).keys():
-                del self.pages.results[name]  # without tasks, its service has the problem
+                del self.pages.results[name]  # it has no tasks, or is not watched
 
     async def _follow_changes(self) -> None:
         with self._store.watch(kinds=frozenset({Deployment, Service})) as watcher:
@@ -260,7 +283,10 @@ class RouteMonitor:
                 self._settled_at[event.object.id] = loop_time() + SETTLE_S
         concerned = {event.object.id for event in events if isinstance(event.object, Service)}
         for event in filter(_begins_or_ends, events):
-            concerned.update(service.id for service in _scope(view, event))
+            services = _scope(view, event)
+            concerned.update(service.id for service in services)
+            if isinstance(event.object, Deployment) and event.object.finished_at:
+                self._look_after(view, event.object, services)
         for id in concerned:
             self._on_service(view, id)
         starts = [event for event in events if _begins_change(view, event)]
@@ -286,13 +312,22 @@ class RouteMonitor:
 
     async def _look_before_change(self, view: View, services: Sequence[Service]) -> None:
         """Try the routes as soon as a change is stored, while the old tasks still answer."""
-        wanted = status.sample_services(view, services)
+        wanted = status.sample_services(view, services) + self._web_ports(view, services)
         began = {service.id: self._worked.get(service.id) for service in services}
         answers = await self.probe(view, wanted, loop_time())
         # The next change may have begun meanwhile.
         self._note_routes(
             r for r in answers if self._worked.get(r.service_id) is began[r.service_id]
         )
+
+    def _look_after(self, view: View, ended: Deployment, services: Sequence[Service]) -> None:
+        """Try the pages that the verdict has not added to the baseline."""
+        if baselines.gives_up_answers(ended):
+            wanted = status.sample_services(view, services) + self._web_ports(view, services)
+        else:
+            watched = self.port_pages(view, services)
+            wanted = [page for page in self._web_ports(view, services) if page not in watched]
+        self.start_probes(view, wanted, loop_time())
 
     def _note_routes(self, answers: Iterable[RouteStatus]) -> None:
         for route in answers:
@@ -306,10 +341,11 @@ class RouteMonitor:
             return
         now = self._clock.now()
         seen = {name: now for name, is_open in self._open_ports(view, service).items() if is_open}
-        for route in status.sample_routes(service_routes(service)):
-            result = self.pages.results.get(route.name)
-            if result and result.value.has_page and result.value.service_id == service.id:
-                seen[result.value.page_url] = self.date(result.sent_at)
+        names = [route.name for route in status.sample_routes(service_routes(service))]
+        names += (page.name for page in self._web_ports(view, [service]))
+        for result in filter(None, map(self.pages.results.get, names)):
+            if result.value.service_id == service.id:
+                seen |= dict.fromkeys(result.value.good_answers(), self.date(result.sent_at))
         answers = baselines.updated_answers(view, service, known, seen)
         if answers != known:
             self._unsaved[service.id] = answers
@@ -379,6 +415,8 @@ def _may_replace_tasks(event: Event) -> bool:
 def _begins_or_ends(event: Event) -> bool:
     new = event.object
     old = event.old
+    if event.action == "remove":
+        return False
     return isinstance(new, Deployment) and not (
         isinstance(old, Deployment) and (old.state, old.no_compare) == (new.state, new.no_compare)
     )

@@ -57,6 +57,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     status: int = 0
     maintenance: bool = False
     redirect_loop: bool = False
+    published: int = 0  # see `port_pages.py`; `host` is then the address of a node
     refused: bool = False  # the status is 400, 403 or 404, but the page has worked before
 
     @property
@@ -74,7 +75,24 @@ class RouteStatus(Model, frozen=True, kw_only=True):
 
     @property
     def page_url(self) -> str:
-        return baselines.page_url(self.answer, self.host, self.path, self.check)
+        host = f":{self.published}" if self.published else self.host
+        return baselines.page_url(self.answer, host, self.path, self.check)
+
+    def compared_with(self, answers: baselines.Answers) -> "RouteStatus":
+        is_refused = self.status in http_probe.REFUSALS and self.page_url in answers
+        return replace(self, refused=is_refused)
+
+    def good_answers(self) -> list[str]:
+        """Return what the answer adds to the baseline of its service."""
+        names = [self.page_url] if self.has_page else []
+        if self.published and self.is_working:
+            names.append(baselines.http_port_name(self.published))
+        return names
+
+    def if_intended(self, *, has_stack: bool) -> str:
+        if self.published:
+            return "if that is intended, deploy once with --no-compare"
+        return http_probe.if_intended(self.status, has_stack=has_stack)
 
     def with_answer(self, tried: "RouteStatus | None") -> "RouteStatus":
         """Return this route with the answer of an earlier state of it."""
@@ -169,8 +187,7 @@ async def probe_route(view: View, address: str, route: RouteStatus) -> RouteStat
                 route = await _ask(address, route, login, secure=True)
             except ssl.SSLError:  # the host has no certificate
                 route = await _ask(address, route, login, secure=False)
-    had_page = route.page_url in baselines.stored_answers(view, route.service_id)
-    return replace(route, refused=had_page and route.status in http_probe.REFUSALS)
+    return route.compared_with(baselines.stored_answers(view, route.service_id))
 
 
 async def proxy_hangs(address: str) -> bool:

@@ -225,7 +225,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.diagnosis.console_overview import KINDS, ConsoleOverview
-    from manager.diagnosis.route_probes import probe_if_due
+    from manager.diagnosis.route_probes import exposed_services, probe_if_due
     from manager.diagnosis.route_problems import probed_problems, traffic_problems
     from manager.store.watch import WatchLagged
 
@@ -235,7 +235,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
             snapshot = _snapshot(manager, clock)
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
-            routed = snapshot.view.find(Service, routed=True)
+            routed = exposed_services(snapshot.view)
             is_trying = probe_if_due(monitor, whole, routed)
             probed = probed_problems(monitor, whole, routed)
             probed += traffic_problems(snapshot.view, routed, monitor.traffic, probed, snapshot.now)

@@ -54,7 +54,7 @@ class Case(NamedTuple):
     rolls_back: bool = False
     loses_nothing: bool = False
     published: int = 0  # in place of a route
-    flag: str = ""
+    again: str = ""  # what visitors get after the same release with --no-compare
 
 
 def held_back(**changes: Any) -> Case:
@@ -74,6 +74,7 @@ CASES = {
     "published-loopback": Case(
         1, "000", command=SERVER.replace("0.0.0.0", "127.0.0.1"), published=8801
     ),
+    "published-403": Case(1, "403", "quit(403)", published=8802),
     "broken-login": held_back(code=f"if ($path != '/') {FATAL}; header('Location: /login')"),
     "daemonizing": held_back(command=f"{FPM} --daemonize"),
     "crash": Case(1, OLD, command=f"{SERVER} & sleep 2; exit 1", rolls_back=True),
@@ -86,7 +87,7 @@ CASES = {
     # Healthy, but odd
     "login": Case(0, "401", "quit(401)"),
     "no-front-page": Case(0, "404", "quit(404)", before="quit(404)", behind=True),
-    "wanted-403": Case(0, "403", "quit(403)", flag="--no-compare"),
+    "held-back-then-wanted": Case(1, OLD, "quit(404)", again="404"),
     "no-head": Case(0, NEW, "if ($head) quit(501)", loses_nothing=True),
     "slow-first-page": Case(0, NEW, "if (age() < 5) sleep(8)", loses_nothing=True),
     "warm-up": Case(0, NEW, "if (age() < 8) quit(503)", loses_nothing=True),
@@ -150,7 +151,7 @@ def run_case(lab: Cluster, name: str, case: Case) -> None:
     file = compose_file(name, case, 2 if case.port == first.port else 1)
     visitors, statuses = [Client(lab, machine.ip) for machine in lab.machines], set[int]()
     with ThreadPoolExecutor(1) as thread:
-        flag = "--rollback-on-failure" if case.rolls_back else case.flag
+        flag = "--rollback-on-failure" if case.rolls_back else ""
         release = thread.submit(deploy, lab, name, file, *flag.split())
         while case.loses_nothing and wait([release], 0.5).not_done:
             statuses.update(one.get(f"{name}.test").status for one in visitors)
@@ -160,12 +161,16 @@ def run_case(lab: Cluster, name: str, case: Case) -> None:
     if case.code.startswith(TRIGGER):
         assert curl(lab, name, case.path) == NEW
         curl(lab, name, "/break")
-    elif case.published:
+    elif case.published and case.command:
         assert "only at 127.0.0.1:8000" in said, said
     elif case.seen.isdecimal():
         assert f"status {case.seen}" in said, said
     seen = curl(lab, name, case.path)
     assert seen.endswith(case.seen), said
+    if case.again:
+        assert "--no-compare" in said, said
+        code, said = deploy(lab, name, file, "--no-compare")
+        assert (code, curl(lab, name, case.path)) == (0, case.again), said
     if name == "later-checkout":  # only the proxies' counts show it
 
         def is_reported() -> bool:

@@ -20,7 +20,7 @@ from common.protocol.port_checks import PortReport, TriedPorts
 from common.protocol.usage_history import RouteTraffic
 from common.readiness_verdict import VerdictState
 from manager.deployments.route_checks import RouteChecks
-from manager.diagnosis.route_probes import QUICK_S, probe_now
+from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import probed_problems
 from manager.dispatcher.requests.port_checks import PortChecks
 from manager.history.route_incidents import detect_incidents
@@ -58,7 +58,7 @@ class Site:
         """Start a new leader."""
         await self.resign()
         self.ports = PortChecks(self.store, self._check_ports)
-        self.monitor = RouteMonitor(self.store, self.clock, "", self.ports)
+        self.monitor = RouteMonitor(self.store, self.clock, "m1", self.ports)
         self.checks = RouteChecks(self.store, self.clock, self.monitor)
         self._running = asyncio.gather(self.checks.run(), self.ports.run())
         await asyncio.sleep(1)
@@ -83,14 +83,17 @@ class Site:
         return True
 
     async def get(self, connect, origin, *_) -> ProbeResponse:
-        if not origin.endswith(self.host):
+        is_published = origin.endswith(":8080")
+        if is_published and self.listeners != OPEN:
+            raise ConnectionRefusedError
+        if not (is_published or origin.endswith(self.host)):
             return ProbeResponse(200)
         self.requests += 1
         answer = self.answer() if callable(self.answer) else self.answer
         await asyncio.sleep(min(self.delay_s, RESPONSE_S))
         if answer == "":
             raise ConnectionRefusedError
-        if self.delay_s >= RESPONSE_S:
+        if self.delay_s >= RESPONSE_S or answer == "no-http":
             return ProbeResponse()
         if answer == "maintenance":
             return ProbeResponse(503, is_maintenance=True)
@@ -119,7 +122,10 @@ class Site:
         return self.verdict.state
 
     async def deploy(self, answer, name: str = "web", **options) -> VerdictState:
-        """Make a deployment after which `web` gives `answer`, or `api` has these listeners."""
+        """Make a deployment after which `web` gives `answer`, or `api` has these listeners.
+
+        A list has the listeners of `api` and its answer.
+        """
         self._number += 1
         deployment = Deployment(
             id=f"d{self._number}",
@@ -135,7 +141,7 @@ class Site:
             self.answer = answer
             service = build.service(name, labels=LABELS)
         else:
-            self.listeners = answer
+            self.listeners, self.answer = answer if isinstance(answer, list) else (answer, 200)
             service = build.service(name, labels={STACK: "shop"}, ports=[PORT])
             service = replace(service, endpoint=Endpoint(ports=(PORT,)))
         await self.put_running(replace(service, id=name))
@@ -143,13 +149,14 @@ class Site:
         state = await self.state(name, after_s=130)
         outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
         stored = self.store.view().get(Deployment, deployment.id)
-        await self.put(replace(stored, state=outcome, error=self.verdict.reason))
+        ended = replace(stored, state=outcome, finished_at=self.clock.now())
+        await self.put(replace(ended, error=self.verdict.reason))
         await asyncio.sleep(1)
         return state
 
     async def severities(self) -> list[str]:
         view = self.store.view()
-        routed = view.find(Service, routed=True)
+        routed = exposed_services(view)
         async with asyncio.timeout(3):
             await probe_now(self.monitor, view, routed, QUICK_S)
         problems = probed_problems(self.monitor, view, routed, is_hurried=True)
@@ -163,6 +170,7 @@ async def site(monkeypatch) -> AsyncIterator[Site]:
     monkeypatch.setattr("manager.routes.status.proxy_hangs", AsyncMock(return_value=False))
     monkeypatch.setattr("manager.acme.https_checks.visit", AsyncMock(return_value=None))
     node = build.node("m1", id="m1")
+    node = replace(node, status=replace(node.status, addr="127.0.0.1"))
     engine = replace(node.description.engine, engine_version="0.6.0")
     await made.put(replace(node, description=replace(node.description, engine=engine)))
     await made.put_running(Service(id="proxy", spec=proxy_service.SPEC))
@@ -308,6 +316,33 @@ async def test_one_good_replica_does_not_answer_for_a_bad_one(site: Site) -> Non
 )
 async def test_a_published_port_that_answered_has_to_answer(site, releases, states) -> None:
     assert [await site.deploy(listeners, "api") for listeners in releases] == states.split()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "state"),
+    [
+        (200, 403, VerdictState.FAILED),
+        (404, 500, VerdictState.FAILED),
+        (200, "no-http", VerdictState.FAILED),
+        (404, 404, VerdictState.READY),
+        (200, 401, VerdictState.READY),
+        ("no-http", "no-http", VerdictState.READY),
+    ],
+)
+async def test_a_published_web_server_is_judged_like_a_route(site, before, after, state) -> None:
+    assert await site.deploy([OPEN, before], "api") is VerdictState.READY
+    assert await site.deploy([OPEN, after], "api") is state
+    assert await site.severities() == (["error"] if state is VerdictState.FAILED else [])
+    assert await site.deploy([OPEN, after], "api", no_compare=True) is VerdictState.READY
+    site.requests = 0
+    assert await site.severities() == []
+    assert site.requests == (after not in (500, "no-http"))
+
+
+async def test_the_answer_that_no_compare_gives_up_is_not_learned_again(site: Site) -> None:
+    await site.deploy([OPEN, 200], "api")
+    assert await site.deploy([OPEN, 404], "api", no_compare=True) is VerdictState.READY
+    assert await site.severities() == []
 
 
 @pytest.mark.parametrize("before", [[], [OPEN]])
