@@ -28,6 +28,11 @@ from manager.store.store import Store, View
 PAUSE_S = 0.25
 PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
 _READY = Verdict(VerdictState.READY, "")
+_POLL_S = 0.05
+_PROXY_LAGS = Verdict(
+    VerdictState.UNVERIFIED,
+    f"the proxy has not loaded the changed routes; see: shoal why {routes.PROXY}",
+)
 _WORST_FIRST = (
     VerdictState.FAILED,
     VerdictState.WAITING,
@@ -80,8 +85,12 @@ class RouteChecks:
                     self._checks[key] = group.create_task(self._check(key, ids))
 
     async def _check(self, key: str, ids: Collection[str]) -> None:
-        settled_at = max(map(self.monitor.settled_at, ids), default=0.0)
-        await asyncio.sleep(max(settled_at - loop_time(), 0))
+        deadline = loop_time() + http_probe.WARM_UP_S
+        while self.monitor.may_meet_old_routes(self._store.view(), ids):
+            if loop_time() >= deadline:
+                self._verdicts[key] = _PROXY_LAGS
+                return
+            await asyncio.sleep(_POLL_S)
         start = loop_time()
         proofs = _Proofs()
         while True:

@@ -40,9 +40,11 @@ def probe_if_due(monitor: RouteMonitor, whole: View, services: Sequence[Service]
         return False
     served = (route for route in monitor.watched_pages(whole, services) if route.tasks)
     hosts = {route.host for service in services for route in service_routes(service)}
+    nodes = status.proxy_nodes(whole) if concerns_proxy(services) else []
     return not (
         all(route.name in monitor.pages.results for route in served)
-        and hosts <= monitor.visits.results.keys()
+        and all(node.id in monitor.proxies.results for node in nodes)
+        and (not nodes or hosts <= monitor.visits.results.keys())
     )
 
 

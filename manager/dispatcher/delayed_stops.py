@@ -96,6 +96,13 @@ class DelayedStops:
         self._barrier.on_applied(node_id, applied.sequence, event_loop_time())
         self._changed.set()
 
+    def has_all_routes(self, node_id: str) -> bool:
+        """Whether the node has confirmed that its proxy has all that it was sent."""
+        node = self._nodes.records.get(node_id)
+        if node is None or not self._assignments.is_subscribed(node_id):
+            return False
+        return node.applied == node.sent and not self._barrier.is_proxy_lagging(node_id)
+
     def on_proxy_caught_up(self, node_id: str) -> None:
         if self._barrier.on_proxy_caught_up(node_id, event_loop_time()):
             self._changed.set()

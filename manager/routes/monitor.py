@@ -43,7 +43,7 @@ from manager.store.watch import WatchLagged
 
 FAILURES_MIN = 3  # a single response with an error is no outage
 RETRY_S = 0.5
-SETTLE_S = 5.0  # for so long after a change of a route's labels, a proxy may use the old ones
+SETTLE_S = 5.0  # by then, a change of a route's labels has been sent to the proxies
 _PAUSE_MIN_S = 5.0  # between the requests for a route that is known to fail
 _PAUSE_MAX_S = 30.0
 
@@ -54,7 +54,12 @@ class RouteMonitor:
     """`own_id` is this node's id. Probes can be started only while `run` or `probing` lasts."""
 
     def __init__(
-        self, store: Store, clock: Clock, own_id: str, ports: PortResults | None = None
+        self,
+        store: Store,
+        clock: Clock,
+        own_id: str,
+        ports: PortResults | None = None,
+        has_all_routes: Callable[[str], bool] = lambda node_id: True,
     ) -> None:
         self.traffic = traffic_history.TrafficHistory()
         self.pages = SharedProbes[RouteStatus](self._spawn, _is_failure)  # by route
@@ -64,6 +69,7 @@ class RouteMonitor:
         self._clock = clock
         self._own_id = own_id
         self._ports = ports
+        self._has_all_routes = has_all_routes
         self._group: asyncio.TaskGroup | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         # By service id. Whether its routes and ports worked when the last change began
@@ -86,8 +92,7 @@ class RouteMonitor:
         """See `SharedProbes.start`. Routes without tasks are left out. `view` has the proxy."""
         if not self.is_probing:
             return {}
-        # A firewall may close the ports of the other nodes.
-        proxy = max(status.proxy_nodes(view), key=lambda n: n.id == self._own_id, default=None)
+        proxy = self._asked_proxy(view)
         address = proxy.status.addr if proxy is not None else ""
         probes = {
             route.name: partial(self._probe, view, address, route)
@@ -95,6 +100,10 @@ class RouteMonitor:
             if route.tasks and (address or route.published)
         }
         return self.pages.start(probes, since)
+
+    def _asked_proxy(self, view: View) -> Node | None:
+        """Prefer this node, because a firewall may close the ports of the others."""
+        return max(status.proxy_nodes(view), key=lambda node: node.id == self._own_id, default=None)
 
     def port_pages(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
         """Return the published ports that have spoken HTTP. They are tried like routes."""
@@ -138,9 +147,14 @@ class RouteMonitor:
         """Return when the service or the state of its update has last changed."""
         return self._changed_at.get(service_id, -math.inf)
 
-    def settled_at(self, service_id: str) -> float:
-        """Return the time from which all proxies have the service's present routes."""
-        return self._settled_at.get(service_id, -math.inf)
+    def may_meet_old_routes(self, view: View, service_ids: Iterable[str]) -> bool:
+        """Whether a probe may still be served by the labels that these services had before."""
+        times = [self._settled_at[id] for id in service_ids if id in self._settled_at]
+        if not times:
+            return False
+        proxy = self._asked_proxy(view)
+        is_behind = proxy is not None and not self._has_all_routes(proxy.id)
+        return is_behind or loop_time() < max(times)
 
     def has_worked(self, service_id: str, name: str) -> bool | None:
         """Whether a route or port worked before the last change. A new leader does not know."""
@@ -149,6 +163,7 @@ class RouteMonitor:
     def mark_verified(self, view: View, services: Sequence[Service]) -> None:
         """Note that a change of `services` has ended well."""
         for service in services:
+            self._settled_at.pop(service.id, None)
             self._note_ports(view, service)
             for route in service_routes(service):
                 self._worked[service.id][route.name] = True

@@ -117,6 +117,9 @@ class StopBarrier:
         """Record that the node's HAProxy may still send requests to tasks that are to stop."""
         self._lagging.setdefault(node_id, now + LAG_S)
 
+    def is_proxy_lagging(self, node_id: str) -> bool:
+        return node_id in self._lagging
+
     def on_proxy_caught_up(self, node_id: str, now: float) -> bool:
         """Record that the node's HAProxy does not lag. Return whether it did."""
         if self._lagging.pop(node_id, None) is None:

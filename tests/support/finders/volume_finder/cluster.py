@@ -34,6 +34,7 @@ from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
+from manager.routes.monitor import RouteMonitor
 from manager.scheduler.scheduler import Scheduler
 from manager.state_backups.restored_state import build_restored_state, raft_index_after_restore
 from manager.store import snapshot_codec
@@ -134,7 +135,9 @@ class Cluster:
         self.returns = VolumeReverts(store=store, moves=self.moves, ids=ids)
         loops: list[Loop] = [
             *leader_loops.service_loops(ids, Scheduler()),
-            Deployer(self.api.deployments, RouteChecks(store, "")),
+            Deployer(
+                self.api.deployments, RouteChecks(store, clock, RouteMonitor(store, clock, ""))
+            ),
             CronJobs(),
             BackupJobs(ids),
             ConstraintEnforcer(),

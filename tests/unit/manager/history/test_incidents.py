@@ -23,7 +23,7 @@ from manager.dispatcher import node_status
 from manager.history import incidents, route_incidents
 from manager.history.incident_detector import IncidentDetector
 from manager.history.leaderless_periods import LeaderlessPeriod
-from manager.routes.traffic_history import TrafficHistory
+from manager.routes.monitor import RouteMonitor
 from manager.store.store import Store
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
@@ -170,9 +170,10 @@ async def test_a_noisy_stack_displaces_only_its_own_incidents_and_all_expire(wor
 
 async def test_lasting_errors_of_a_route_are_one_incident(world: World):
     await world.put(replace(WEB, spec=replace(WEB.spec, labels={ROUTE: "shop.test:80"})))
-    traffic = TrafficHistory()
+    monitor = RouteMonitor(world.store, LoopClock(), "")
+    traffic = monitor.traffic
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(route_incidents.run(world.store, traffic, LoopClock(), world.ids))
+        task = group.create_task(route_incidents.run(world.store, monitor, LoopClock(), world.ids))
         for n in range(40):
             sums = RouteTraffic(
                 route="shop.test", requests=9 * n, errors=9 * min(n, 15), latency_s=0

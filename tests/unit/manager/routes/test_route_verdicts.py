@@ -50,6 +50,7 @@ class Site:
         self.answer = 200
         self.delay_s = 0.0
         self.requests = 0
+        self.lags = False  # whether the proxy has yet to load its routes
         self.listeners = OPEN
         self._number = 0
         self._running = None
@@ -58,7 +59,9 @@ class Site:
         """Start a new leader."""
         await self.resign()
         self.ports = PortChecks(self.store, self._check_ports)
-        self.monitor = RouteMonitor(self.store, self.clock, "m1", self.ports)
+        self.monitor = RouteMonitor(
+            self.store, self.clock, "m1", self.ports, lambda _: not self.lags
+        )
         self.checks = RouteChecks(self.store, self.clock, self.monitor)
         self._running = asyncio.gather(self.checks.run(), self.ports.run())
         await asyncio.sleep(1)
@@ -216,13 +219,20 @@ async def test_a_warm_up_is_awaited(site: Site) -> None:
     assert await site.state("php", after_s=5) is VerdictState.READY
 
 
-async def test_an_answer_by_the_old_labels_proves_nothing(site: Site) -> None:
+@pytest.mark.parametrize(
+    ("lag_s", "state"),
+    [(2, VerdictState.FAILED), (15, VerdictState.FAILED), (99, VerdictState.UNVERIFIED)],
+)
+async def test_an_answer_by_the_old_labels_proves_nothing(site: Site, lag_s, state) -> None:
     await site.change("web", 200, 200)
     web = site.store.view().get(Service, "web")
     spec = replace(web.spec, labels=LABELS | {"shoal.route": f"{site.host}:81"})
     await site.store.update(lambda tx: tx.put(replace(web, spec=spec)))
-    asyncio.get_running_loop().call_later(2, setattr, site, "answer", "no-task")
-    assert await site.state("web", after_s=80) is VerdictState.FAILED
+    site.lags = True
+    asyncio.get_running_loop().call_later(
+        lag_s, vars(site).update, {"lags": False, "answer": "no-task"}
+    )
+    assert await site.state("web", after_s=90) is state
 
 
 @pytest.mark.parametrize(
