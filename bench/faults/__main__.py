@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from bench.docker_swarm import DockerCluster
-from bench.faults import promises, rows
+from bench.faults import lost_database, promises, rows
 from bench.faults.rows import ROWS, Row
 from bench.faults.site import Site, SwarmSite
 from bench.faults.visitors import Record
@@ -27,13 +27,26 @@ from lab.namespaces import LabError
 
 T = TypeVar("T")
 OWN, EARLIER, SWARM = "Shoal", "0.4.0", "Swarm"
+_NAMES = [*ROWS, *lost_database.ROWS]
 _COLUMNS = "  {:<8}{:>17}{:>12}{:>15}{:>16}  {}"
 
 
 def main() -> None:
     args = _parse_arguments()
+    names = args.rows or _NAMES
+    failed = _play_on_sites([name for name in names if name in ROWS], args)
+    for name in filter(lost_database.ROWS.__contains__, names):
+        if not _lose_database(name, verbose=args.verbose):
+            failed.append(name)
+    print(f"\nFailed: {' '.join(failed)}" if failed else "\nShoal kept each promise.")
+    sys.exit(1 if failed else 0)
+
+
+def _play_on_sites(names: list[str], args: argparse.Namespace) -> list[str]:
+    """Return the rows that have failed, and the peers that did not start."""
+    if not names:
+        return []
     peers = [EARLIER, SWARM] if shutil.which("dockerd") else [EARLIER]
-    names = args.rows or list(ROWS)
     with contextlib.ExitStack() as stack:
         sides = [OWN] if args.alone else [OWN, *peers]
         sites = {side: _create_site(side, stack, args.logs) for side in sides}
@@ -43,19 +56,41 @@ def main() -> None:
         headings = ("failed requests", "errors for", "slowest answer", "replaced tasks", "promise")
         print(_COLUMNS.format("", *headings))
         failed = [name for name in names if not _play(name, running, verbose=args.verbose)]
-    print(f"\nFailed: {' '.join(failed)}" if failed else "\nShoal kept each promise.")
-    sys.exit(1 if failed or running != sites else 0)
+    return failed + [side for side in sites if side not in running]
+
+
+def _lose_database(name: str, *, verbose: bool) -> bool:
+    """Play and print a row of `lost_database`. Return whether its promises held."""
+    row = lost_database.ROWS[name]
+    print(f"{name}: {row.title}", flush=True)
+    cluster = Cluster(f"faults-{os.getpid()}-db")
+    try:
+        result = lost_database.play(cluster, row)
+    except (LabError, DaemonEnded) as error:
+        print(f"  {OWN:<8}not measured: {error}", flush=True)
+        return False
+    finally:
+        cluster.down()
+    broken = list(result.broken())
+    lost = f"{len(result.lost)} of {len(result.writes)} rows lost"
+    verdict = "broken" if broken else "holds"
+    print(f"  {OWN:<8}{lost}; {result.gap_s:.1f} s without a write  {verdict}")
+    for note in (*broken, *(result.output.splitlines() if verbose else ())):
+        print(f"{'':<10}{note}")
+    return not broken
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.faults", description=__doc__)
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)} (default: all)")
+    parser.add_argument(
+        "rows", nargs="*", metavar="ROW", help=f"{', '.join(_NAMES)} (default: all)"
+    )
     parser.add_argument("--alone", action="store_true", help="leave out the peers")
     parser.add_argument("--verbose", action="store_true", help="print all failures and events")
     parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="keep the daemons' logs")
     args = parser.parse_args()
-    if unknown := set(args.rows) - set(ROWS):
-        parser.error(f"no row {min(unknown)!r}; there are: {', '.join(ROWS)}")
+    if unknown := set(args.rows) - set(_NAMES):
+        parser.error(f"no row {min(unknown)!r}; there are: {', '.join(_NAMES)}")
     if os.geteuid() != 0:
         parser.error("lab machines need root")
     if args.logs:

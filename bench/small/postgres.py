@@ -15,9 +15,17 @@ class Session:
         self._connection = connection
         self._input = connection.makefile("rb")
 
-    def start(self) -> None:
-        self._send(b"", struct.pack("!I", _PROTOCOL_3) + b"user\0postgres\0\0")
-        self._read_answer()
+    @classmethod
+    def open(cls, connection: socket.socket) -> "Session":
+        """Log in. If that fails, the connection is closed."""
+        session = cls(connection)
+        try:
+            session._send(b"", struct.pack("!I", _PROTOCOL_3) + b"user\0postgres\0\0")
+            session._read_answer()
+        except (OSError, LabError):
+            session.close()
+            raise
+        return session
 
     def query(self, text: str) -> str:
         """Run the statements, and return the value of the last row, which has one column."""

@@ -92,13 +92,7 @@ class Site:
 
     def connect(self) -> Session:
         """Return a new session with the database. Raises OSError and LabError."""
-        session = Session(Client(self.cluster, self.home.ip, stacks.DATABASE_PORT).connect(""))
-        try:
-            session.start()
-        except (OSError, LabError):
-            session.close()
-            raise
-        return session
+        return Session.open(Client(self.cluster, self.home.ip, stacks.DATABASE_PORT).connect(""))
 
     def run(self, *words: str) -> Result:
         """Run the command `shoal`, or `docker`."""

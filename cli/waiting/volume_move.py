@@ -26,10 +26,13 @@ _FAILURES = (CliError, OSError, ValueError, MalformedResponse)
 class VolumeMoveWatcher:
     """Follows the move or restore of the volume or service `name`, which runs in the cluster."""
 
-    def __init__(self, client: Client, name: str, operation: str = "move or restore") -> None:
+    def __init__(
+        self, client: Client, name: str, operation: str = "move or restore", title: str = ""
+    ) -> None:
         self._client = client
         self._operation = operation  # a noun, for the last line
         self._name = name
+        self._title = title or name  # for the last line, too
         self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
 
     def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
@@ -68,7 +71,7 @@ class VolumeMoveWatcher:
         if error:
             raise ServicesNotReady(error, VerdictState(last.get("Verdict", VerdictState.FAILED)))
         if last.get("IsDone"):
-            click.echo(f"The {self._operation} of {self._name} is complete.")
+            click.echo(f"The {self._operation} of {self._title} is complete.")
         return True
 
     def _reports(self, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:

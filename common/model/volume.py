@@ -6,6 +6,7 @@ more, the plugin unmounts it, and the controller detaches it from the node. `pub
 current step for each node.
 """
 
+import datetime as dt
 import enum
 import re
 
@@ -174,6 +175,13 @@ class CopyState(enum.Enum):
     MOUNTED = "mounted"  # it has options or a driver, so its files may be anywhere
 
 
+class NewerWrites(Model, frozen=True, kw_only=True):
+    """The time in which a copy may have taken writes that the restored files lack."""
+
+    since: dt.datetime | None = None  # of the backup; None: only the user's backup program knows
+    until: dt.datetime  # of the restore
+
+
 class VolumeCopy(Model, frozen=True, kw_only=True):
     """The directory that one node has under a volume's name."""
 
@@ -190,6 +198,8 @@ class VolumeCopy(Model, frozen=True, kw_only=True):
     # Measured only if there are copies to choose from
     size: int = -1  # in bytes; -1: unknown
     changed_at: float = 0.0  # in seconds since 1970; 0: unknown
+    # Set by a restore elsewhere while its node was silent. It counts in the states AWAY and LEFT.
+    newer_writes: NewerWrites | None = None
 
 
 class DatabaseFiles(Model, frozen=True, kw_only=True):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from common.model.alert import NotifiedError
+from common.model.remedy import Remedy, split_alternatives
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 
@@ -131,7 +132,13 @@ def _lines(problem: Problem) -> list[str]:
     lines = [f"{problem.severity} {problem.name}: {problem.text}"]
     if problem.reason_code == Reason.BAD_RELEASE:
         lines.append(f"  {problem.remedy}")
-    return lines
+    ways = split_alternatives(Remedy(problem.remedy_parts))
+    return lines + [f"  {way!s}" for way in ways if _recovers_node(way)]
+
+
+def _recovers_node(way: Remedy) -> bool:
+    """Such a remedy is in the alert, because the site is down until somebody decides on it."""
+    return any(part.command[1:3] == ("node", "recover") for part in way.parts)
 
 
 def format_message(sender: str, lines: Sequence[str]) -> str:

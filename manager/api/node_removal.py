@@ -5,7 +5,7 @@ from common.model.volume import CopyState
 from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import View
-from manager.volume_rules import consumers, records, sharing
+from manager.volume_rules import consumers, newer_copies, records, sharing
 
 LISTED_MAX = 10
 
@@ -16,6 +16,12 @@ def volume_loss_warnings(view: View, node: Node) -> list[str]:
     for record in records.list_on_node(view, node.id):
         copy = record.find_copy(node.id)
         if copy not in records.existing_copies(record) or copy is None or copy.is_lost:
+            continue
+        if newer_copies.is_newer(copy):
+            warnings.append(
+                f"{newer_copies.describe(record.id, copy)}. Keep that machine's disk, or give them "
+                f"up: shoal volume forget --from {name} {record.id}"
+            )
             continue
         services = [
             s

@@ -14,7 +14,15 @@ from manager.specs import constraint, local_volumes
 from manager.specs.outdated_tasks import constraints
 from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
-from manager.volume_rules import consumers, homes, legacy_format, record_updates, records, sharing
+from manager.volume_rules import (
+    consumers,
+    homes,
+    legacy_format,
+    newer_copies,
+    record_updates,
+    records,
+    sharing,
+)
 from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.sharing import SharingMode
 
@@ -68,10 +76,13 @@ class VolumeHomes:
     async def forget(self, volume: str, source: str = "") -> None:
         """Give up the files of `volume`: the next task starts with a new, empty volume.
 
-        For `source`, see `set`. Raises Conflict, Invalid and NotFound.
+        For `source`, see `set`. If a restore has left newer files there, only these are given up.
+        Raises Conflict, Invalid and NotFound.
         """
 
         def write(tx: Tx) -> None:
+            if newer_copies.give_up(tx, volume, source):
+                return
             source_id, services = _concerned(tx, volume, source)
             for service in services:
                 for task in filter(nodes.is_placed, consumers.tasks_mounting(tx, service, volume)):

@@ -221,7 +221,7 @@ def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None
     services, where = consumers.services_mounting(view, record.id), format_node_names(copies)
     # Without backups, `why` speaks only of what enabling them would cover, and of services' data.
     is_wanted = find_backup_plan(view) is None or _has_job(services)
-    replaced = (CopyState.OLD, CopyState.AWAY)
+    replaced = (CopyState.OLD, CopyState.AWAY, CopyState.LEFT)
     if is_excluded(view, record.id):
         reason, is_wanted = "it has the label shoal.backup=off", True
     elif original_volume_name(record.id) or all(copy.state in replaced for copy in copies):

@@ -15,7 +15,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.failure_advice import delete_files_remedies
 from manager.queries.nodes import hostname_or_id, replacement_node, unique_name_or_id
 from manager.store.view import View
-from manager.volume_rules import homes
+from manager.volume_rules import homes, newer_copies
 
 _HOMES = command("volume", "homes")
 _KEEP = "do not remove it before its files are rescued or restored; see: " + _HOMES
@@ -55,8 +55,9 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
     if node.status.state is NodeState.DOWN:
         kept = format_names(homes.volumes_only_on(view, node), REASONS_MAX)
         volumes = f"it has the only files of {kept}" if kept else ""
+        newer = newer_copies.on_node(view, node.id)
         again = replacement_node(view, node.id, name)
-        if not kept and again is not None and again.status.addr == node.status.addr:
+        if not kept and not newer and again is not None and again.status.addr == node.status.addr:
             yield problem(
                 severity="warning",
                 text="has joined again, and its earlier entry is left",
@@ -70,12 +71,11 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             since=node.status.down_since or node.updated_at,
             reasons=(
                 *filter(None, (node.status.message, volumes)),
+                *(newer_copies.describe(*pair) for pair in [*newer.items()][:REASONS_MAX]),
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
             tried="its tasks move to other nodes, as soon as their services allow that",
-            remedy=start_node_remedy(node)
-            + ". If it is permanently gone: "
-            + (_KEEP if kept else _removal(view, node)),
+            remedy=start_node_remedy(node) + ". If it is permanently gone: " + _if_gone(view, node),
         )
         return
     if full:
@@ -103,6 +103,15 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             if has_copy
             else "run on that machine: " + command("check"),
         )
+
+
+def _if_gone(view: View, node: Node) -> Words:
+    if homes.volumes_only_on(view, node):
+        return _KEEP
+    if newer := newer_copies.on_node(view, node.id):
+        forget = newer_copies.forget_command(view, next(iter(newer.values())), *newer)
+        return "keep its disk until you have the newer writes, or give them up: " + forget
+    return _removal(view, node)
 
 
 def _removal(view: View, node: Node) -> Words:

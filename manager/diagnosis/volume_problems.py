@@ -247,8 +247,9 @@ def _reach_home(view: View, service: Service, known: list[VolumeLocation]) -> Wo
         ways, others = [f"{home} has joined again; use its files: " + use], []
     elif again is not None:
         ways = []
-    if remedies.can_restore(view, service) and not record.is_bind_mount:
-        ways.append(remedies.restore_remedy(view, service, volume))
+    saved = (at.volume for at in known if remedies.can_restore(view, service, at.volume))
+    if not record.is_bind_mount and (first := next(saved, "")):
+        ways.append(remedies.recover_remedy(view, first, known[0].node_id))
     if others := [copy for copy in others if remedies.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "

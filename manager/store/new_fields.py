@@ -66,6 +66,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     VolumeRecord: (
         NewField("id", "0.4.0", "records of volumes"),
         NewField("databases", "0.6.0", "versions of databases in volumes"),
+        NewField("copies.newer_writes", "0.6.0", "times of writes that a restore lacks"),
     ),
     Access: (NewField("id", "0.3.0", "access rights"),),
     AccessRoot: (NewField("id", "0.3.0", "access rights"),),

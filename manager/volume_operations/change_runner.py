@@ -1,7 +1,8 @@
 """Runs the moves and restores of volumes on the leader. Clients only follow them.
 
 If the leader is lost while files are copied or restored, the next one gives the change up, and the
-services start again with their old files. If the files were complete, it finishes the change.
+services start again with their old files. If the files were complete, it finishes the change. One
+transaction stores that for all parts of a change, so the next leader finishes all or none.
 """
 
 import asyncio
@@ -60,6 +61,7 @@ class _RunningChange:
         self.log = ProgressLog()
         self.cancelled = asyncio.Event()
         self.can_be_cancelled = prepared.work is not None
+        self.together = [self]  # the parts that are committed in one transaction
 
 
 class VolumeChangeRunner:
@@ -89,10 +91,13 @@ class VolumeChangeRunner:
         Without `background`, closing the iterator cancels the change, if it is not too late.
         """
         try:
-            run, *_ = [self._start(prepared) for prepared in parts]
+            runs = [self._start(prepared) for prepared in parts]
         except Unavailable as error:
             yield Progress(error=describe_error(error))
             return
+        for part in runs:
+            part.together = runs
+        run = runs[0]
         try:
             async with contextlib.aclosing(self._reports(run.prepared.change.id)) as reports:
                 async for progress in reports:
@@ -290,13 +295,24 @@ class VolumeChangeRunner:
         run.can_be_cancelled = False
         try:
             working.result()
-            await self._store.update(lambda tx: run.completion.commit(tx, self._clock.now()))
+            await self._store.update(partial(self._commit, run))
         except ShoalError as error:
             return replace(change, error=describe_error(error)[:ERROR_MAX])
         if prepared.affected_services:
             where = hostname_or_id(prepared.destination)
             run.log.add(Progress(step=f"starting {prepared.affected_services_text} on {where}"))
         return replace(change, state=PLACING)
+
+    def _commit(self, run: _RunningChange, tx: Tx) -> None:
+        stored = _stored(tx, run.prepared.change.id)
+        if stored is not None and stored.state != COPYING:
+            return  # another part has done it
+        for part in run.together:
+            part.completion.commit(tx, self._clock.now())
+
+    def _has_other_parts(self, id: str) -> bool:
+        runs, ended = self._parts(id)
+        return len(runs) + len(ended) > 1
 
     async def _work(
         self,
@@ -346,6 +362,9 @@ class VolumeChangeRunner:
         except ShoalError as error:
             log.warning("cannot finish the %s: %s", run.prepared.title, error)
             is_refused = isinstance(error, Conflict) and change.state == PLACING
+            if self._has_other_parts(change.id):
+                # Their services may run already, so this part is tried as long as it has a node.
+                is_refused &= self._store.view().get(Node, change.destination) is None
             state = COPYING if is_refused and await run.completion.roll_back() else change.state
             return replace(change, state=state, error=describe_error(error)[:ERROR_MAX])
         else:
@@ -378,7 +397,8 @@ class VolumeChangeRunner:
             if (stored := _stored(tx, id)) is not None and stored.state != COPYING:
                 return ""
             change_state.advance_state(tx, id, None)
-            error = _failure(tx, prepared, reason, run.completion.abort(tx))
+            is_partial = self._is_another_part_committed(tx, id)
+            error = _failure(tx, prepared, reason, run.completion.abort(tx), is_partial=is_partial)
             outcomes.record(tx, _outcome(run, (), error))
             return error
 
@@ -388,6 +408,11 @@ class VolumeChangeRunner:
             del self._runs[id]  # so that requests find its outcome, while the nodes clean up
             await run.completion.clean_up()
         return bool(error)
+
+    def _is_another_part_committed(self, view: View, id: str) -> bool:
+        runs, ended = self._parts(id)
+        stored = filter(None, (_stored(view, run.prepared.change.id) for run in runs))
+        return any(part.state != COPYING for part in stored) or not all(one.error for one in ended)
 
 
 def _hold(prepared: PreparedChange, tx: Tx) -> set[str]:
@@ -454,13 +479,18 @@ def _report_delay(run: _RunningChange, change: Change) -> None:
         run.log.add(Progress(error=f"{reason}. {rest}"))
 
 
-def _failure(view: View, prepared: PreparedChange, reason: str, more: list[str]) -> str:
+def _failure(
+    view: View, prepared: PreparedChange, reason: str, more: list[str], *, is_partial: bool
+) -> str:
     """Return `reason`, followed by what has happened to the volumes and their services."""
     sentences, old = [prepared.insert_node_names(reason)], view.get(Node, prepared.source.id)
     if prepared.affected_services and old is not None and old.status.state is not NodeState.DOWN:
         stopped = prepared.affected_services_text
         sentences.append(f"{stopped[0].upper()}{stopped[1:]} starts again on {hostname_or_id(old)}")
-    return ". ".join([*sentences, f"Nothing was {prepared.change.verb}", *more])
+    result = f"Nothing was {prepared.change.verb}"
+    if is_partial:
+        result = f"The {prepared.title} is missing, but the other volumes are restored"
+    return ". ".join([*sentences, result, *more])
 
 
 def _outcome(run: _RunningChange, notes: tuple[str, ...], error: str) -> VolumeOutcome:

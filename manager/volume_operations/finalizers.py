@@ -16,7 +16,7 @@ from common.errors import Conflict, ShoalError
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, REPLACE_PATH, SET_ASIDE, SWAP
-from manager.queries.nodes import hostname_or_id
+from manager.queries.nodes import hostname_or_id, is_ready
 from manager.store.store import Store, Tx, View
 from manager.volume_operations import backup_restore_jobs, change_state, move_plan
 from manager.volume_operations.change_types import (
@@ -30,7 +30,7 @@ from manager.volume_operations.change_types import (
 from manager.volume_operations.completion_hints import retained_copy_hints, volume_rm_command
 from manager.volume_operations.node_volume_client import NodeVolumeClient
 from manager.volume_operations.prepared_change import PreparedChange
-from manager.volume_rules import records
+from manager.volume_rules import newer_copies, records
 
 log = logging.getLogger(__name__)
 
@@ -183,7 +183,12 @@ class _SwapFinalizer:
                 "when you do "
                 f"not need them any more: {volume_rm_command(view, new, kept.values())}"
             ]
-        return [*notes, *retained_copy_hints(view, old, names[0], {name: name for name in names})]
+        return [*notes, *self._old_home_hints(view)]
+
+    def _old_home_hints(self, view: View) -> list[str]:
+        names = self._swap.volume_names
+        copies = {name: name for name in names}
+        return retained_copy_hints(view, self._prepared.source, names[0], copies)
 
     def finish(self, tx: Tx, now: dt.datetime) -> None:
         move_plan.repin_services(
@@ -220,6 +225,24 @@ class _SwapFinalizer:
 
 class _RestoreFinalizer(_SwapFinalizer):
     _stopped_job = ""  # id of the job that `abort` has stopped before its end
+
+    def commit(self, tx: Tx, now: dt.datetime) -> None:
+        super().commit(tx, now)
+        for name in self._swap.volume_names:
+            since = self._prepared.backup_times.get(name)
+            newer_copies.note_restore(tx, name, self._swap.source, since, now)
+
+    def _old_home_hints(self, view: View) -> list[str]:
+        hints = []
+        for name in self._swap.volume_names:
+            copy = records.get(view, name).find_copy(self._swap.source)
+            if copy is not None and copy.newer_writes and not is_ready(view, copy.node_id):
+                forget = newer_copies.forget_command(view, copy, name)
+                hints.append(
+                    f"{newer_copies.describe(name, copy)}; keep its disk until you have them, or "
+                    f"give them up: {forget!s}"
+                )
+        return hints or super()._old_home_hints(view)
 
     def abort(self, tx: Tx) -> list[str]:
         node = hostname_or_id(self._prepared.destination)

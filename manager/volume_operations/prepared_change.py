@@ -1,5 +1,6 @@
 """A change of volumes with its services and nodes, and the words in which users hear of it."""
 
+import datetime as dt
 from collections.abc import AsyncGenerator, Callable
 
 import msgspec
@@ -41,6 +42,7 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     work: Callable[[], AsyncGenerator[Progress, None]] | None = None
     command: str = ""  # the command that asks for it
     notes: tuple[str, ...] = ()  # for the user, if it succeeds
+    backup_times: dict[str, dt.datetime] = {}  # of a restore from the repository, by volume
 
     @property
     def affected_services(self) -> list[Service]:

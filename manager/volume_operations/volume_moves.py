@@ -317,7 +317,7 @@ def _home(view: View, volume: str, new: Node) -> str:
         raise Conflict(f"volume {volume} is on {hostname} already")
     if node is None or node.status.state is NodeState.DOWN:
         ways = (
-            f"to go on {remedies.restore_remedy(view, service, volume)!s}"
+            f"{remedies.recover_remedy(view, volume, node_id)!s}"
             for user in found[0].users
             for service in view.find(Service, name=user)
             if remedies.can_restore(view, service, volume)

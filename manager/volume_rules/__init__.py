@@ -12,6 +12,7 @@ or the user chose it. While files are split, stale or lost, `shoal why` says so.
   record_updates   what a placed task, or the user's choice, does to a record
   node_reports     what a node's report does to a record, and which mark the node gets
   old_copies       which of the copies that were set aside an undo takes
+  newer_copies     the files that a restore has left on a silent node
   data_risks       what endangers files until the user acts
   change_warnings  what a change risks
   remedies         the commands that both suggest

@@ -15,7 +15,7 @@ from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, VolumeScope
 from manager.store.view import View
-from manager.volume_rules import consumers, homes, records, sharing
+from manager.volume_rules import consumers, homes, newer_copies, records, sharing
 from manager.volume_rules.consumers import WriterConflict
 from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.remedies import (
@@ -97,7 +97,10 @@ def _check_copies(view: View, service: Service, record: VolumeRecord) -> Iterato
     )
     is_meant = is_common or is_alone or allows_per_node_files(service)
     left = [copy for copy in record.copies_in_state(CopyState.LEFT) if not copy.is_missing]
-    if left and own and not record.is_outdated:
+    newer = newer_copies.of_record(record)
+    if newer and own and not record.is_outdated:
+        yield _newer_copy_problem(view, service, volume, own[0], newer[0])
+    elif left and own and not record.is_outdated:
         yield _stale_copy_problem(view, service, volume, own[0], left, may_leave=may_leave)
     elif not is_meant and len(split := split_copies(view, record)) > 1:
         yield _split_problem(view, service, record, split)
@@ -207,6 +210,24 @@ def _lost_files_problem(
             *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
         ),
         remedy=restore + keep if other is None or copy.node_id == record.home else keep,
+    )
+
+
+def _newer_copy_problem(
+    view: View, service: Service, volume: str, now: VolumeCopy, newer: VolumeCopy
+) -> Problem:
+    ways: list[Words] = [newer_copies.rescue_remedy(view, newer)]
+    ways.append("give them up: " + newer_copies.forget_command(view, newer, volume))
+    is_usable = not nodes.placement_blocker(view, newer.node_id, TaskSpec())
+    if is_usable and can_be_home(view, volume, newer.node_id):
+        go_back = set_home_commands(view, volume, newer.node_id)
+        ways.append("go back to them, without the writes since the restore: " + go_back)
+    return Problem.for_service(
+        service,
+        text=f"uses a restored backup of its volume {volume}, and {newer.hostname} has newer files",
+        reasons=(newer_copies.describe(volume, newer), *map(describe_copy, (now, newer))),
+        remedy=join_remedies(OR, ways),
+        severity="warning",
     )
 
 

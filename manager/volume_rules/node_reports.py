@@ -142,7 +142,8 @@ def _present(
     if copy.state is not USED or (mark.generation >= record.generation and not copy.is_lost):
         copy = replace(copy, generation=mark.generation)
     if copy.state is AWAY and was_away:
-        copy = replace(copy, state=LEFT)
+        # It may have been written since it was measured, and the user chooses by that time.
+        copy = replace(copy, state=LEFT, size=-1, changed_at=0.0)
     copy = replace(
         copy, hostname=nodes.hostname_or_id(node), is_missing=False, stack=reported.stack
     )

@@ -11,7 +11,7 @@ from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import Tx, View
-from manager.volume_rules import consumers, homes, records, sharing
+from manager.volume_rules import consumers, homes, newer_copies, records, sharing
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.sharing import SharingMode
 
@@ -156,6 +156,7 @@ def relocate(
     With `source`, only the users of that node's copy change; otherwise all. `is_new`: a move or
     restore puts the files there. `key` is any unique text, for a volume that no task has used.
     """
+    _keep_replicas_together(tx, volume)
     record = old = records.get(tx, volume)
     if record.find_copy(source) is None and (earlier := tx.get(Node, source)) is not None:
         # Its machine may have joined again during the move or restore.
@@ -176,7 +177,7 @@ def relocate(
     record = _given_up(tx, record, gone, names)
     # A new mark follows. Until then, the files may have none, or that of a copy from before.
     here = replace(here, state=USED, users=tuple(sorted(names)), generation=0)
-    here = replace(here, is_missing=False, is_lost=False)
+    here = replace(here, is_missing=False, is_lost=False, newer_writes=None)
     record = records.with_copy(record, replace(here, size=-1, changed_at=0.0) if is_new else here)
     home, moved_from = record.find_copy(record.home), {*record.moved_from, source * is_new}
     record = replace(
@@ -192,10 +193,22 @@ def relocate(
 
 def forget(tx: Tx, volume: str, source: str = "") -> None:
     """Give up the files of `volume`, on the node `source` or on all."""
+    _keep_replicas_together(tx, volume)
     record = records.get(tx, volume)
     record = _given_up(tx, record, _concerned(record, source), ())
     home = next((copy.node_id for copy in records.copies_in_use(tx, record)), "")
     records.put(tx, replace(_raised(record), home=home, key=record.key or volume, moved_from=()))
+
+
+def _keep_replicas_together(tx: Tx, volume: str) -> None:
+    """Let replicas go on sharing the volumes that they have shared only because of `volume`."""
+    for service in consumers.services_mounting(tx, volume):
+        if volume not in sharing.volumes_holding_all_tasks(tx, service):
+            continue
+        for other in records.list_for_service(tx, service):
+            is_unsaid = sharing.sharing_mode(tx, service, other) is SharingMode.UNSAID
+            if is_unsaid and not other.is_bind_mount and len(records.copies_in_use(tx, other)) == 1:
+                records.put(tx, replace(other, is_shared=True))
 
 
 def _concerned(record: VolumeRecord, source: str) -> list[VolumeCopy]:
@@ -250,7 +263,7 @@ def prune_record(tx: Tx, volume: str) -> None:
     services = consumers.services_mounting(tx, volume)
     for copy in record.copies:
         node = tx.get(Node, copy.node_id)
-        if node is None and copy.state not in (USED, LEFT):
+        if node is None and copy.state not in (USED, LEFT) and not newer_copies.is_newer(copy):
             record = records.without_copy(record, copy.node_id)
         elif node is not None and copy.hostname != nodes.hostname_or_id(node):
             record = records.with_copy(record, replace(copy, hostname=nodes.hostname_or_id(node)))

@@ -1,6 +1,7 @@
 """Builds the commands and texts that messages about local volumes share."""
 
 import datetime as dt
+import math
 import re
 
 from common.byte_sizes import format_bytes
@@ -14,7 +15,7 @@ from manager.queries import nodes
 from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
-from manager.volume_rules import consumers, homes, legacy_format, records, sharing
+from manager.volume_rules import consumers, homes, legacy_format, newer_copies, records, sharing
 from manager.volume_rules.sharing import SharingMode
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
@@ -88,7 +89,30 @@ def restore_remedy(view: View, service: Service, volume: str, *, needs_node: boo
     )
     to = ("--to", "NODE") if needs_node else ()
     restore = command(group, "restore", service.spec.name, *to)
-    return "from a backup: " + with_blockers_stopped(view, volume, restore)
+    price = _restore_price(view, volume)
+    return f"from {price}: " + with_blockers_stopped(view, volume, restore)
+
+
+def recover_remedy(view: View, volume: str, node_id: str) -> Remedy:
+    """Return the command that restores the volumes of a lost node, with what it costs `volume`."""
+    recover = command("node", "recover", nodes.unique_name_or_id(view, node_id))
+    price = _restore_price(view, volume)
+    return f"if it is lost, go on from {price}: " + with_blockers_stopped(view, volume, recover)
+
+
+def _restore_price(view: View, volume: str) -> str:
+    status = view.get(BackupStatus, volume)
+    if status is None or status.made_at is None:
+        return "the last backup, without later writes"
+    backup = f"the backup of {newer_copies.format_time(status.made_at)}"
+    home = view.get(Node, records.get(view, volume).home)
+    if home is None or home.status.down_since is None:
+        return f"{backup}, without later writes"
+    minutes = math.ceil((home.status.down_since - status.made_at).total_seconds() / 60)
+    if minutes <= 1:
+        return f"{backup}, without the last minute of writes"
+    span = f"{minutes} minutes" if minutes < 120 else f"{round(minutes / 60)} hours"
+    return f"{backup}, without the last {span} of writes"
 
 
 def can_be_home(view: View, volume: str, node_id: str) -> bool:

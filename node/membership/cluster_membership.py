@@ -13,7 +13,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any
 
 import msgspec
@@ -25,7 +25,7 @@ from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_DIRECTORY, DaemonConfig
 from common.crypto.tls import MANAGER, WORKER, Credentials
-from common.errors import ShoalError
+from common.errors import ShoalError, Unavailable
 from common.ids import IdGenerator
 from common.model import audit
 from common.model.cluster import Cluster
@@ -551,6 +551,12 @@ class ClusterMembership:
     def is_clone(self) -> bool:
         """Whether the cluster takes another machine for this node."""
         return bool(self.follower.original or self.twin_reason)
+
+    async def fence_volumes(self, volumes: Collection[str]) -> list[str]:
+        """See `Agent.fence_volumes`."""
+        if self._agent is None:
+            raise Unavailable("the daemon has only just started; try again in a moment")
+        return await self._agent.fence_volumes(volumes)
 
     def _take_notice(self, notice: ManagerListNotice) -> str:
         """Make the agent try the managers in `notice` next, unless it has a session with a manager.

@@ -38,6 +38,7 @@ LONG = (
     "stacks/test_lasting_identity.py",
     "backups/test_shop_recovery.py",
     "backups/test_restore_failures.py",
+    "backups/test_lost_machine.py",
     "cluster/test_recovery.py",
     "cluster/test_changing_machines.py",
     "monitoring/test_console.py",

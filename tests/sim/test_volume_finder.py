@@ -19,6 +19,12 @@ CASES = {
         "deploy db; lose-disk @data; away @data; rm-down-nodes; deploy db most=1"
     ),
     "a restore beside a twin": "deploy db report; deploy --docker db name=db2; lose-disk @data",
+    "a recovery beside a node that is cut off": (
+        "deploy db report; back-up db; away @data; recover @data; back m1"
+    ),
+    "replicas lose the volume that kept them together": (
+        "deploy db report mounts=data:ro,logs replicas=2; off @data; forget data"
+    ),
     "a renamed service": "deploy db; deploy --no-prune db name=db2; rm-renamed",
     "a prune on a drained home": "deploy db; drain @data; prune @data; activate @data",
     "from no replica to two": "deploy db; scale db 0; scale db 2",

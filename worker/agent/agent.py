@@ -10,7 +10,7 @@ import contextlib
 import errno
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from typing import Protocol
 
@@ -18,7 +18,7 @@ import msgspec
 
 from common.asyncio_tasks import run_as_task
 from common.clock import Clock
-from common.errors import NodeRemoved, ShoalError, describe_error
+from common.errors import NodeRemoved, ShoalError, Unavailable, describe_error
 from common.model.node import NodeDescription
 from common.protocol.dispatcher import (
     Assign,
@@ -60,6 +60,7 @@ from worker.network.controller.standalone_attachments import StandaloneAttachmen
 from worker.pressure.resource_reporter import ResourceReporter
 from worker.pressure.shortage_log import ShortageLog
 from worker.proxy.node_proxy import NodeProxy
+from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
 
@@ -280,6 +281,23 @@ class Agent:
         self._backoff.reset()
         self._moved.set()
         self._hinted.set()
+
+    async def fence_volumes(self, volumes: Collection[str]) -> list[str]:
+        """Stop the tasks that mount one of `volumes` for good, and return their names.
+
+        Raises Unavailable.
+        """
+        tasks = self._tasks.unfinished()
+        if tasks is None:
+            raise Unavailable("the daemon has only just started; try again in a moment")
+        node = await self._host.describe()
+        users = [
+            task
+            for task in tasks
+            if not resources_used_by_tasks([task], node).volumes.isdisjoint(volumes)
+        ]
+        await self._tasks.stop_for_good([task.id for task in users])
+        return [task.name for task in users]
 
     def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
         """Make the agent try the managers at `addresses` next, unless it has a session.

@@ -7,17 +7,21 @@ reporter holds the states that the managers of the cluster have not stored yet.
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from common.clock import Clock
+from common.errors import Unavailable
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import UnorderedDigest
 from common.protocol.task_usage import TaskUsage
 from common.protocol.timeouts import WORK_S
 from worker.agent.executor import Executor
+from worker.agent.polling import poll_until
 from worker.agent.status_reporter import StatusReporter, can_batch_status, is_starting_or_stopping
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import Evictions, TaskManager, remove_orphaned_container
@@ -129,6 +133,32 @@ class NodeTasks:
         for task in assign.tasks:
             self._assign(task)
         self._may_start.set()
+
+    async def stop_for_good(self, task_ids: Iterable[str]) -> None:
+        """Stop tasks as a manager would. Neither a reboot nor a manager starts them again.
+
+        Returns when their containers have ended. Raises Unavailable if the disk does not store it.
+        """
+        stopping = [self._task_managers[id] for id in task_ids if id in self._task_managers]
+        for task_manager in stopping:
+            task_manager.update(replace(task_manager.task, desired_state=TaskState.SHUTDOWN))
+            self._database.put(task_manager.task, task_manager.status)
+
+        def is_stopped(task_manager: TaskManager) -> bool:
+            seen = self._executor.container_state(task_manager.task.id)
+            # A start that is under way has no live container yet.
+            is_over = task_manager.status.state.has_ended or not self.find(task_manager.task.id)
+            return is_over and (seen is None or not seen.is_live)
+
+        async def are_stopped() -> bool:
+            return all(map(is_stopped, stopping))
+
+        await poll_until(are_stopped)
+        if not await self._database.flush(sync=True):
+            raise Unavailable(
+                "the tasks are stopped, but the disk does not store that, so a reboot would start "
+                "them; free space on it, or switch the machine off"
+            )
 
     def all(self) -> list[Task]:
         """Return all assigned tasks."""

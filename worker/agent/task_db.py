@@ -100,16 +100,19 @@ class TaskDatabase:
                 await asyncio.sleep(RETRY_MAX_S)
                 self._news.set()
 
-    async def flush(self) -> bool:
+    async def flush(self, *, sync: bool = False) -> bool:
         """Write all waiting changes to disk. Return whether this succeeded.
 
-        After an error or a cancellation, the changes are kept for the next call.
+        With `sync`, they outlast a power cut. After an error or a cancellation, the changes are
+        kept for the next call.
         """
         self._news.clear()
         entries, self._entries = self._entries, {}
         facts, self._facts = self._facts, {}
         try:
             await run_in_thread_shielded(self._write, entries, facts)
+            if sync:
+                await run_in_thread_shielded(self._sync)
         except BaseException as error:
             self._entries = entries | self._entries
             self._facts = facts | self._facts
@@ -164,6 +167,11 @@ class TaskDatabase:
         with self._in_use:
             if not self._ended:
                 self._put_all(self._db or self._connect(), entries, facts)
+
+    def _sync(self) -> None:
+        with self._in_use:
+            if self._db is not None:
+                self._db.execute("PRAGMA wal_checkpoint(FULL)")  # the only step that calls fsync
 
     def _put_all(
         self, db: sqlite3.Connection, entries: dict[str, StoredTask | None], facts: dict[str, str]

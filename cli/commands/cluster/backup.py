@@ -14,7 +14,10 @@ from cli.client.errors import ApiError, CliError
 from cli.commands.volumes.volume_moves import (
     allow_empty_option,
     detach_option,
+    machine_is_off_option,
+    old_host_option,
     reject_empty_value,
+    stop_silent_homes,
     to_option,
 )
 from cli.output.command_helpers import output_option, pass_client
@@ -241,6 +244,8 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     "from the top of the volume.",
 )
 @to_option
+@machine_is_off_option
+@old_host_option
 @click.option(
     "--from",
     "source",
@@ -257,6 +262,8 @@ def restore(
     version: str,
     path: str,
     to: str,
+    is_off: bool,
+    old_host: str,
     source: str,
     allow_empty: tuple[str, ...],
     detach: bool,
@@ -273,11 +280,14 @@ def restore(
 
     If all machines are lost, use `shoal node add --new-cluster --restore KIT` instead.
     """
-    query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
-    route, more = ("restore-path", {"path": path}) if path else ("restore", {})
+    query = _query([name])
+    query |= {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
+    query |= {"path": path} if path else {}
+    query["stopped"] = stop_silent_homes(client, query, old_host, is_off=is_off)
+    route = "restore-path" if path else "restore"
     with _needs_release("0.5.0" if path else "0.4.0"):
         VolumeMoveWatcher(client, name, "restore").start(
-            "POST", f"{_PATH}/{route}", {**_query([name]), **query, **more}, detach=detach
+            "POST", f"{_PATH}/{route}", query, detach=detach
         )
 
 

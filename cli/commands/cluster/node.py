@@ -38,7 +38,12 @@ if TYPE_CHECKING:
 
 @click.group(
     commands=LazyCommands(
-        "node", {"add": "cluster.node_add", "rebalance": "services.rebalance:rebalance_nodes"}
+        "node",
+        {
+            "add": "cluster.node_add",
+            "recover": "cluster.node_recover",
+            "rebalance": "services.rebalance:rebalance_nodes",
+        },
     )
 )
 def node() -> None:

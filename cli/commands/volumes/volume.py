@@ -234,6 +234,8 @@ def forget(client: Client, source: str, names: tuple[str, ...]) -> None:
 
     Use this if the node with the volume is lost, and you have no backup. Nothing is deleted: if the
     node returns, it still has the files, but does not get the services back.
+
+    After `shoal node recover NODE`, `--from NODE` gives up only the newer files on that node.
     """
     query: dict[str, object] = {"from": source}
     for_each_ref(

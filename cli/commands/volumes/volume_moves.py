@@ -3,7 +3,9 @@
 import click
 
 from cli.client.client import Client
+from cli.client.errors import ApiError
 from cli.output.command_helpers import pass_client
+from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.volume_move import VolumeMoveWatcher, operation_api_path
 
 detach_option = click.option(
@@ -13,8 +15,8 @@ to_option = click.option(
     "--to",
     metavar="NODE",
     default="",
-    help="Node that gets the restored volumes and the service (default: their home). The home may "
-    "be down.",
+    help="Node that gets the restored volumes and the service (default: their home). If the home "
+    "is down, this computer tries it, and stops its writers.",
 )
 allow_empty_option = click.option(
     "--allow-empty",
@@ -22,6 +24,49 @@ allow_empty_option = click.option(
     multiple=True,
     help="Replace this volume even if the backup leaves it empty.",
 )
+machine_is_off_option = click.option(
+    "--machine-is-off",
+    "is_off",
+    is_flag=True,
+    help="State that the old home is switched off, if this computer cannot reach it either.",
+)
+old_host_option = click.option(
+    "--old-host",
+    metavar="HOST",
+    default="",
+    help="Where to try a silent home, such as ssh://root@203.0.113.3 (default: the hosts of "
+    "SHOAL_HOST, and with SSH, the node's name and addresses).",
+)
+
+
+def stop_silent_homes(
+    client: Client, query: dict[str, object], old_host: str, *, is_off: bool
+) -> list[str]:
+    """See to it that no silent home of the restore `query` writes any more. Return their ids."""
+    if not query["to"]:
+        return []
+    from cli.machines import old_machine
+
+    try:
+        homes = client.call("GET", "/shoal/backups/silent-homes", query=query, patient=True)
+    except ApiError as error:
+        if not is_unknown_api_path(error):
+            raise
+        click.echo(
+            "Warning: the leader is older than release 0.6.0, so the old home is not tried. If it "
+            "is down, make sure that it is switched off.",
+            err=True,
+        )
+        return []
+    daemons = [old_machine.find_daemon(client, home, old_host) for home in homes]
+    for home, daemon in zip(homes, daemons, strict=True):
+        old_machine.show_volumes(home["Volumes"])
+        if daemon is None and not is_off:
+            raise old_machine.unknown_state_error(home)
+    for home, daemon in zip(homes, daemons, strict=True):
+        if daemon is not None:
+            old_machine.stop_writers(daemon, home)
+    return [home["NodeID"] for home in homes]
 
 
 def reject_empty_value(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -71,12 +116,21 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
     ),
 )
 @to_option
+@machine_is_off_option
+@old_host_option
 @allow_empty_option
 @detach_option
 @click.argument("service")
 @pass_client
 def restore(
-    client: Client, version: str, to: str, allow_empty: tuple[str, ...], detach: bool, service: str
+    client: Client,
+    version: str,
+    to: str,
+    is_off: bool,
+    old_host: str,
+    allow_empty: tuple[str, ...],
+    detach: bool,
+    service: str,
 ) -> None:
     """Restore a service's volumes with its own backup job.
 
@@ -90,6 +144,8 @@ def restore(
     Without that label, this is `shoal backup restore`. SERVICE may also be a volume or a stack.
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
+    asked = query | {"name": service, "job": True}
+    query["stopped"] = stop_silent_homes(client, asked, old_host, is_off=is_off)
     path = f"/shoal/services/{service}/restore"
     VolumeMoveWatcher(client, service, "restore").start("POST", path, query, detach=detach)
 

@@ -18,6 +18,7 @@ from common.model.task import Task, TaskState
 from common.protocol.exec import BackupDownload
 from common.volumes import stateful
 from manager.backups.repository import RemoteRepository, find_backup_plan
+from manager.backups.restore import silent_homes
 from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
 from manager.backups.restore.from_repository import RepositorySource
 from manager.backups.restore.placement import (
@@ -30,6 +31,7 @@ from manager.backups.restore.volume_selection import (
     RestoreSelection,
     resolve_selection,
     resolve_volume_path,
+    select_volumes,
 )
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.queries.nodes import hostname_or_id, is_ready
@@ -74,23 +76,32 @@ class RestoreCoordinator:
         self, request: RestoreRequest, *, background: bool = False
     ) -> AsyncGenerator[Progress, None]:
         """Return the progress of a new restore, or of the same one if it runs."""
-        runner = self._moves.runner
-        if running := runner.reattach(request.cli_command):
+        if running := self._moves.runner.reattach(request.cli_command):
             return running
-        parts = multi_node_changes.with_commit_barrier(self._store, await self.prepare(request))
-        return runner.start_change(*parts, background=background)
+        changes = await self.prepare(request)
+        return self.start(changes, request.stopped_nodes, background=background)
 
-    async def prepare(self, request: RestoreRequest) -> list[PreparedChange]:
-        """Return a change for each node and source."""
-        parts = await self._parts(request)
-        volumes = [name for part in parts for name in part.volumes]
-        for unknown in sorted({*request.may_be_empty} - {*volumes}):
-            raise Invalid(
-                f"--allow-empty {unknown[:80]}: {request.name} has no such volume, only "
-                f"{', '.join(volumes)}"
-            )
+    def start(
+        self, changes: Sequence[PreparedChange], stopped_nodes: Sequence[str], *, background: bool
+    ) -> AsyncGenerator[Progress, None]:
+        """Start the results of `prepare`. For `stopped_nodes`, see `RestoreRequest`."""
+        guarded = [silent_homes.guard(self._store, change, stopped_nodes) for change in changes]
+        parts = multi_node_changes.with_commit_barrier(self._store, guarded)
+        return self._moves.runner.start_change(*parts, background=background)
+
+    async def find_silent_homes(self, request: RestoreRequest) -> list[silent_homes.SilentHome]:
+        """Return the nodes that the client has to try before it asks for this restore."""
+        if self._moves.runner.reattach(request.cli_command):
+            return []
+        changes = await self.prepare(request)
+        return silent_homes.left_by(self._store.view(), changes)
+
+    async def prepare(self, *requests: RestoreRequest) -> list[PreparedChange]:
+        """Return a change for each request, node and source."""
+        asked = [(request, part) for request in requests for part in await self._parts(request)]
+        parts = [part for _, part in asked]
         ids = multi_node_changes.per_node_change_ids(self._ids.new(), len(parts))
-        changes = [await self._plan(request, *pair) for pair in zip(parts, ids, strict=True)]
+        changes = [await self._plan(*pair, id) for pair, id in zip(asked, ids, strict=True)]
         for one, other in itertools.combinations(changes, 2):
             for service in {s.spec.name for s in one.affected_services} & {
                 s.spec.name for s in other.affected_services
@@ -123,13 +134,17 @@ class RestoreCoordinator:
 
     async def _parts(self, request: RestoreRequest) -> list[NodeRestorePlan]:
         view, parts, excluded = self._store.view(), list[NodeRestorePlan](), dict[str, str]()
-        selection = resolve_selection(view, request.name)
+        if request.volumes:
+            selection = select_volumes(view, request.volumes)
+        else:
+            selection = resolve_selection(view, request.name)
 
         def is_wanted(volume: str) -> bool:
             if selection.stack and (why := selection.exclusion_reason(view, volume)):
                 excluded[volume] = f"volume {volume} is not restored, because {why}"
                 return False
-            return selection.volume in ("", volume) and all(volume not in p.volumes for p in parts)
+            is_selected = volume in selection.only or not selection.only
+            return is_selected and all(volume not in p.volumes for p in parts)
 
         if request.path:
             check_manager_releases(view, PATH_RESTORES, "restores of single paths")
@@ -146,10 +161,11 @@ class RestoreCoordinator:
             source = RepositorySource(view, self._repository(), self._moves.disks, request)
             parts += await source.plan_restores(volumes, is_stack=bool(selection.stack))
         if not parts:
-            if selection.volume:
+            if selection.only:
                 raise Conflict(f"volume {request.name} has no home, so it cannot be restored")
             why = "".join(f"; {note}" for note in excluded.values())
             raise Conflict(f"{request.name} has no volume with backups{why}; see: shoal backup ls")
+        _check_may_be_empty(request, [name for part in parts for name in part.volumes])
         return [replace(parts[0], notes=(*parts[0].notes, *excluded.values())), *parts[1:]]
 
     async def _check_room(self, node: Node, parts: Sequence[NodeRestorePlan]) -> None:
@@ -215,6 +231,7 @@ class RestoreCoordinator:
             destination=node,
             work=partial(part.fill, restore),
             command=request.cli_command,
+            backup_times=part.backup_times,
         )
         notes = [*part.notes, *_password_notes(request, held if not part.path else ())]
         if old.id != node.id:
@@ -227,6 +244,14 @@ class RestoreCoordinator:
         return replace(prepared, notes=tuple(notes))
 
 
+def _check_may_be_empty(request: RestoreRequest, volumes: Sequence[str]) -> None:
+    for unknown in sorted({*request.may_be_empty} - {*volumes}):
+        raise Invalid(
+            f"--allow-empty {unknown[:80]}: {request.name} has no such volume, only "
+            f"{', '.join(volumes)}"
+        )
+
+
 def _uses_job(
     view: View, request: RestoreRequest, selection: RestoreSelection, service: Service
 ) -> bool:
@@ -234,7 +259,7 @@ def _uses_job(
     is_enabled = find_backup_plan(view) is not None
     if labels.BACKUP_BY not in service.spec.labels:
         # The job's error names both ways to get backups.
-        return request.prefers_job and not (is_enabled or selection.stack or selection.volume)
+        return request.prefers_job and not (is_enabled or selection.stack or selection.only)
     is_covered = is_enabled and selection.volumes(view, [service])
     return not (request.source or request.path) and (request.prefers_job or not is_covered)
 

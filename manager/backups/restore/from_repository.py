@@ -90,7 +90,13 @@ class RepositorySource:
             of_node = {name: volumes[name] for name in own}
             parts.append(
                 NodeRestorePlan(
-                    volumes=of_node, old=old, node=node, fill=fill, room=room, path=path
+                    volumes=of_node,
+                    old=old,
+                    node=node,
+                    fill=fill,
+                    room=room,
+                    path=path,
+                    backup_times={name: snapshot.made_at for name, snapshot in own.items()},
                 )
             )
         return [replace(parts[0], notes=tuple(notes)), *parts[1:]]

@@ -1,5 +1,6 @@
 """What a user wants restored, and what a source of backups makes of it."""
 
+import datetime as dt
 import shlex
 from collections.abc import AsyncGenerator, Callable
 
@@ -20,6 +21,8 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True):
     path: str = ""  # only this file or directory
     may_be_empty: tuple[str, ...] = ()
     prefers_job: bool = False  # decides for a service that has both kinds of backups
+    volumes: tuple[str, ...] = ()  # if given, exactly these, and `name` is only for messages
+    stopped_nodes: tuple[str, ...] = ()  # ids of silent homes that, says the client, write no more
 
     @property
     def cli_command(self) -> str:
@@ -43,3 +46,4 @@ class NodeRestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     is_estimate: bool = False  # `room` is that of the present files
     path: str = ""  # in the only volume
     notes: tuple[str, ...] = ()
+    backup_times: dict[str, dt.datetime] = {}  # by volume; a job does not tell them

@@ -20,7 +20,7 @@ PATH_MAX = 1000
 
 class RestoreSelection(NamedTuple):
     services: list[Service]
-    volume: str = ""  # only this one of their volumes
+    only: tuple[str, ...] = ()  # only these of their volumes
     stack: str = ""  # they are all services of this stack
 
     def volumes(self, view: View, services: Iterable[Service]) -> dict[str, Service]:
@@ -29,7 +29,7 @@ class RestoreSelection(NamedTuple):
         for service in services:
             for name in local_volumes.volume_record_names(service):
                 is_wanted = not is_bind_record_name(name) and not coverage.is_excluded(view, name)
-                if name == self.volume or (is_wanted and not self.volume):
+                if name in self.only or (is_wanted and not self.only):
                     found.setdefault(name, service)
         return found
 
@@ -55,7 +55,7 @@ def resolve_selection(view: View, name: str) -> RestoreSelection:
     if named.services and (named.volumes(view, named.services) or not mounting):
         return named
     if mounting:
-        return RestoreSelection(mounting, volume=name)
+        return RestoreSelection(mounting, only=(name,))
     own = (s for s in view.all(Service) if name and consumers.service_stack(s.spec) == name)
     if found := _jobs_last(
         s for s in own if not (s.pending_delete or consumers.is_helper_job(s.spec))
@@ -68,6 +68,15 @@ def resolve_selection(view: View, name: str) -> RestoreSelection:
             f"there is no service {name[:80]!r}, and none has such a volume or stack; if its stack "
             "was removed, deploy it first"
         ) from None
+
+
+def select_volumes(view: View, volumes: tuple[str, ...]) -> RestoreSelection:
+    services = {
+        service.id: service
+        for volume in volumes
+        for service in consumers.services_mounting(view, volume)
+    }
+    return RestoreSelection(_jobs_last(services.values()), only=volumes)
 
 
 def _jobs_last(services: Iterable[Service]) -> list[Service]:

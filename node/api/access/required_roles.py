@@ -69,6 +69,8 @@ _ADMIN = """
     DELETE /shoal/alerts/{name}, POST /shoal/backups, DELETE /shoal/backups,
     GET /shoal/backups/kit, POST /shoal/backups/restore,
     POST /shoal/backups/restore-path, POST /shoal/backups/copy-from,
+    GET /shoal/backups/silent-homes, GET /shoal/nodes/{id}/recover, POST /shoal/nodes/{id}/recover,
+    POST /shoal/nodes/{id}/fence,
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,

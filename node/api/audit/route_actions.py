@@ -43,6 +43,7 @@ ALWAYS = {
     ("POST", "/shoal/backups/restore"),
     ("POST", "/shoal/backups/restore-path"),
     ("POST", "/shoal/backups/copy-from"),
+    ("POST", "/shoal/nodes/{id}/recover"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
 WITH_DRY_RUN = {

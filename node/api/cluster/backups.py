@@ -19,6 +19,7 @@ from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
 
 if TYPE_CHECKING:
+    from manager.backups.restore.node_recovery import NodeRecovery
     from manager.backups.restore.request import RestoreRequest
 
 
@@ -38,6 +39,19 @@ class BackupRepositoryRoutes:
             Route("POST", "/shoal/backups/run", self.run_backup, on_leader=True, endless=True),
             Route("POST", "/shoal/backups/check", self.check_backups, on_leader=True, endless=True),
             Route("POST", "/shoal/backups/restore", self.restore, on_leader=True, endless=True),
+            Route(
+                "GET",
+                "/shoal/backups/silent-homes",
+                self.list_silent_homes,
+                on_leader=True,
+                endless=True,
+            ),
+            Route(
+                "GET", "/shoal/nodes/{id}/recover", self.plan_recovery, on_leader=True, endless=True
+            ),
+            Route(
+                "POST", "/shoal/nodes/{id}/recover", self.recover_node, on_leader=True, endless=True
+            ),
             # Earlier releases would ignore `path` and restore everything, but refuse this route.
             Route(
                 "POST", "/shoal/backups/restore-path", self.restore, on_leader=True, endless=True
@@ -90,6 +104,32 @@ class BackupRepositoryRoutes:
             raise Invalid("parameter path is missing: give a file or directory")
         return await restore_from_repository(self._daemon, request, _one_name(request))
 
+    async def list_silent_homes(self, request: web.Request) -> web.StreamResponse:
+        """Check a restore, and list the nodes that its parameter `stopped` has to name.
+
+        With `job`, it is that of `POST /shoal/services/{id}/restore`.
+        """
+        asked = replace(_read(request, _one_name(request)), prefers_job=params.flag(request, "job"))
+        restores = leading_manager(self._daemon).leader_components.restores
+        return json_response(await restores.find_silent_homes(asked))
+
+    async def plan_recovery(self, request: web.Request) -> web.StreamResponse:
+        """List the volumes that wait for a lost node, and where each would be restored."""
+        return json_response(await self._recovery(request).plan())
+
+    async def recover_node(self, request: web.Request) -> web.StreamResponse:
+        """Restore each VOLUME=NODE in `to`, all or none. `stopped` has to name the lost node."""
+        targets = dict(pair.partition("=")[::2] for pair in request.query.getall("to", []))
+        stopped = request.query.getall("stopped", [])
+        return await send_progress(request, await self._recovery(request).start(targets, stopped))
+
+    def _recovery(self, request: web.Request) -> "NodeRecovery":
+        from manager.backups.restore.node_recovery import NodeRecovery  # only managers need it
+
+        manager = leading_manager(self._daemon)
+        restores = manager.leader_components.restores
+        return NodeRecovery(manager.store.view(), restores, request.match_info["id"])
+
     async def copy_from_backup(self, request: web.Request) -> web.StreamResponse:
         """Like `POST /services/{id}/copy-from`, for `path` in the backup `version`."""
         manager = leading_manager(self._daemon)
@@ -130,4 +170,5 @@ def _read(request: web.Request, name: str) -> "RestoreRequest":
         source=request.query.get("from", ""),
         path=request.query.get("path", ""),
         may_be_empty=tuple(request.query.getall("allowEmpty", [])),
+        stopped_nodes=tuple(request.query.getall("stopped", [])),
     )

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.errors import Invalid
+from common.errors import Conflict, Invalid
 from common.model.base import Annotations, to_builtins
 from common.model.host_paths import HostPathQuery
 from common.model.node import Availability, Node, NodeSpec, NodeState, Role
@@ -59,6 +59,7 @@ class NodeRoutes:
             Route("POST", "/nodes/{id}/update", self.update, on_leader=True),
             Route("POST", "/nodes/{id}/rebalance", self.rebalance, on_leader=True),
             Route("GET", "/shoal/nodes/{id}/volumes", self.list_volumes, on_leader=True),
+            Route("POST", "/shoal/nodes/{id}/fence", self.fence, endless=True),
             Route("POST", "/shoal/nodes/paths", self.check_host_paths, on_leader=True),
             Route("POST", "/shoal/network/probe", self.probe_overlay, on_leader=True),
         ]
@@ -103,6 +104,27 @@ class NodeRoutes:
             manager.store.view(), manager.dispatcher.local_volumes, node
         )
         return json_response(found)
+
+    async def fence(self, request: web.Request) -> web.StreamResponse:
+        """Stop the tasks that mount a `volume` for good. Only this node answers, without a leader.
+
+        The response comes when no container runs with these volumes any more.
+        """
+        member, wanted = self._daemon.swarm.member, request.match_info["id"]
+        if member is None or member.state.node_id != wanted:
+            raise Conflict(f"this machine is not node {wanted[:80]}; send the request to that one")
+        volumes = set(request.query.getall("volume", []))
+        if not volumes:
+            raise Invalid("parameter volume is missing: give the name of a volume")
+        for container in self._daemon.engine.list():
+            mounted = volumes.intersection(point.name for point in container.record.mounts)
+            if mounted and not container.owner:
+                name = container.record.name
+                raise Conflict(
+                    f"container {name} runs with volume {min(mounted)}, and belongs to "
+                    f"no service; first run on that machine: shoal stop {name}"
+                )
+        return json_response({"Stopped": await member.fence_volumes(volumes)})
 
     async def check_host_paths(self, request: web.Request) -> web.StreamResponse:
         """List for each node which of `Paths` it has."""

@@ -205,7 +205,7 @@ def back_up_and_restore(shop: Shop, customers: Customers, home: Machine, to: Mac
     home.kill()
     first_after_failure = customers.sent
     shop.wait_node(home, "down")
-    shop.shoal("volume", "restore", shop.service("db"), "--to", to.name)
+    shop.shoal("volume", "restore", shop.service("db"), "--to", to.name, "--machine-is-off")
     home.start_daemon()  # with the newer files, which must not be used again
     shop.wait_node(home, "ready")
     customers.wait_served()

@@ -243,7 +243,7 @@ def test_volumes_are_backed_up_and_restored(cluster):
     node.kill()
     waits = "waits for m2, which is down and has its volume shop"
     wait_until(lambda: waits in str(manager.api.get("/shoal/problems")), "shop waits", 30)
-    shoal(manager, "volume", "restore", "--version", "last", "--to", "m3", "shop")
+    shoal(manager, "volume", "restore", "--version", "last", "--to=m3", "--machine-is-off", "shop")
     assert (volume(spare, "shop") / "orders").read_text() == "three"
     node.boot()
     node.start_daemon()

@@ -15,7 +15,9 @@ from common.model.stack import StackSpec
 from common.model.task import Placement, TaskState
 from common.protocol.problem import Problem
 from manager.api.nodes import find_node
+from manager.backups.restore.node_recovery import NodeRecovery
 from manager.backups.restore.request import RestoreRequest
+from manager.backups.restore.silent_homes import SilentHome
 from manager.deployments import contents, data_losses, history
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -59,7 +61,7 @@ class Commands:
         api = self._cluster.api
         flags, plain = _parsed(words)
         one = dict(flags)
-        if plain[1] in ("restore", "set-home"):
+        if plain[1] in ("restore", "recover", "set-home"):
             self._judge.unseen = {m for m in self._cluster.machines if not m.is_connected}
         match plain:
             case ["service", "scale", wish]:
@@ -95,9 +97,9 @@ class Commands:
             case ["volume", "move", volume, node]:
                 await self._move(volume, node, one.get("--from", ""))
             case ["volume", "restore", service]:
-                restores = self._cluster.restores
-                asked = RestoreRequest(name=service, to=one.get("--to", ""), prefers_job=True)
-                await self._follow(await restores.restore(asked, background=True))
+                await self._restore(service, one.get("--to", ""))
+            case ["node", "recover", name]:
+                await self._recover(name)
             case ["volume", "cancel", name]:
                 self._say(await self._cluster.moves.runner.cancel(name))
             case ["volume", "wait", name]:
@@ -217,6 +219,33 @@ class Commands:
                     slot = name.rpartition("-")[2]
                     others = (one.replace("{{.Task.Slot}}", slot) for one in wish.sources())
                     chosen += [one for one in others if one not in chosen and machine.copy_of(one)]
+
+    async def _restore(self, service: str, to: str) -> None:
+        restores = self._cluster.restores
+        asked = RestoreRequest(name=service, to=to, prefers_job=True)
+        homes = await restores.find_silent_homes(asked)
+        asked = replace(asked, stopped_nodes=tuple(map(self._fence, homes)))
+        await self._follow(await restores.restore(asked, background=True))
+
+    async def _recover(self, name: str) -> None:
+        """Do what `cli/commands/cluster/node_recover.py` does."""
+        home = await NodeRecovery(self._cluster.store.view(), self._cluster.restores, name).plan()
+        if targets := {volume.name: volume.to for volume in home.volumes if volume.to}:
+            stopped = [self._fence(home)]
+            recovery = NodeRecovery(self._cluster.store.view(), self._cluster.restores, name)
+            await self._follow(await recovery.start(targets, stopped))
+        elif home.volumes:
+            raise Conflict(home.volumes[0].obstacle)
+
+    def _fence(self, home: SilentHome) -> str:
+        """Stop the writers on the machine, if it runs. The user's computer reaches each one."""
+        volumes = {volume.name for volume in home.volumes if volume.to}
+        for machine in self._cluster.machines:
+            for container in machine.containers.values() if machine.node_id == home.node_id else ():
+                is_user = any(use.volume in volumes for use in container.uses)
+                if is_user and not container.state.has_ended:
+                    container.state = TaskState.SHUTDOWN
+        return home.node_id
 
     async def _move(self, volume: str, node: str, source: str) -> None:
         moves = self._cluster.moves

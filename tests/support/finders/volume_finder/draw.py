@@ -104,7 +104,8 @@ class _Draw:
     def restore(self) -> str:
         if "db" not in self.services:
             return self.deploy()
-        return f"restore db {self.pick('', self.other(), self.other())}".strip()
+        to = self.pick("", self.other(), self.other(), "recover", "recover")
+        return "recover @data" if to == "recover" else f"restore db {to}".strip()
 
 
 def sequence(seed: int) -> list[str]:
@@ -119,6 +120,8 @@ def sequence(seed: int) -> list[str]:
     steps = [draw.first(), *["swarm-backup"] * rng.randrange(2)]
     for _, kind in rng.choices(kinds, weights, k=STEPS - len(steps)):
         step = kind()
+        if step.startswith("recover") and rng.random() < 0.8:  # or it would hardly ever go ahead
+            steps += ["back-up db", f"{draw.pick('away', 'off')} @data"]
         is_hurried = step != "remedy" and rng.random() < hurry
         steps.append(f"{step} ~{rng.choice(PAUSES)}" if is_hurried else step)
     return steps

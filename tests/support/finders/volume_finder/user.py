@@ -3,7 +3,7 @@
     deploy [--no-prune|--docker] [SERVICE [FIELD=VALUE…|drop]]…   edits the file, and deploys it
     scale SERVICE N, restart SERVICE, rollback SERVICE, rm SERVICE, rm-renamed
     stack-rollback, stack-rm [--volumes]
-    back-up SERVICE, restore SERVICE [MACHINE]
+    back-up SERVICE, restore SERVICE [MACHINE], recover MACHINE
     move VOLUME MACHINE, set-home VOLUME MACHINE, forget VOLUME
     volume-rm [--node] VOLUME MACHINE, volume-rm --all-nodes VOLUME
     undo                                                          as a move or restore has offered
@@ -125,6 +125,8 @@ class User:
             case ["restore", key, *to]:
                 where = ["--to", self._node(to[0])] if to else []
                 self._in_other_terminal(["volume", "restore", self._name(key), *where])
+            case ["recover", where]:
+                self._in_other_terminal(["node", "recover", self._node(where)])
             case ["move", volume, to]:
                 self._in_other_terminal(["volume", "move", volume_name(volume), self._node(to)])
             case ["set-home", volume, to]:
@@ -289,7 +291,7 @@ class User:
             try:
                 await self._try_nodes(action.words, machine)
             except ShoalError:
-                if "NODE" not in action.words:
+                if "NODE" not in action.words and "recover" not in action.words:
                     raise
                 for other in self.machines:  # the user has to provide a node that takes tasks
                     await self._bring_back(other)

@@ -128,6 +128,7 @@ class Nodes:
         return await error_of(self.backups.back_up(names, empty))
 
     async def restore(self, name, **wishes):
+        wishes.setdefault("stopped_nodes", tuple(self.disks.on))
         steps = await self.restores.restore(RestoreRequest(name=name, **wishes), background=False)
         return await error_of(steps)
 

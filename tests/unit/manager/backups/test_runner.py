@@ -128,7 +128,7 @@ async def test_a_volume_of_a_lost_node_is_an_error_and_can_be_restored_elsewhere
     [home] = disks.where(db)
     await disks.node(home, state=NodeState.DOWN)
     assert "was not ready" in await nodes.run("data")
-    assert "from a backup: shoal backup restore db --to NODE" in disks.why(db)
+    assert f"shoal node recover {home}" in disks.why(db)
     with pytest.raises(Conflict, match="shoal backup restore --to NODE db"):
         await nodes.restore("db")
     assert await nodes.restore("db", to=other(home)) == ""
@@ -318,7 +318,7 @@ async def test_a_restore_names_the_volume_without_which_its_service_would_wait(d
     await nodes.run()
     [home] = disks.where(db)
     await disks.node(home, state=NodeState.DOWN)
-    assert "shoal backup restore db --to NODE" in disks.why(db)
+    assert f"shoal node recover {home}" in disks.why(db)
     with pytest.raises(Conflict, match="first run: shoal volume forget cache"):
         await nodes.restore("db", to=other(home))
     await disks.homes.forget("cache")

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from common.asyncio_tasks import race
 from common.errors import Conflict, Unavailable
 from common.ids import IdGenerator
 from common.model.mounts import Mount
@@ -64,6 +65,7 @@ class Disks:
         self._started: set[str] = set()
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
+        self._deposed = asyncio.Event()
         ids, store = IdGenerator(random.Random(9)), world.store
         asks: Any = self
         planner = Planner(store, LoopClock())
@@ -84,7 +86,7 @@ class Disks:
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self.moves.run())
+            group.create_task(self._lead())
             group.create_task(
                 leader_loops.run_leader_loops(self.world.store, self._loops, LoopClock())
             )
@@ -95,6 +97,19 @@ class Disks:
                 if task.status.state is TaskState.RUNNING and task.id not in self._started:
                     self._started.add(task.id)
                     self._start(task)
+
+    async def _lead(self) -> None:
+        while True:
+            self._deposed.clear()
+            async with race(self.moves.run(), self._deposed.wait()) as (term, _):
+                pass
+            if not term.cancelled():
+                term.result()
+
+    async def change_leader(self) -> None:
+        """End all work on moves and restores at once, and start it from what is stored."""
+        self._deposed.set()
+        await self.rest()
 
     def _start(self, task: Task) -> None:
         disk, node = self.on[task.node_id], self.world.store.view().get(Node, task.node_id)
@@ -221,9 +236,8 @@ class Disks:
         return await self._said(steps)
 
     async def restore(self, to: str = "", name: str = "db") -> list[str]:
-        return await self._said(
-            await self.restores.restore(RestoreRequest(name=name, to=to, prefers_job=True))
-        )
+        asked = RestoreRequest(name=name, to=to, prefers_job=True, stopped_nodes=NODES)
+        return await self._said(await self.restores.restore(asked))
 
     async def _said(self, steps: Any) -> list[str]:
         said = [text async for step in steps if (text := step.error or step.step)]

@@ -49,5 +49,5 @@ async def test_a_move_from_a_lost_node_names_the_restore_that_works(disks: Disks
     with pytest.raises(Conflict, match=r"which is down; see: shoal why$"):
         await disks.move("data", other(home))
     await disks.world.put(BackupStatus(id="data", made_at=db.created_at))
-    with pytest.raises(Conflict, match="shoal backup restore db --to"):
+    with pytest.raises(Conflict, match="shoal node recover"):
         await disks.move("data", other(home))

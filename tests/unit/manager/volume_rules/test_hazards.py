@@ -205,9 +205,9 @@ async def test_a_machine_that_returns_after_a_restore_is_reported(disks: Disks) 
     [home] = disks.where(db)
     await disks.node(home, state=DOWN)
     await disks.restore(other(home))
-    assert (disks.where(db), disks.why(db)) == ([other(home)], "")
+    assert disks.where(db) == [other(home)]
     await disks.node(home, state=READY)
-    assert f"the earlier files of its volume data are on {home}" in disks.why(db)
+    assert f"its volume data, and {home} has newer files" in disks.why(db)
     assert disks.marks[home]["data"].is_kept
     await disks.homes.set("data", other(home))
     await disks.rest()

@@ -538,7 +538,7 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
     if is_removed:
         await disks.world.store.update(lambda tx: tx.delete(Node, home))
         await disks.rest()
-    assert "from a backup: shoal volume restore db --to NODE" in disks.why(db)
+    assert f"without later writes: shoal node recover {home}" in disks.why(db)
     with pytest.raises(Conflict, match="shoal volume restore --to NODE db"):
         await disks.restore()
     to = other(home)
@@ -547,7 +547,7 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
         await disks.node(home, state=READY)
     await disks.update(db)
     assert (disks.where(db), disks.stale) == ([to], [])
-    assert (f"earlier files of its volume data are on {home}" in disks.why(db)) != is_removed
+    assert f"backup of its volume data, and {home} has newer files" in disks.why(db)
     job = disks.world.services.get("db-backup")
     assert constraints(job.spec.task_template) == (f"node.id in ({to})",)
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import shutil
 
 import pytest
 from msgspec.structs import replace
@@ -101,3 +102,17 @@ async def test_a_restarted_task_stops_if_the_leader_had_stored_its_end(tmp_path)
         tasks.apply_assignment(Assign(sequence=2, tasks=(ended,)))
         await asyncio.sleep(60)
         assert not engine.container_state(task.id).is_live
+
+
+async def test_a_task_that_was_stopped_for_good_outlasts_a_power_cut_and_a_leader(tmp_path):
+    task, disk = task_with(), tmp_path / "after"
+    async with node(tmp_path, task) as (engine, tasks):
+        await tasks.stop_for_good([task.id])
+        assert not engine.container_state(task.id).is_live
+        disk.mkdir()
+        shutil.copy(tmp_path / "db", disk)  # without the write-ahead log, which is not synced
+        await asyncio.sleep(60)
+        assert len(engine.started) == 1
+    async with node(disk, task) as (engine, _):  # the leader has not heard of the stop
+        await asyncio.sleep(60)
+        assert not engine.started

@@ -215,11 +215,11 @@ def test_an_old_daemon_is_named(daemon, words):
 
 
 def test_restore_sends_its_flags(daemon):
+    daemon.answers["/silent-homes"] = [[]]
     shoal("restore", "db", "--version=2026-03", "--to=m2", "--from=shop", "--allow-empty=tmp")
     query = {"name": ["db"], "version": "2026-03", "to": "m2", "from": "shop"}
-    assert daemon.asked == [
-        ("POST", "/restore", query | {"allowEmpty": ["tmp"], "background": True})
-    ]
+    query |= {"allowEmpty": ["tmp"], "stopped": [], "background": True}
+    assert daemon.asked[-1] == ("POST", "/restore", query)
 
 
 @pytest.mark.parametrize("value", ["", " "])

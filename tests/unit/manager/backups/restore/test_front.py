@@ -14,6 +14,7 @@ from common.model.service import ReplicatedJob, Service, ServiceMode, ServiceSpe
 from common.model.task import ContainerSpec, ContainerStatus, Task
 from common.protocol import backups as actions
 from common.protocol.local_volumes import REPLACE_PATH, SWAP
+from common.waiting import at_most
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.volume_change_problems import volume_change_problems
@@ -164,3 +165,38 @@ async def test_no_restore_stops_a_database_whose_rows_end_with_its_task(disks, n
             await nodes.restore("shop")
         await disks.update(db, replicas=0)
     assert await nodes.restore("shop") == ""
+
+
+@pytest.mark.parametrize("late_s", [0.0, 0.2, 0.7])
+@pytest.mark.parametrize("writes", range(1, 9))
+async def test_a_new_leader_finishes_all_parts_of_a_stack_or_none(
+    disks, nodes, shop, writes, late_s
+):
+    """The leader is lost at each write to a service, while one node is a little slower."""
+    ask = nodes.request
+
+    async def delay(node_id, request, progress=None):
+        await asyncio.sleep(late_s * (node_id == "n2"))
+        return await ask(node_id, request, progress)
+
+    nodes.request = delay
+    steps = await nodes.restores.restore(RestoreRequest(name="shop"), background=True)
+    async with contextlib.aclosing(nodes.store.events(frozenset({Service}))) as events:
+        following = asyncio.get_running_loop().create_task(error_of(steps))
+        async with at_most(60):
+            for _ in range(writes):
+                await anext(events)
+    await disks.change_leader()
+    await following
+    assert all_run(disks)
+    error = await error_of(disks.moves.runner.follow_progress("shop"))
+    assert replaced(disks) == (set() if "Nothing was restored" in error else ALL)
+
+
+async def test_a_part_whose_node_refuses_the_swap_is_tried_until_it_works(disks, nodes, shop):
+    disks.refuses = lambda request: (request.action, request.name) == (SWAP, "shop_db")
+    restoring = asyncio.get_running_loop().create_task(nodes.restore("shop"))
+    await disks.rest()
+    assert not restoring.done()
+    disks.refuses = lambda _: False
+    assert (await restoring, replaced(disks)) == ("", ALL)

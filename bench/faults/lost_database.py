@@ -1,0 +1,188 @@
+"""Takes PostgreSQL's machine away under writes, and recovers it from a laptop with one command.
+
+Each row has a lab of its own, with sshd. Writers enter at two machines, as visitors would.
+"""
+
+import contextlib
+import itertools
+import json
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from bench.faults.stacks import archives
+from bench.small import stacks
+from bench.small.postgres import Session
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.machine import Machine
+from lab.namespaces import LabError
+from lab.routes import Client
+from tests.support.lab.laptop_shell import LaptopShell
+
+PERIOD_S = 0.2
+WRITES_S = 3.0  # before the fault, and after the recovery
+_INSERT = "INSERT INTO orders VALUES ({}); SELECT pg_postmaster_start_time()"
+_ORDERS = "SELECT string_agg(id::text, ' ') FROM orders"
+# The commands of docs/guides/lost-machine.md
+_RESCUE = """old="shoal -H ssh://root@{ip}"
+$old run -d --name old -v shop_data:/var/lib/postgresql/data postgres:17
+timeout 60 sh -c "until $old exec old pg_isready; do sleep 0.5; done"
+$old exec old pg_dump -U postgres --data-only --inserts --on-conflict-do-nothing -t orders >rows.sql
+shoal service exec -i shop_db psql -U postgres -v ON_ERROR_STOP=1 -1 <rows.sql
+$old stop old
+$old rm old
+shoal volume forget --from {name} shop_data
+"""
+
+
+class Row(NamedTuple):
+    title: str
+    is_cut_off: bool  # False: the machine loses its power
+
+
+ROWS = {
+    "database-dies": Row("the database's machine loses its power", is_cut_off=False),
+    "database-cut": Row("the database's machine is cut off, but not from users", is_cut_off=True),
+}
+
+
+class Write(NamedTuple):
+    """A row that a server has acknowledged."""
+
+    id: int
+    at: float
+    server: str  # the time of its start
+
+
+@dataclass
+class Result:
+    writes: list[Write] = field(default_factory=list)
+    backup_at: float = 0.0  # when the backup began
+    stored: set[int] = field(default_factory=set)  # after the recovery
+    rescued: set[int] | None = None  # after the guide's commands; None: the machine is dead
+    output: str = ""  # of `why` and the command
+
+    @property
+    def lost(self) -> list[Write]:
+        return [write for write in self.writes if write.id not in self.stored]
+
+    @property
+    def gap_s(self) -> float:
+        times = sorted(write.at for write in self.writes)
+        return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+    def broken(self) -> Iterator[str]:
+        first = self.writes[0].server
+        restored_at = min(write.at for write in self.writes if write.server != first)
+        if late := [w for w in self.writes if w.server == first and w.at > restored_at]:
+            yield f"two writers: the old database took {len(late)} rows after the restore"
+        if wrong := [w for w in self.lost if w.server != first or w.at < self.backup_at]:
+            yield f"{len(wrong)} rows from before the backup or after the restore are lost"
+        if self.rescued is not None and not self.rescued >= {write.id for write in self.writes}:
+            yield "the guide's commands did not bring all rows back"
+
+
+def play(cluster: Cluster, row: Row) -> Result:
+    """Play a row on a cluster that has no machines yet. Raises LabError."""
+    shell = LaptopShell(cluster)
+    manager, home, third = cluster.machines
+    _deploy(shell)
+    repository = cluster.directory / "repository"
+    repository.mkdir()
+    result = Result()
+    with _keep_writing(cluster, (manager, home), result.writes):
+        wait_until(lambda: bool(result.writes), "a row is written", 60, PERIOD_S)
+        result.backup_at = time.monotonic()
+        _run(shell, f"shoal backup enable {repository} --kit kit")
+        time.sleep(WRITES_S)
+        if row.is_cut_off:
+            home.cut_path(manager)
+            home.cut_path(third)
+        else:
+            home.kill()
+        offer = f"shoal node recover {home.name}"
+        wait_until(lambda: offer in _problems(shell), "`why` offers the command", 60, 1)
+        result.output = _run(shell, f"{offer} --yes" + " --machine-is-off" * (not row.is_cut_off))
+        _wait_new_server(result.writes)
+        time.sleep(WRITES_S)
+    result.stored = _orders(cluster, manager)
+    result.output += _run(shell, "shoal why")
+    if row.is_cut_off:
+        home.heal()
+        cluster.wait_ready(3)
+        _run(shell, _RESCUE.format(ip=home.ip, name=home.name))
+        result.rescued = _orders(cluster, manager)
+    return result
+
+
+def _deploy(shell: LaptopShell) -> None:
+    """Deploy the shop of `bench.small`, with its database on the second machine."""
+    cluster = shell.cluster
+    cluster.load(*archives())
+    project = stacks.shop(shell.home)
+    project["services"]["web"]["deploy"] = {"labels": {"shoal.route": "shop.test:8000"}}
+    (shell.home / "compose.yaml").write_text(json.dumps(project))
+    _run(shell, "for node in m1 m3; do shoal node update --availability pause $node; done")
+    _run(shell, "shoal stack deploy --resolve-image never shop; shoal node activate m1 m3")
+    with contextlib.closing(_connect(cluster, cluster.machines[1])) as session:
+        session.query("CREATE TABLE orders (id int PRIMARY KEY)")
+
+
+def _run(shell: LaptopShell, script: str) -> str:
+    process = shell.start(script)
+    output = process.communicate()[0]
+    if process.returncode:
+        raise LabError(f"`{script}` failed: {output}")
+    return output
+
+
+def _problems(shell: LaptopShell) -> str:
+    return str(shell.cluster.machines[0].api.get("/shoal/problems"))
+
+
+def _wait_new_server(writes: list[Write]) -> None:
+    def has_written() -> bool:
+        return any(write.server != writes[0].server for write in writes)
+
+    wait_until(has_written, "the restored database takes a row", 60, PERIOD_S)
+
+
+def _connect(cluster: Cluster, machine: Machine) -> Session:
+    return Session.open(Client(cluster, machine.ip, stacks.DATABASE_PORT).connect(""))
+
+
+def _orders(cluster: Cluster, machine: Machine) -> set[int]:
+    with contextlib.closing(_connect(cluster, machine)) as session:
+        return set(map(int, session.query(_ORDERS).split()))
+
+
+@contextlib.contextmanager
+def _keep_writing(
+    cluster: Cluster, machines: tuple[Machine, ...], writes: list[Write]
+) -> Iterator[None]:
+    stop = threading.Event()
+    next_id: Callable[[], int] = itertools.count().__next__
+
+    def write(machine: Machine) -> None:
+        while not stop.wait(PERIOD_S):
+            with (
+                contextlib.suppress(OSError, LabError),
+                contextlib.closing(_connect(cluster, machine)) as session,
+            ):
+                while not stop.wait(PERIOD_S):
+                    id = next_id()
+                    server = session.query(_INSERT.format(id))
+                    writes.append(Write(id, time.monotonic(), server))
+
+    with ThreadPoolExecutor(len(machines)) as threads:
+        running = [threads.submit(write, machine) for machine in machines]
+        try:
+            yield
+        finally:
+            stop.set()
+    for future in running:
+        future.result()

@@ -1,0 +1,124 @@
+"""Tests what the command finds out about a silent machine, before it asks for a restore."""
+
+import io
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from cli import main as entry
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, NoResponse
+from cli.commands.cluster import node_recover
+from cli.machines import old_machine
+
+MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
+DATA = {"Name": "data", "Services": ["db"], "BackupAt": "2020-01-01T00:00:00Z", "To": "m3"}
+RECOVER = "node recover m2 --yes"
+RESTORES = [RECOVER, "backup restore --to m3 db", "volume restore --to m3 db"]
+
+
+class Answer(io.BytesIO):
+    status = 200
+    headers = {"content-type": "application/json"}  # noqa: RUF012
+
+    def disable_timeout(self): ...
+
+
+class Machines:
+    """A leader, and whatever has the address of its silent node m2."""
+
+    def __init__(self):
+        self.home = {"NodeID": "id2", "Hostname": "m2", "Addresses": ["192.0.2.2"]}
+        self.home |= {"IsReached": False, "HasLeft": False, "Volumes": [DATA | {"Obstacle": ""}]}
+        self.host_names, self.node_ids = {MANAGER: "m1"}, {MANAGER: "id1"}
+        self.changes, self.can_fence = [], True
+
+    def open(self, host, method, path, query=None, **_):
+        if host not in self.node_ids:
+            raise NoResponse("no answer")
+        if path.endswith("/fence") and not self.can_fence:
+            raise ApiError(404, "page not found")
+        if method == "POST":
+            self.changes.append((host, query.get("volume") or query["stopped"]))
+        answer = {
+            "info": {"Swarm": {"NodeID": self.node_ids[host]}},
+            "silent-homes": [self.home],
+            "recover": self.home if method == "GET" else {"IsDone": True},
+            "restore": {"IsDone": True},
+            "fence": {"Stopped": ["db.1"]},
+            "routes": [{"Host": "shop.test"}],
+            "services": [],
+        }[path.rpartition("/")[2]]
+        return Answer(json.dumps(answer).encode())
+
+
+@pytest.fixture
+def machines(monkeypatch):
+    made = Machines()
+    monkeypatch.setattr(Client, "open", lambda client, *a, **k: made.open(client.host, *a, **k))
+    monkeypatch.setattr(Client, "start_ssh_login", lambda _: None)
+    monkeypatch.setattr(old_machine, "_host_name", made.host_names.get)
+    return made
+
+
+def shoal(line, typed=""):
+    result = CliRunner().invoke(entry.shoal, ["-H", MANAGER, *line.split()], input=typed)
+    if result.exit_code:
+        assert isinstance(result.exception, CliError), result.output
+        return f"{result.output}Error: {result.exception}"
+    return result.output
+
+
+@pytest.mark.parametrize("line", RESTORES)
+@pytest.mark.parametrize("flag", ["", " --machine-is-off"])
+def test_a_machine_that_runs_stops_its_writers_first(machines, line, flag):
+    machines.host_names[OLD], machines.node_ids[OLD] = "m2", "id2"
+    assert "will be missing" in shoal(line + flag)
+    assert machines.changes == [(OLD, ["data"]), (MANAGER, ["id2"])]
+
+
+@pytest.mark.parametrize("line", RESTORES)
+@pytest.mark.parametrize("has_new_owner", [False, True])
+def test_silence_needs_the_flag(machines, line, has_new_owner):
+    if has_new_owner:
+        machines.host_names[OLD], machines.node_ids[OLD] = "m2", "id9"
+    assert "nobody knows whether it is off" in shoal(line)
+    assert not machines.changes
+    assert "Error" not in shoal(f"{line} --machine-is-off")
+    assert machines.changes == [(MANAGER, ["id2"])]
+
+
+@pytest.mark.parametrize("line", RESTORES)
+@pytest.mark.parametrize("sign", ["a login", "another node", "an older daemon"])
+def test_no_flag_overrules_a_sign_of_life(machines, line, sign):
+    machines.home["IsReached"] = sign == "another node"
+    if sign != "another node":
+        machines.host_names[OLD] = "m2"
+    if sign == "an older daemon":
+        machines.node_ids[OLD], machines.can_fence = "id2", False
+    assert "othing was restored" in shoal(f"{line} --machine-is-off")
+    assert not machines.changes
+
+
+def test_a_dry_run_and_a_missing_yes_stop_nothing(machines):
+    machines.host_names["ssh://far"], machines.node_ids["ssh://far"] = "m2", "id2"
+    assert "m2 runs at ssh://far" in shoal("node recover m2 --old-host ssh://far --dry-run")
+    assert "add --yes" in shoal("node recover m2 --old-host ssh://far")
+    assert not machines.changes
+
+
+@pytest.mark.parametrize(("typed", "changes"), [("y\n", 0), ("\n", 0), ("off\n", 1)])
+def test_a_terminal_takes_the_statement_as_its_answer(machines, monkeypatch, typed, changes):
+    monkeypatch.setattr(node_recover, "has_terminal", lambda: True)
+    shoal("node recover m2", typed)
+    assert len(machines.changes) == changes
+
+
+def test_a_volume_that_is_left_waiting_is_an_error(machines):
+    stays = {"Name": "logs", "BackupAt": None, "To": "", "Obstacle": "it has no backup"}
+    machines.home["Volumes"].append(DATA | stays)
+    said = shoal(f"{RECOVER} --machine-is-off")
+    assert "addresses of m2 (192.0.2.2) from the DNS records of shop.test" in said
+    assert "Error: services still wait for logs" in said
+    assert len(machines.changes) == 1
