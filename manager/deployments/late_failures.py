@@ -65,7 +65,9 @@ def _mark_if_failing(tx: Tx, release: Deployment, ended_at: dt.datetime, now: dt
         failure = _failure(tx, step, ended_at, now)
         if failure is None or failure.task is None:
             continue
-        failed = replace(release, state=FAILED, failed_at=now)
+        crashing = replace(step, status="failed after the deployment had ended")
+        steps = tuple(crashing if other is step else other for other in release.steps)
+        failed = replace(release, state=FAILED, failed_at=now, steps=steps)
         tx.put(replace(failed, error=failure.text, failed_task=failure.task.id))
         return
 
