@@ -9,7 +9,7 @@ by measured times, and not by the intended ones.
 
 from collections.abc import Iterator
 
-from tests.support.finders.release_finder.case import CPU_BOOT, ROUTED, TRIGGER, WORKER, Case
+from tests.support.finders.release_finder.case import CPU_BOOT, NGINX, ROUTED, TRIGGER, WORKER, Case
 from tests.support.finders.release_finder.facts import Command, Life, Outcome, Visit
 
 _WATCHED_S = 4  # the manual promises 5; the rest is for a task's report of its start
@@ -129,7 +129,10 @@ def judge_why(case: Case, command: Command, outcome: Outcome, why: Command) -> I
 
 
 def judge_output(case: Case, command: Command, outcome: Outcome) -> Iterator[str]:
-    """The command has to name a route's bad status, and the flag that would accept it."""
+    """The command has to name a bad status or address, and the flag that would accept it."""
+    is_wrong_address = case.change == "loopback" and case.kind != NGINX  # nginx hides the address
+    if is_wrong_address and "127.0.0.1:8000" not in command.output:
+        yield "the failure does not say where the program listens"
     is_compared = case.change in ("400", "403", "404") and command.exit_code == 1
     if is_compared and "--no-compare" not in command.output:
         yield "the failure does not name the flag for a wanted change"
