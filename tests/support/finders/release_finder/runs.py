@@ -15,7 +15,7 @@ from tests.support.finders.release_finder.case import WORKER, Case
 from tests.support.finders.release_finder.commands import Shoal, command_line
 from tests.support.finders.release_finder.facts import Command, Outcome, Visit
 from tests.support.finders.release_finder.job_queue import JobQueue
-from tests.support.finders.release_finder.stack import LOGIN, Stack, load_images
+from tests.support.finders.release_finder.stack import LOGIN, Stack, prepare_lab
 from worker.network.netns_syscalls import setns_net
 
 _COMMAND_LIMIT_S = 400
@@ -79,7 +79,7 @@ class Run:
         case = self._case
         command = self._deploy(2, *case.flags)
         self._queue.trigger(2)
-        if command.exit_code == 0:
+        if command.exit_code == 0 and case.change != "wrong-route":  # which starts no task
             self._wait_until(lambda: bool(self._queue.lives(2)), "a new task's delay ends")
         disagreements = list(judge.judge_exit_code(case, command, self._queue.lives(2)))
         if not disagreements:
@@ -159,7 +159,7 @@ def _enter_switch(cluster: Cluster) -> None:
 def running(cluster: Cluster, cases: Sequence[Case], at_a_time: int) -> Iterator[list[Future[str]]]:
     """Start the lab, and yield the result of `Run.run` for each case."""
     cluster.up(2, 1)
-    load_images(cluster)
+    prepare_lab(cluster)
     address = str(cluster.switch.address.ip)
     environment = cluster.machines[0].shell_environment() | {"LOGIN": LOGIN}
     threads = ThreadPoolExecutor(at_a_time, initializer=_enter_switch, initargs=(cluster,))

@@ -23,13 +23,15 @@ from tests.support.finders.release_finder.case import (
 LOGIN = "ann:a-long-password"  # the commands have it in the variable LOGIN
 _IMAGE = "release-finder:1"
 _PORT = 8000
-_NGINX = """echo 'server { listen 8000; location / { proxy_pass http://app:8000; } }' \
->/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"""
+_NETWORK = "sites"  # one for all stacks: nodes make and remove networks one at a time
+_NGINX_SITE = "server { listen 8000; access_log off; location / { proxy_pass http://%s:8000; } }"
+_NGINX_START = "echo '%s' >/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"
 _BEHAVIOURS = {"same-403": "403", "same-404": "404", "wanted-404": "404", "still-500": "500"}
 
 
-def load_images(cluster: Cluster) -> None:
-    """Give each machine the images that the stacks need."""
+def prepare_lab(cluster: Cluster) -> None:
+    """Create the network, and load the images that the stacks need."""
+    cluster.machines[0].api.post("/networks/create", {"Name": _NETWORK, "Driver": "overlay"})
     programs = {"bin/app": "app.sh", "www/cgi-bin/index.cgi": "page.sh"}
     files = {
         path: images.File(Path(__file__).with_name(source).read_bytes(), 0o755)
@@ -65,6 +67,7 @@ class Stack:
         case = self.case
         app = self._app(release)
         file: dict[str, Any] = {"services": {"app": app}}
+        file["networks"] = {"default": {"external": True, "name": _NETWORK}}
         if case.volume:
             app["volumes"] = ["uploads:/uploads"]
             file["volumes"] = {"uploads": {}}
@@ -73,9 +76,10 @@ class Stack:
         if case.kind == PUBLISHED:
             app["ports"] = [f"{self.public_port}:{_PORT}"]
         if case.kind == NGINX:
+            site = _NGINX_SITE % f"{self.name}_app"
             file["services"]["web"] = {
                 "image": stand_ins.nginx().name,
-                "command": ["sh", "-c", _NGINX],
+                "command": ["sh", "-c", _NGINX_START % site],
                 "depends_on": ["app"],
                 "deploy": {"labels": self._route_labels(release)},
             }
