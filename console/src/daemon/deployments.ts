@@ -24,7 +24,7 @@ export async function loadHistory(stack: string): Promise<History> {
 
 /**
  * Follow the progress of a deployment. Call the result to stop, also once it has ended.
- * A leader of 0.5.0 sends nothing that ends a line, so there the history's own reloads show the progress.
+ * A leader of 0.5.0 answers only once, and is asked again like after a lost connection.
  */
 export const followDeployment = (stack: string, number: number, onChange: (deployment: Deployment) => void) =>
   followObjects(`${pathOf(stack)}/deployments/${number}?follow=1`, onChange, () => {});

@@ -112,6 +112,7 @@ export function followObjects<T>(
           isLost = true;
           onLost(error || LOST);
           timer = setTimeout(begin, RETRY_MS);
+          if (error === "" && rest !== "") onObject(JSON.parse(rest) as T); // a last line without a line break
         },
       },
     );
