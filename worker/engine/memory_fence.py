@@ -40,6 +40,7 @@ class MemoryFence:
         self.memory = MemoryController(hierarchy)
         self.path = f"{config.cgroup_parent}/{FENCE}".strip("/")
         self.builds = f"{self.path}/{BUILDS}"
+        self._was_made = False
         # The guard replaces these two. It calls the first in a thread.
         self.first_limits: Callable[[Container, str], dict[str, int]] = lambda *_: {}
         self.on_kill: Callable[[Container, str], None] = lambda *_: None
@@ -68,15 +69,23 @@ class MemoryFence:
             return
         slot = os.path.dirname(cgroup)
         with contextlib.suppress(OSError):
-            self._hierarchy.make_parent(self.path)
-            self.memory.count_children(self.path)
-            self._hierarchy.make_parent(slot)
+            self._make_slot(slot)
             for path, limit in self.first_limits(container, slot).items():
                 self.memory.set_limit(path, limit)
         if slot == self.builds:
             for weight in _BUILD_WEIGHTS:
                 with contextlib.suppress(OSError):  # not every kernel has these weights
                     self._hierarchy.update(slot, weight)
+
+    def _make_slot(self, slot: str) -> None:
+        if self._was_made and slot != self.builds:
+            with contextlib.suppress(FileNotFoundError):  # a shim that ends removes the fence
+                self.memory.make_slot(slot)
+                return
+        self._hierarchy.make_parent(self.path)
+        self.memory.count_children(self.path)
+        self._hierarchy.make_parent(slot)
+        self._was_made = True
 
     def discard(self, cgroup: str) -> None:
         """Remove the slot of a container that has failed to start. This blocks."""

@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 _LOOK_S = 1.0  # between two looks at the fence as a whole, which read three files
 _CALM_LOOKS = 20  # after so many looks without a change, all containers are measured anyway
 _PAUSE_S = 0.2  # at least between two looks, however many processes are killed
+_AMPLE = 4 << 30  # more than a task takes between two looks
+_AMPLE_LOOKS = 5  # with ample memory, the tasks that start in so many looks are measured together
 _BACKUP_NAMES = "shoal-"  # the containers of builds have random names
 _KILLS_MAX = 256  # that wait for the next measurement
 
@@ -121,7 +123,9 @@ class MemoryGuard:
                     await self._wake.wait()
             calm += 1
             try:
-                is_due = self._wake.is_set() or self._has_started or calm >= _CALM_LOOKS
+                after_start = _AMPLE_LOOKS if self.available > _AMPLE else 1
+                looks = after_start if self._has_started else _CALM_LOOKS
+                is_due = self._wake.is_set() or calm >= looks
                 if is_due or await self._has_changed():
                     calm = 0
                     await self.measure()
@@ -262,6 +266,9 @@ class MemoryGuard:
     def _first_limits(self, container: Container, path: str) -> dict[str, int]:
         """Return the limits for a container that starts in the slot `path`, and for the fence."""
         self._has_started = True
+        if self.available > _AMPLE and path != self._fence.builds:
+            # Measuring again would slow each start down. `measure` corrects the limit.
+            return {path: self.available}
         totals = self._read_totals()
         builds = Slot(self._fence.builds, self._held(self._fence.builds), FIRST_TO_DIE)
         slots = [Slot("tasks", max(totals.held - builds.held, 0), score=0), builds]

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from worker.runtime.cgroups.base import (
     CgroupWrite,
     Hierarchy,
+    mkdir,
     parse_key_values,
     parse_limit,
     read,
@@ -59,6 +60,7 @@ class MemoryController:
     """The memory files of the cgroups. All methods block, and raise OSError."""
 
     def __init__(self, hierarchy: Hierarchy) -> None:
+        self._hierarchy = hierarchy
         self._is_v1 = hierarchy.version == 1
         self._root = f"{hierarchy.root}/memory" if self._is_v1 else hierarchy.root
         self._limit_file = "memory.limit_in_bytes" if self._is_v1 else "memory.max"
@@ -96,6 +98,13 @@ class MemoryController:
         """Let the limit of a new cgroup include those below it, as it always does since 5.11."""
         if self._is_v1 and read(f"{self._root}/{path}/memory.use_hierarchy").strip() == "0":
             self._write(path, "memory.use_hierarchy", "1")
+
+    def make_slot(self, slot: str) -> None:
+        """Create as much of a slot as its limit needs. The runtime creates the rest."""
+        if self._is_v1:
+            mkdir(f"{self._root}/{slot}")
+        else:
+            self._hierarchy.make_parent(slot)
 
     def slots(self, fence: str) -> list[str]:
         """Return the paths of the slots in a fence; none if the fence does not exist."""

@@ -36,6 +36,7 @@ from worker.runtime.cgroups.base import (
     write,
     write_all,
 )
+from worker.runtime.cgroups.fence import own_slot
 
 _THROTTLES = {
     "rbps": "read_bps_device",
@@ -200,11 +201,15 @@ class CgroupV1:
 
     def create(self, path: str, resources: dict[str, Any]) -> None:
         parent = os.path.dirname(path)
-        if parent and parent not in self._parents:
-            self.make_parent(parent)
-            self._parents.add(parent)
+        slot = own_slot(path)
+        shared = os.path.dirname(slot) if slot else parent
+        if shared and shared not in self._parents:
+            self.make_parent(shared)
+            self._parents.add(shared)
         for controller in self.controllers:
             try:
+                if slot:
+                    mkdir(self._dir(controller, slot))
                 mkdir(self._dir(controller, path))
             except FileNotFoundError:  # another program has removed the parent cgroup
                 self.make_parent(parent)
