@@ -115,7 +115,7 @@ async def test_copy_takes_an_image_for_the_target_platform(node: Node) -> None:
 async def test_commands_that_are_split_differently_share_no_cached_result(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=None))
+    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=[]))
     for words in '"a b"', '"a", "b"', '"a b"':
         await node.build(BuildRequest(text=f'FROM {node.base}\nRUN ["mkdir", {words}]'))
     assert execute.await_count == 2
@@ -132,7 +132,7 @@ async def test_commands_that_are_split_differently_share_no_cached_result(
 async def test_commands_run_again_after_a_changed_command_that_leaves_no_layer(
     node: Node, monkeypatch: pytest.MonkeyPatch, first: str
 ) -> None:
-    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=None))
+    monkeypatch.setattr(StageBuilder, "_execute", execute := AsyncMock(return_value=[]))
 
     async def commands(version: int, day: int) -> int:
         execute.reset_mock()
