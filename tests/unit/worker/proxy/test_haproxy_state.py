@@ -31,6 +31,7 @@ def test_skipping_unchanged_routes_gives_the_same_state(seed: int) -> None:
     routes: dict[str, RouteEntry] = {}
     wanted = DesiredRoutes()
     state = initial_state(wanted)
+    state = replace(state, size=dict.fromkeys(state.size, 1000))
     for _ in range(40):
         route = random_route(rng)
         routes[route.host + route.path] = route
