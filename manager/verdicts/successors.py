@@ -65,6 +65,8 @@ def is_paused_by_single_crashes(service: Service, tasks: Sequence[Task]) -> bool
 
 def _is_second_attempt(slot_tasks: Sequence[Task]) -> bool:
     *earlier, latest = slot_tasks
+    if not earlier and latest.desired_state.to_run:  # the orchestrator has yet to see its end
+        return latest.status.reason is Reason.CRASHED
     if latest.status.state > TaskState.RUNNING or not latest.desired_state.to_run:
         return False
     if latest.start_after and latest.start_after - latest.created_at > _DELAY_MAX:

@@ -23,6 +23,7 @@ from manager.diagnosis.deployment_problems import deployment_problems, release_e
 from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
 from manager.routes.traffic_history import STEP, TrafficHistory
+from manager.verdicts.progress import evaluate_deploy_step
 from tests.sim.deployment_cluster import cluster
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of
@@ -156,6 +157,29 @@ async def test_an_app_may_crash_for_as_long_as_its_database_boots(site):
     await site.change_leader()
     await asyncio.sleep(60)
     assert (await site.cluster.ended(1)).verdict == "ready"
+
+
+async def test_a_crash_that_the_orchestrator_has_yet_to_see_gets_its_second_attempt(site):
+    spec = {"replicas": 2, "update": UpdateConfig(parallelism=0)}
+    await site.deploy(1, **spec)
+    await site.cluster.start(site.stack(2, Program(boots_s=20), **spec))
+    await asyncio.sleep(10)
+    crash = {"state": TaskState.FAILED, "err": "exit 1", "reason_code": Reason.CRASHED.value}
+    first, second = (
+        replace(task, status=replace(task.status, **crash))
+        for task in site.cluster.store.view().all(Task)
+        if image_of(task) == "jobs:2"
+    )
+    await site.cluster.put(first)
+    await asyncio.sleep(1)
+
+    def look(tx):
+        tx.put(second)
+        steps = history.list_deployments(tx, "s")[0].steps
+        return [evaluate_deploy_step(tx, step, LoopClock().now()).verdict for step in steps]
+
+    assert "failed" not in await site.cluster.store.update(look)
+    assert (await site.cluster.ended(2)).verdict == "ready"
 
 
 async def test_no_second_attempt_is_awaited_if_it_would_come_late(site):
