@@ -1,7 +1,8 @@
 """Tells from its CPU use whether a worker is still booting. Does no I/O.
 
-A worker has no route, port or health check that could show the end of its start. Its node reports
-only a boot that outlasts the first seconds, so a quick start costs neither time nor a write.
+A worker has no route or health check that could show the end of its start. A server with a
+published port counts as one until it listens there. A node reports only a boot that outlasts the
+first seconds, so a quick start costs neither time nor a write.
 """
 
 from typing import NamedTuple
@@ -28,10 +29,8 @@ class CpuSample(NamedTuple):
 
 
 def is_worker(task: Task) -> bool:
-    """Say whether `task` has to keep running, and has no route or published port."""
-    if task.job_iteration is not None:
-        return False
-    return not task.ports and ROUTE not in task.service_annotations.labels
+    """Say whether `task` has to keep running, and has no route."""
+    return task.job_iteration is None and ROUTE not in task.service_annotations.labels
 
 
 class BootWatch:

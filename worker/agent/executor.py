@@ -181,8 +181,8 @@ class Executor(Protocol):
         """Return the CPU time and memory that the task uses, or None if it does not run."""
         ...
 
-    async def cpu_sample(self, task_id: str) -> CpuSample | None:
-        """Return what shows whether the task is booting, or None if it does not run."""
+    async def cpu_sample(self, task: Task) -> CpuSample | None:
+        """Return what shows whether the task is booting, or None if it has ended, or listens."""
         ...
 
     async def exec(self, request: ExecRequest) -> Process:
@@ -537,9 +537,11 @@ class EngineExecutor:
             return None
         return task_resource_usage(task_id, sample) if sample["memory_stats"] else None
 
-    async def cpu_sample(self, task_id: str) -> CpuSample | None:
-        container = self._find(task_id)
-        return None if container is None else await self._engine.statistics.cpu_sample(container)
+    async def cpu_sample(self, task: Task) -> CpuSample | None:
+        container = self._find(task.id)
+        if container is None or await self._ports.may_listen(task.id, task.ports):
+            return None
+        return await self._engine.statistics.cpu_sample(container)
 
     async def exec(self, request: ExecRequest) -> Process:
         if isinstance(request.transfer, BackupDownload):

@@ -7,11 +7,12 @@ mode of a port do not matter. The container's list of sockets tells why a connec
 import asyncio
 import dataclasses
 import errno
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from common.asyncio_tasks import read_in_thread
+from common.model.task import PortConfig
 from common.probes import half_open
 from common.probes.http_probe import RESPONSE_S
 from common.protocol.port_checks import (
@@ -98,6 +99,23 @@ class PortChecker:
 
         await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
         return PortReport(faults=tuple(faults[:FAULTS_MAX]), tried=tuple(tried[:FAULTS_MAX]))
+
+    async def may_listen(self, task_id: str, published: Sequence[PortConfig]) -> bool:
+        """Whether the task has opened one of these ports at any address, or that cannot be seen."""
+        if not published:
+            return False
+        container = self._find(task_id)
+        if container is None or not container.has_kernel_sockets:
+            return True
+        ports = TargetPorts(
+            tcp=frozenset(port.target_port for port in published if port.protocol == "tcp"),
+            udp=frozenset(port.target_port for port in published if port.protocol == "udp"),
+        )
+        try:
+            sockets = await read_in_thread(read_sockets, container.pid, ports)
+        except OSError:
+            return True
+        return sockets.serves_udp or any(socket.port in ports.tcp for socket in sockets.listening)
 
     async def _check_task(
         self, container: RunningContainer, task_id: str, ports: TargetPorts

@@ -397,7 +397,7 @@ class TaskManager:
             async with at_most(boot.due_s - now()):
                 await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
                 return
-            sample = await self._executor.cpu_sample(self.task.id)
+            sample = await self._executor.cpu_sample(self.task)
             if self._executor.container_state(self.task.id) != seen:
                 return  # a crash is no end of the boot
             boot.record(sample, now())

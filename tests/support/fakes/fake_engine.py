@@ -155,7 +155,7 @@ class FakeEngine:
     async def release_project_files(self, task_id: str) -> None:
         """Do nothing: these containers have no project files."""
 
-    async def cpu_sample(self, task_id: str) -> CpuSample | None:
+    async def cpu_sample(self, task: Task) -> CpuSample | None:
         return self.cpu_use()
 
     async def open_routed_ports(self, task: Task) -> str:

@@ -238,10 +238,15 @@ async def test_a_passed_check_ends_a_boot(node):
     assert await reasons_at(node, 300) == [Reason.HEALTHY]
 
 
-@pytest.mark.parametrize(
-    "fields", [{"ports": (PortConfig(target_port=80),)}, {"job_iteration": Version(index=1)}]
-)
-async def test_servers_and_jobs_are_not_watched(node, fields):
+async def test_a_server_with_a_published_port_boots_until_it_listens(node):
     boot(node, 3600)
-    await node.start(SERVER, **fields)
+    await node.start(SERVER, ports=(PortConfig(target_port=80),))
+    assert await reasons_at(node, 10) == [Reason.BOOTING]
+    node.engine.cpu_use = lambda: None
+    assert await reasons_at(node, 2) == [Reason.NONE]
+
+
+async def test_jobs_are_not_watched(node):
+    boot(node, 3600)
+    await node.start(SERVER, job_iteration=Version(index=1))
     assert await reasons_at(node, 10) == [Reason.NONE]
