@@ -14,6 +14,7 @@ from common.model import routes
 from common.model.deployment import Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
+from common.model.task import Task
 from common.probes import http_probe
 from common.readiness_verdict import Verdict, VerdictState
 from manager.routes import baselines, port_status
@@ -27,6 +28,7 @@ from manager.store.store import Store, View
 
 PAUSE_S = 0.25
 PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
+CLOSED_S = 10.0  # a busy program can miss a single connection
 _READY = Verdict(VerdictState.READY, "")
 _POLL_S = 0.05
 _PROXY_LAGS = Verdict(
@@ -86,6 +88,7 @@ class RouteChecks:
 
     async def _check(self, key: str, ids: Collection[str]) -> None:
         deadline = loop_time() + http_probe.WARM_UP_S
+        exposed = _exposed_tasks(self._store.view(), ids)
         while self.monitor.may_meet_old_routes(self._store.view(), ids):
             if loop_time() >= deadline:
                 self._verdicts[key] = _PROXY_LAGS
@@ -100,15 +103,20 @@ class RouteChecks:
             listed += self.monitor.port_pages(view, services)
             # Ports first: a program that has just begun to listen has to give its page, too.
             await self.monitor.probe_ports(port for _, port in self._judged_ports(view, ids))
-            port_verdicts = list(self._judge_ports(self._store.view(), ids, start))
+            port_verdicts = list(self._judge_ports(self._store.view(), ids, start, proofs))
             answers = await self.monitor.probe(view, proofs.unproven(listed), start)
             proofs.record(answers)
             view = self._store.view()
             verdicts = [
-                self._judge_route(view, route, ids, start) for route in proofs.unproven(listed)
+                self._judge_route(view, route, ids, proofs.asked_since(route, start))
+                for route in proofs.unproven(listed)
             ]
             verdicts += port_verdicts
             worst = min(verdicts, key=lambda each: _WORST_FIRST.index(each.state), default=_READY)
+            if worst.state is VerdictState.READY and exposed - _exposed_tasks(view, ids):
+                # What has no task was not tried. The caller asks again when all tasks run.
+                del self._verdicts[key]
+                return
             self._verdicts[key] = worst
             if worst.state is VerdictState.READY:
                 self.monitor.mark_verified(view, _affected(view, ids))
@@ -124,7 +132,6 @@ class RouteChecks:
             result = self.monitor.pages.results.get(route.name)
             if result is None or not result.value.answer:
                 return _READY  # the verdict on the port says why there is no connection
-            start = max(start, result.failing_since)  # it may have been slow to listen
         if route.is_working:
             return Verdict(VerdictState.WAITING, f"{_title(route)} answers again")
         worked = self.monitor.has_worked(route.service_id, route.name)
@@ -146,11 +153,15 @@ class RouteChecks:
             judged += [(service, port) for port in ports]
         return judged
 
-    def _judge_ports(self, view: View, ids: Collection[str], start: float) -> Iterator[Verdict]:
+    def _judge_ports(
+        self, view: View, ids: Collection[str], start: float, proofs: "_Proofs"
+    ) -> Iterator[Verdict]:
         judged = self._judged_ports(view, ids)
         serving = {service.id for service, port in judged if port.is_open}
         for service, port in judged:
             age = self._clock.now() - port.task.updated_at
+            if proofs.closed_s(port) < CLOSED_S:
+                age = dt.timedelta()  # however old its task is
             is_expected = port.name in baselines.stored_answers(view, service.id)
             if port.is_open is None or port.reported_at < start:
                 if is_expected:
@@ -163,22 +174,37 @@ class RouteChecks:
 
 
 class _Proofs:
-    """The answers of routes during one check."""
+    """The answers of routes and ports during one check."""
 
     def __init__(self) -> None:
         self._answers: dict[str, RouteStatus] = {}
         self._lacking = Counter[str]()  # how many good answers each route has yet to give
+        self._answered_at: dict[str, float] = {}  # for the first time
+        self._closed_at: dict[tuple[str, int], float] = {}  # by task and target port
         self.is_recovering = False  # whether the next requests need no pause
 
     def record(self, answers: Sequence[RouteStatus]) -> None:
         for route in answers:
             if route.answer:
                 self._answers[route.name] = route
+                self._answered_at.setdefault(route.name, loop_time())
             if route.is_working:
                 self._lacking[route.name] -= 1
             elif route.answer not in ("", routes.NO_ROUTE, routes.NO_TASK):
                 self._lacking[route.name] = PROOFS
         self.is_recovering = bool(answers) and all(route.is_working for route in answers)
+
+    def asked_since(self, route: RouteStatus, start: float) -> float:
+        """The time for a published page begins when its program has begun to listen."""
+        return self._answered_at.get(route.name, loop_time()) if route.published else start
+
+    def closed_s(self, port: PortStatus) -> float:
+        """Take note of the result for `port`, and return for how long it has been closed."""
+        place = port.task.id, port.target
+        if port.is_open is not False:
+            self._closed_at.pop(place, None)
+            return 0
+        return loop_time() - self._closed_at.setdefault(place, loop_time())
 
     def unproven(self, listed: Sequence[RouteStatus]) -> list[RouteStatus]:
         """Return the routes with tasks that are not known to work. The proxy has to know each."""
@@ -204,6 +230,17 @@ def _affected(view: View, ids: Collection[str]) -> list[Service]:
     for stack in sorted(stacks):
         services |= {other.id: other for other in view.find(Service, stack=stack)}
     return list(services.values())
+
+
+def _exposed_tasks(view: View, ids: Collection[str]) -> set[str]:
+    """Return the ids of the running tasks behind the routes and ports that a check tries."""
+    return {
+        task.id
+        for service in _affected(view, ids)
+        if ROUTE in service.spec.labels or service.endpoint.ports
+        for task in view.find(Task, service_id=service.id)
+        if task.status.is_up and task.desired_state.to_run
+    }
 
 
 def _is_first_release(view: View, service: Service) -> bool:

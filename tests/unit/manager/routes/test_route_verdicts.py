@@ -13,8 +13,9 @@ from common.ids import IdGenerator
 from common.model import routes
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
+from common.model.node import Node
 from common.model.service import Endpoint, Service, ServiceBaseline, UpdateStatus
-from common.model.task import NetworkAttachment, PortConfig, TaskState
+from common.model.task import NetworkAttachment, PortConfig, Task, TaskState
 from common.probes.http_probe import RESPONSE_S, ProbeResponse
 from common.protocol.port_checks import PortReport, TriedPorts
 from common.protocol.usage_history import RouteTraffic
@@ -454,3 +455,41 @@ def test_which_errors_of_real_requests_last(steps, lasts) -> None:
     assert bool(traffic.persistent_errors("a.test", start, now)) == lasts
     traffic.mark_verified("a.test")
     assert traffic.persistent_errors("a.test", start, now) is None
+
+
+@pytest.mark.parametrize(("name", "good", "bad"), [("web", 200, 403), ("api", OPEN, LOOPBACK)])
+async def test_a_crash_during_the_check_does_not_pass_it(site: Site, name, good, bad) -> None:
+    await site.deploy(good, name)
+    site.checks.forget("key")
+    site.answer = site.listeners = bad
+    assert await site.state(name, after_s=5) is VerdictState.WAITING
+    for state in (TaskState.FAILED, TaskState.RUNNING):
+        task = site.store.view().get(Task, f"{name}.1")
+        await site.put(replace(task, status=replace(task.status, state=state)))
+        await asyncio.sleep(3)
+    assert await site.state(name) is VerdictState.FAILED
+
+
+async def test_a_port_of_an_old_task_may_miss_a_connection(site: Site) -> None:
+    await site.deploy(OPEN, "api")
+    site.checks.forget("key")
+    site.listeners = NOWHERE
+    asyncio.get_running_loop().call_later(2, setattr, site, "listeners", OPEN)
+    assert await site.state("api") is VerdictState.READY
+
+
+async def test_a_published_page_that_fails_every_other_time_gets_a_verdict(site: Site) -> None:
+    await site.deploy(OPEN, "api")
+    site.checks.forget("key")
+    site.requests = 1
+    site.answer = lambda: 200 if site.requests % 2 else 500
+    assert await site.state("api", after_s=300) is VerdictState.FAILED
+
+
+async def test_no_result_is_awaited_from_a_node_that_cannot_give_one(site: Site) -> None:
+    await site.deploy(OPEN, "api")
+    node = site.store.view().get(Node, "m1")
+    engine = replace(node.description.engine, engine_version="0.5.0")
+    await site.put(replace(node, description=replace(node.description, engine=engine)))
+    site.ports._send = lambda id, _: not site.ports.on_report(id, PortReport(faults=()))
+    assert await site.deploy(OPEN, "api") is VerdictState.READY
