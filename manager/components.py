@@ -111,9 +111,7 @@ class ManagerComponents:
         scheduler = Scheduler(dispatcher.resources)
         own = (one.node_id for one in list_managers(self._raft.status) if one.leader)
         own_id = next(own, "")
-        monitor = RouteMonitor(
-            self._store, self._clock, own_id, dispatcher.ports, dispatcher.stops.has_all_routes
-        )
+        monitor = RouteMonitor(self._store, self._clock, own_id, dispatcher.ports, dispatcher.stops)
         route_checks = RouteChecks(self._store, self._clock, monitor)
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),

@@ -31,9 +31,9 @@ PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some rep
 CLOSED_S = 10.0  # a busy program can miss a single connection
 _READY = Verdict(VerdictState.READY, "")
 _POLL_S = 0.05
-_PROXY_LAGS = Verdict(
+_NODES_LAG = Verdict(
     VerdictState.UNVERIFIED,
-    f"the proxy has not loaded the changed routes; see: shoal why {routes.PROXY}",
+    "some nodes may still send visitors to the earlier release; see: shoal why",
 )
 _WORST_FIRST = (
     VerdictState.FAILED,
@@ -89,9 +89,9 @@ class RouteChecks:
     async def _check(self, key: str, ids: Collection[str]) -> None:
         deadline = loop_time() + http_probe.WARM_UP_S
         exposed = _exposed_tasks(self._store.view(), ids)
-        while self.monitor.may_meet_old_routes(self._store.view(), ids):
+        while self.monitor.may_meet_old_release(self._store.view(), ids):
             if loop_time() >= deadline:
-                self._verdicts[key] = _PROXY_LAGS
+                self._verdicts[key] = _NODES_LAG
                 return
             await asyncio.sleep(_POLL_S)
         start = loop_time()

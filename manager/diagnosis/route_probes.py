@@ -1,8 +1,7 @@
 """Asks the monitor for the results that the diagnosis of routes needs."""
 
 import asyncio
-import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -27,25 +26,22 @@ async def probe_now(
 ) -> None:
     """Wait until the routes of `services` have new results. Slower probes go on afterwards."""
     async with at_most(timeout_s):
-        if tasks := _start(monitor, whole, services, is_urgent=True):
+        tasks = [task for task, _ in _start(monitor, whole, services, loop_time())]
+        if tasks:
             await asyncio.wait(tasks)
         names = [route.name for route in monitor.watched_pages(whole, services)]
         while tasks and any(_is_repeated(monitor.pages.results.get(name)) for name in names):
             await monitor.pages.wait_for_result()
 
 
-def probe_if_due(monitor: RouteMonitor, whole: View, services: Sequence[Service]) -> bool:
-    """Start the probes whose results are old. Return whether some route has no result yet."""
-    if not _start(monitor, whole, services, is_urgent=False):
-        return False
-    served = (route for route in monitor.watched_pages(whole, services) if route.tasks)
-    hosts = {route.host for service in services for route in service_routes(service)}
-    nodes = status.proxy_nodes(whole) if concerns_proxy(services) else []
-    return not (
-        all(route.name in monitor.pages.results for route in served)
-        and all(node.id in monitor.proxies.results for node in nodes)
-        and (not nodes or hosts <= monitor.visits.results.keys())
-    )
+def probe_if_due(
+    monitor: RouteMonitor, whole: View, services: Sequence[Service], opened_at: float
+) -> bool:
+    """Start the probes whose results are old, for a console that was opened at this time.
+
+    Return whether some route or proxy has had no result since then.
+    """
+    return any(is_first for _, is_first in _start(monitor, whole, services, opened_at))
 
 
 def exposed_services(view: View) -> list[Service]:
@@ -58,20 +54,24 @@ def concerns_proxy(services: Sequence[Service]) -> bool:
 
 
 def _start(
-    monitor: RouteMonitor, whole: View, services: Sequence[Service], *, is_urgent: bool
-) -> list[asyncio.Task[Any]]:
+    monitor: RouteMonitor, whole: View, services: Sequence[Service], asked_at: float
+) -> list[tuple[asyncio.Task[Any], bool]]:
+    """Start the probes that are due. Say of each whether it is the first since `asked_at`."""
     if not monitor.is_probing:
         return []
-    nodes = status.proxy_nodes(whole) if concerns_proxy(services) else []
-    # A request that hangs says nothing about what the user has just mended.
-    since = loop_time() - QUICK_S if is_urgent else -math.inf
+    # A request that has long been hanging says nothing about what the user has just mended.
+    since = asked_at - QUICK_S
+
+    def is_lacking(probes: SharedProbes[Any], name: str) -> bool:
+        return name not in probes.results or probes.results[name].ended_at < asked_at
 
     def is_due(probes: SharedProbes[Any], name: str, service_id: str = "") -> bool:
-        result = probes.results.get(name)
-        if is_urgent or result is None or result.sent_at < monitor.changed_at(service_id):
+        if is_lacking(probes, name):
             return True
+        result = probes.results[name]
         pause_s = PAUSE_AFTER_PROBLEM_S if result.failures else PAUSE_S
-        return loop_time() - result.ended_at >= pause_s
+        is_old = loop_time() - result.ended_at >= pause_s
+        return is_old or result.sent_at < monitor.changed_at(service_id)
 
     pages = [
         route
@@ -80,15 +80,20 @@ def _start(
     ]
     proxies = {
         node.id: partial(status.proxy_hangs, node.status.addr)
-        for node in nodes
+        for node in (status.proxy_nodes(whole) if concerns_proxy(services) else ())
         if is_due(monitor.proxies, node.id)
     }
     listed = [route for service in services for route in service_routes(service)]
-    due = [route for route in listed if is_due(monitor.visits, route.host, route.service_id)]
+    visits = [route for route in listed if is_due(monitor.visits, route.host, route.service_id)]
+    started: list[tuple[SharedProbes[Any], Mapping[str, asyncio.Task[Any]]]] = [
+        (monitor.pages, monitor.start_probes(whole, pages, since)),
+        (monitor.proxies, monitor.proxies.start(proxies, since)),
+        (monitor.visits, https_checks.start_visits(monitor, whole, visits, since)),
+    ]
     return [
-        *monitor.start_probes(whole, pages, since).values(),
-        *monitor.proxies.start(proxies, since).values(),
-        *https_checks.start_visits(monitor, whole, due, since).values(),
+        (task, is_lacking(probes, name))
+        for probes, tasks in started
+        for name, task in tasks.items()
     ]
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import cache, partial
 
 from common.model import routes
@@ -68,7 +68,7 @@ class DelayedStops:
         waits, now = cache(self._unconfirmed), event_loop_time()
         for (topics, proxies, drain_s), tasks in alike.items():
             polled = proxies.service_id if proxies.networks else ""
-            wait_s = partial(self._notice_or, drain_s, proxies)
+            wait_s = partial(self._on_confirmed, tasks, drain_s, proxies)
             is_routed = routes.NETWORK_ID in topics
             self._barrier.delay_stops(
                 tasks, waits(topics), now, wait_s, polled, is_routed=is_routed
@@ -95,6 +95,10 @@ class DelayedStops:
             self.on_proxy_caught_up(node_id)
         self._barrier.on_applied(node_id, applied.sequence, event_loop_time())
         self._changed.set()
+
+    def has_old_tasks_in_rotation(self, service_ids: Container[str]) -> bool:
+        """Whether a node may still give new requests to a replaced task of these services."""
+        return any(id in service_ids for id in self._assignments.in_rotation.values())
 
     def has_all_routes(self, node_id: str) -> bool:
         """Whether the node has confirmed that its proxy has all that it was sent."""
@@ -130,6 +134,11 @@ class DelayedStops:
         # A client that has just got the task's address from DNS has no connection yet.
         is_seen = connection is not None and connection.hello.drains and not hold.proxies.is_dnsrr
         return 0 if is_seen else DRAIN_S
+
+    def _on_confirmed(self, tasks: list[str], drain_s: float, proxies: PossibleProxies) -> float:
+        for task_id in tasks:
+            self._assignments.in_rotation.pop(task_id, None)
+        return self._notice_or(drain_s, proxies)
 
     def _notice_or(self, drain_s: float, proxies: PossibleProxies) -> float:
         """Return the seconds that proxies need if one may have the task, else `drain_s`."""

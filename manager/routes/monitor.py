@@ -12,13 +12,15 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Collection,
+    Container,
     Coroutine,
     Iterable,
     Mapping,
     Sequence,
 )
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -50,6 +52,13 @@ _PAUSE_MAX_S = 30.0
 ReadCounters = Callable[[list[Node]], Awaitable[Mapping[str, Sequence[RouteTraffic]]]]
 
 
+class Confirmations(Protocol):
+    """What the nodes have applied. See `manager/dispatcher/delayed_stops.py`."""
+
+    def has_all_routes(self, node_id: str) -> bool: ...
+    def has_old_tasks_in_rotation(self, service_ids: Container[str]) -> bool: ...
+
+
 class RouteMonitor:
     """`own_id` is this node's id. Probes can be started only while `run` or `probing` lasts."""
 
@@ -59,7 +68,7 @@ class RouteMonitor:
         clock: Clock,
         own_id: str,
         ports: PortResults | None = None,
-        has_all_routes: Callable[[str], bool] = lambda node_id: True,
+        confirmations: Confirmations | None = None,
     ) -> None:
         self.traffic = traffic_history.TrafficHistory()
         self.pages = SharedProbes[RouteStatus](self._spawn, _is_failure)  # by route
@@ -69,7 +78,7 @@ class RouteMonitor:
         self._clock = clock
         self._own_id = own_id
         self._ports = ports
-        self._has_all_routes = has_all_routes
+        self._confirmations = confirmations
         self._group: asyncio.TaskGroup | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         # By service id. Whether its routes and ports worked when the last change began
@@ -147,14 +156,17 @@ class RouteMonitor:
         """Return when the service or the state of its update has last changed."""
         return self._changed_at.get(service_id, -math.inf)
 
-    def may_meet_old_routes(self, view: View, service_ids: Iterable[str]) -> bool:
-        """Whether a probe may still be served by the labels that these services had before."""
+    def may_meet_old_release(self, view: View, service_ids: Collection[str]) -> bool:
+        """Whether a request may still meet the earlier tasks or labels of these services."""
         times = [self._settled_at[id] for id in service_ids if id in self._settled_at]
-        if not times:
+        if any(loop_time() < at for at in times):
+            return True
+        if self._confirmations is None:
             return False
-        proxy = self._asked_proxy(view)
-        is_behind = proxy is not None and not self._has_all_routes(proxy.id)
-        return is_behind or loop_time() < max(times)
+        proxy = self._asked_proxy(view) if times else None
+        if proxy is not None and not self._confirmations.has_all_routes(proxy.id):
+            return True
+        return self._confirmations.has_old_tasks_in_rotation(service_ids)
 
     def has_worked(self, service_id: str, name: str) -> bool | None:
         """Whether a route or port worked before the last change. A new leader does not know."""

@@ -92,6 +92,8 @@ class Assignments:
         self._fence = VolumeFence(self._is_removed)
         self._held: dict[str, None] = {}
         self._new_holds: dict[str, None] = {}
+        # Held tasks that some node may still give new requests, with the ids of their services
+        self.in_rotation: dict[str, str] = {}
         self._lingered: dict[str, None] = {}  # held tasks whose second delay has yet to begin
         self._dirty: dict[str, dict[str, None]] = {}  # node id -> tasks to send or remove
         self._marked: dict[str, None] = {}  # those that `flush_task_updates` has not seen yet
@@ -418,6 +420,7 @@ class Assignments:
                 self._unhold(task.id)
         elif self._may_hold(task) and (old is None or not endpoint_entries.is_stopping(old)):
             self._held[task.id] = self._new_holds[task.id] = None
+            self.in_rotation[task.id] = task.service_id
 
     def _may_hold(self, task: Task) -> bool:
         """Whether the stop of `task` has to wait until the other nodes send it no more requests."""
@@ -431,6 +434,7 @@ class Assignments:
     def _unhold(self, task_id: str) -> None:
         self._held.pop(task_id, None)
         self._new_holds.pop(task_id, None)
+        self.in_rotation.pop(task_id, None)
         self._lingered.pop(task_id, None)
         self._routes.end_lingering(task_id)
 

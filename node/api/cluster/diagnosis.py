@@ -230,6 +230,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     from manager.diagnosis.route_problems import probed_problems, traffic_problems
     from manager.store.watch import WatchLagged
 
+    opened_at = asyncio.get_running_loop().time()
     with manager.store.watch(kinds=KINDS) as watcher:
         overview = ConsoleOverview(manager.store.view())
         while manager.is_leader and (monitor := manager.route_monitor):
@@ -237,7 +238,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
             with acting_as(None):  # the proxy belongs to no stack
                 whole = manager.store.view()
             routed = exposed_services(snapshot.view)
-            is_trying = probe_if_due(monitor, whole, routed)
+            is_trying = probe_if_due(monitor, whole, routed, opened_at)
             probed = probed_problems(monitor, whole, routed)
             probed += traffic_problems(snapshot.view, routed, monitor.traffic, probed, snapshot.now)
             probed += release_error_problems(snapshot.view, monitor.traffic, snapshot.now)

@@ -203,8 +203,12 @@ async def test_a_node_that_never_confirms_delays_a_stop_until_the_time_limit(
         second.networks.error = Invalid("the kernel refuses")
         begin = asyncio.get_running_loop().time()
         await world.want(a, S.SHUTDOWN)
+        await asyncio.sleep(5)
+        service_ids = {world.store.view().get(Task, a).service_id}
+        assert world.dispatcher.stops.has_old_tasks_in_rotation(service_ids)
         await world.until_state(a, S.SHUTDOWN)
         assert 10.2 <= asyncio.get_running_loop().time() - begin < 10.5
+        assert not world.dispatcher.stops.has_old_tasks_in_rotation(service_ids)
         assert world.dispatcher.stops.unanswered == 1
 
 

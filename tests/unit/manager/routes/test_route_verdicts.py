@@ -52,6 +52,7 @@ class Site:
         self.delay_s = 0.0
         self.requests = 0
         self.lags = False  # whether the proxy has yet to load its routes
+        self.serves_old_tasks = False
         self.listeners = OPEN
         self._number = 0
         self._running = None
@@ -60,12 +61,16 @@ class Site:
         """Start a new leader."""
         await self.resign()
         self.ports = PortChecks(self.store, self._check_ports)
-        self.monitor = RouteMonitor(
-            self.store, self.clock, "m1", self.ports, lambda _: not self.lags
-        )
+        self.monitor = RouteMonitor(self.store, self.clock, "m1", self.ports, self)
         self.checks = RouteChecks(self.store, self.clock, self.monitor)
         self._running = asyncio.gather(self.checks.run(), self.ports.run())
         await asyncio.sleep(1)
+
+    def has_all_routes(self, node_id) -> bool:
+        return not self.lags
+
+    def has_old_tasks_in_rotation(self, service_ids) -> bool:
+        return self.serves_old_tasks
 
     async def resign(self) -> None:
         if self._running is not None:
@@ -211,6 +216,14 @@ async def site(monkeypatch) -> AsyncIterator[Site]:
 async def test_verdict_and_diagnosis(site, name, before, after, check, state, severities) -> None:
     await site.change(name, before, after, check)
     assert (await site.state(name), await site.severities()) == (state, severities)
+
+
+async def test_an_answer_by_an_old_task_proves_nothing(site: Site) -> None:
+    await site.change("web", 200, 200)
+    site.serves_old_tasks = True
+    switched = {"serves_old_tasks": False, "answer": 403}
+    asyncio.get_running_loop().call_later(20, vars(site).update, switched)
+    assert await site.state("web") is VerdictState.FAILED
 
 
 async def test_a_warm_up_is_awaited(site: Site) -> None:
