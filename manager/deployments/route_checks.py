@@ -30,7 +30,6 @@ PAUSE_S = 0.25
 PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
 CLOSED_S = 10.0  # a busy program can miss a single connection
 _READY = Verdict(VerdictState.READY, "")
-_POLL_S = 0.05
 _NODES_LAG = Verdict(
     VerdictState.UNVERIFIED,
     "some nodes may still send visitors to the earlier release; see: shoal why",
@@ -87,13 +86,13 @@ class RouteChecks:
                     self._checks[key] = group.create_task(self._check(key, ids))
 
     async def _check(self, key: str, ids: Collection[str]) -> None:
-        deadline = loop_time() + http_probe.WARM_UP_S
         exposed = _exposed_tasks(self._store.view(), ids)
-        while self.monitor.may_meet_old_release(self._store.view(), ids):
-            if loop_time() >= deadline:
-                self._verdicts[key] = _NODES_LAG
-                return
-            await asyncio.sleep(_POLL_S)
+        try:
+            async with asyncio.timeout(http_probe.WARM_UP_S):
+                await self.monitor.wait_for_switch(ids)
+        except TimeoutError:
+            self._verdicts[key] = _NODES_LAG
+            return
         start = loop_time()
         proofs = _Proofs()
         while True:

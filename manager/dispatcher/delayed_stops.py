@@ -100,12 +100,18 @@ class DelayedStops:
         """Whether a node may still give new requests to a replaced task of these services."""
         return any(id in service_ids for id in self._assignments.in_rotation.values())
 
-    def has_all_routes(self, node_id: str) -> bool:
-        """Whether the node has confirmed that its proxy has all that it was sent."""
+    def last_sent(self, node_id: str) -> int:
+        """Return the number of the assignment with which the node has all changes so far."""
         node = self._nodes.records.get(node_id)
-        if node is None or not self._assignments.is_subscribed(node_id):
+        sent = 0 if node is None else node.sent
+        return sent if self._assignments.is_subscribed(node_id) else sent + 1
+
+    def has_routes(self, node_id: str, sequence: int) -> bool:
+        """Whether the node has confirmed that its proxy has the routes of this assignment."""
+        node = self._nodes.records.get(node_id)
+        if node is None or self._barrier.is_proxy_lagging(node_id):
             return False
-        return node.applied == node.sent and not self._barrier.is_proxy_lagging(node_id)
+        return node.applied >= sequence
 
     def on_proxy_caught_up(self, node_id: str) -> None:
         if self._barrier.on_proxy_caught_up(node_id, event_loop_time()):

@@ -46,6 +46,7 @@ from manager.store.watch import WatchLagged
 FAILURES_MIN = 3  # a single response with an error is no outage
 RETRY_S = 0.5
 SETTLE_S = 5.0  # by then, a change of a route's labels has been sent to the proxies
+_POLL_S = 0.05
 _PAUSE_MIN_S = 5.0  # between the requests for a route that is known to fail
 _PAUSE_MAX_S = 30.0
 
@@ -55,7 +56,8 @@ ReadCounters = Callable[[list[Node]], Awaitable[Mapping[str, Sequence[RouteTraff
 class Confirmations(Protocol):
     """What the nodes have applied. See `manager/dispatcher/delayed_stops.py`."""
 
-    def has_all_routes(self, node_id: str) -> bool: ...
+    def last_sent(self, node_id: str) -> int: ...
+    def has_routes(self, node_id: str, sequence: int) -> bool: ...
     def has_old_tasks_in_rotation(self, service_ids: Container[str]) -> bool: ...
 
 
@@ -156,17 +158,21 @@ class RouteMonitor:
         """Return when the service or the state of its update has last changed."""
         return self._changed_at.get(service_id, -math.inf)
 
-    def may_meet_old_release(self, view: View, service_ids: Collection[str]) -> bool:
-        """Whether a request may still meet the earlier tasks or labels of these services."""
+    async def wait_for_switch(self, service_ids: Collection[str]) -> None:
+        """Wait until no request meets the earlier tasks or labels of these services."""
         times = [self._settled_at[id] for id in service_ids if id in self._settled_at]
-        if any(loop_time() < at for at in times):
-            return True
-        if self._confirmations is None:
-            return False
-        proxy = self._asked_proxy(view) if times else None
-        if proxy is not None and not self._confirmations.has_all_routes(proxy.id):
-            return True
-        return self._confirmations.has_old_tasks_in_rotation(service_ids)
+        await asyncio.sleep(max(max(times, default=0) - loop_time(), 0))
+        nodes = self._confirmations
+        if nodes is None:
+            return
+        proxy = self._asked_proxy(self._store.view()) if times else None
+        # Later assignments do not count: in a busy cluster, some is always on its way.
+        sequence = nodes.last_sent(proxy.id) if proxy is not None else 0
+        while True:
+            has_routes = proxy is None or nodes.has_routes(proxy.id, sequence)
+            if has_routes and not nodes.has_old_tasks_in_rotation(service_ids):
+                return
+            await asyncio.sleep(_POLL_S)
 
     def has_worked(self, service_id: str, name: str) -> bool | None:
         """Whether a route or port worked before the last change. A new leader does not know."""

@@ -191,13 +191,13 @@ def test_the_leader_tries_each_kind_of_route(
         hung = routed("hung", {"": f"c.test:{at}"})
         limited = routed("limited", {"": f"d.test:{at}", "timeout": "1s"})
         proxy.put(hung, limited)
-        assert not asyncio.run(status._hangs("127.0.0.1"))
+        assert not asyncio.run(status.proxy_hangs("127.0.0.1"))
         assert answer(limited) == routes.NO_RESPONSE
         monkeypatch.setattr(http_probe, "RESPONSE_S", 0.2)
         monkeypatch.setattr(status, "PROXY_S", 1.0)
         assert answer(hung) == routes.NO_RESPONSE
         monkeypatch.setattr(routes, "PORTS", (at, at))
-        assert asyncio.run(status._hangs("127.0.0.1"))
+        assert asyncio.run(status.proxy_hangs("127.0.0.1"))
 
 
 def test_a_load_balancer_needs_no_host_name(proxy: LocalProxy, port: int) -> None:

@@ -66,7 +66,10 @@ class Site:
         self._running = asyncio.gather(self.checks.run(), self.ports.run())
         await asyncio.sleep(1)
 
-    def has_all_routes(self, node_id) -> bool:
+    def last_sent(self, node_id) -> int:
+        return 1
+
+    def has_routes(self, node_id, sequence) -> bool:
         return not self.lags
 
     def has_old_tasks_in_rotation(self, service_ids) -> bool:
