@@ -34,15 +34,6 @@ http {
     include /etc/nginx/conf.d/*.conf;
 }
 """
-_FPM_CONF = """[global]
-error_log = /proc/self/fd/2
-[www]
-user = root
-listen = 0.0.0.0:${PORT}
-pm = static
-pm.max_children = 2
-clear_env = no
-"""
 _REDIS_ENTRYPOINT = f"""#!/bin/sh
 set -e
 case $1 in -* | *.conf) set -- redis-server "$@" ;; esac
@@ -311,22 +302,6 @@ def rabbitmq() -> Recipe:
             "ExposedPorts": {"5672/tcp": {}},
             "Volumes": {data: {}},
         },
-    )
-
-
-def php() -> Recipe:
-    cli = _installed("usr/bin/php", "php-fpm")
-    fpm = _installed("usr/sbin/php-fpm[0-9]*", "php-fpm")
-    return Recipe(
-        name="php:8-fpm",
-        programs=[cli, fpm],
-        data=[_installed("usr/share/zoneinfo/UTC", "tzdata")],
-        written={
-            "usr/local/bin/php-fpm": File(link=str(fpm)),
-            "etc/php-fpm.conf": File(_FPM_CONF.encode()),
-            "etc/php.ini": File(b"display_errors = off\nlog_errors = on\n"),
-        },
-        config={"Env": ["PATH=/usr/local/bin:/usr/bin:/bin", "PHPRC=/etc", "PORT=9000"]},
     )
 
 

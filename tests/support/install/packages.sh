@@ -10,7 +10,7 @@
 #   git                        repositories, to build images from them
 #   haproxy                    serves routes; also a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
-#   php-fpm, curl              a site to break, and its visitor
+#   curl                       a visitor of sites
 #   restic, openssh-server     make backups, and keep them by SFTP
 #   mariadb-*-core, sqlite3    more databases to back up
 #   pebble                     a certificate authority for tests, with a DNS server
@@ -55,7 +55,6 @@ if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need nginx nginx-light
     need redis-server redis-server
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
-    compgen -G '/usr/sbin/php-fpm[0-9]*' >/dev/null || missing+=(php-fpm)
     need curl curl
     need as binutils
     need groff groff-base
@@ -110,7 +109,7 @@ if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is o
     [[ " ${missing[*]} " != *" docker.io "* ]] || missing+=(docker-cli)
 fi
 # Keep Debian from starting these programs as services.
-if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|php-fpm|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
+if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
     trap 'rm -f /usr/sbin/policy-rc.d' EXIT

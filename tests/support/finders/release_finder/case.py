@@ -54,6 +54,7 @@ HEALTHY = {
     "same-403": Change(_WEB, before="403"),
     "same-404": Change(_WEB, before="404"),
     "wanted-404": Change(_WEB, (AT_ONCE,)),  # with --no-compare
+    "insist-on-404": Change(_WEB, (AT_ONCE,)),  # the same, after it has failed without the flag
     "password": Change((ROUTED,)),  # on the route
     "login": Change(_WEB),  # the program answers 401 without a cookie
     "redirect": Change(_WEB),
@@ -106,7 +107,7 @@ class Case:
     def flags(self) -> list[str]:
         """The flags of the second deployment."""
         flags = ["--rollback-on-failure"] if self.rollback else []
-        if self.change == "wanted-404":
+        if self.change in ("wanted-404", "insist-on-404"):
             flags.append("--no-compare")
         return flags
 
@@ -119,7 +120,7 @@ class Case:
         """Return the status that the authors of `release` want visitors to get."""
         statuses = {"same-403": 403, "same-404": 404}
         if release == 2:
-            statuses |= {"wanted-404": 404, "maintenance": 503}
+            statuses |= {"wanted-404": 404, "insist-on-404": 404, "maintenance": 503}
         return statuses.get(self.change, 200)
 
 

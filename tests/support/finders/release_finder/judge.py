@@ -128,6 +128,13 @@ def judge_why(case: Case, command: Command, outcome: Outcome, why: Command) -> I
         yield f"`why --check` exits with {why.exit_code}, but {reason}"
 
 
+def may_why_take_time(case: Case, command: Command) -> bool:
+    """Return whether a request for the first page can miss the fault, which counts then show."""
+    if not case.is_broken or (case.rollback and command.exit_code == 1):
+        return False
+    return case.replicas or case.change == "broken-checkout"
+
+
 def judge_output(case: Case, command: Command, outcome: Outcome) -> Iterator[str]:
     """The command has to name a bad status or address, and the flag that would accept it."""
     is_wrong_address = case.change == "loopback" and case.kind != NGINX  # nginx hides the address

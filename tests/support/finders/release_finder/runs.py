@@ -41,12 +41,16 @@ class Run:
         self._began_s = 0.0
         self._notes: list[tuple[float, str]] = []
         self._visits: list[Visit] = []
+        self._earlier_deployments = 0
 
     def run(self) -> str:
         """Return what has happened. Raises Finding."""
         self._began_s = time.monotonic()
         try:
             self._deploy_first_release()
+            if self._case.change == "insist-on-404":
+                self._fail_without_flag()
+            self._earlier_deployments = len(self._verdicts())
             with visitors.visiting(self._visitors()) as self._visits:
                 disagreements = self._try_second_release()
             self._api.delete(f"/shoal/stacks/{self._stack.name}")
@@ -75,6 +79,10 @@ class Run:
             replicas = 1 + self._case.replicas
             self._wait_until(lambda: len(self._queue.lives(1)) >= replicas, "the site breaks")
 
+    def _fail_without_flag(self) -> None:
+        if self._deploy(2).exit_code != 1:
+            raise LabError("without --no-compare, the release has to fail")
+
     def _try_second_release(self) -> list[str]:
         case = self._case
         command = self._deploy(2, *case.flags)
@@ -87,7 +95,7 @@ class Run:
         return [*disagreements, *judge.judge_visits(case, command, list(self._visits))]
 
     def _wait_for_agreement(self, command: Command) -> list[str]:
-        """Give the history and `why` time to learn of a fault, but none for a false alarm."""
+        """Give the history time to learn of a fault. Then `why` has to know it, too."""
         case = self._case
         deadline_s = time.monotonic() + _AGREEMENT_LIMIT_S * patience()
         while True:
@@ -97,7 +105,7 @@ class Run:
             if not disagreements:
                 why = self._shoal("why", "--check", self._stack.name)
                 disagreements += judge.judge_why(case, command, outcome, why)
-                if not disagreements or not (case.is_broken or case.was_broken):
+                if not disagreements or not judge.may_why_take_time(case, command):
                     return [*disagreements, *judge.judge_output(case, command, outcome)]
                 time.sleep(_BETWEEN_DIAGNOSES_S)
             if is_last_try:
@@ -115,9 +123,11 @@ class Run:
             return has_failed or len(visits) >= _VISITS
 
         self._wait_until(are_enough, "visitors come")
+        return Outcome(new_visits(), self._verdicts()[self._earlier_deployments :])
+
+    def _verdicts(self) -> list[str]:
         history = self._api.get(f"/shoal/stacks/{self._stack.name}/deployments")["Deployments"]
-        verdicts = [deployment["Verdict"] for deployment in reversed(history)]
-        return Outcome(new_visits(), verdicts[1:])
+        return [deployment["Verdict"] for deployment in reversed(history)]
 
     def _wait_until(self, condition: Callable[[], bool], what: str) -> None:
         wait_until(condition, what, _AGREEMENT_LIMIT_S, 0.5)

@@ -26,7 +26,13 @@ _PORT = 8000
 _NETWORK = "sites"  # one for all stacks: nodes make and remove networks one at a time
 _NGINX_SITE = "server { listen 8000; access_log off; location / { proxy_pass http://%s:8000; } }"
 _NGINX_START = "echo '%s' >/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"
-_BEHAVIOURS = {"same-403": "403", "same-404": "404", "wanted-404": "404", "still-500": "500"}
+_BEHAVIOURS = {
+    "same-403": "403",
+    "same-404": "404",
+    "wanted-404": "404",
+    "insist-on-404": "404",
+    "still-500": "500",
+}
 
 
 def prepare_lab(cluster: Cluster) -> None:
