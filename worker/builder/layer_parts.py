@@ -165,6 +165,9 @@ async def store_parts(
             missing[digest] = part
         else:
             layers[digest] = stored
+    if missing:  # the parts are unpacked side by side, so room for each one is not enough
+        size = sum(part.size for part in missing.values())
+        await incoming.reserve.require(whole.parent, "this image", size)
 
     async def add(path: Path) -> None:
         layer = await incoming.add_layer(path)

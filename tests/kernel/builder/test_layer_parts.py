@@ -227,6 +227,18 @@ async def test_no_cache_writes_a_damaged_part_again(nodes: list[Node], project: 
     assert blob.read_bytes() == sound
 
 
+async def test_the_disk_needs_room_for_all_new_parts_together(
+    nodes: list[Node], project: Path
+) -> None:
+    async def make_room(_: Path, size: int) -> None:
+        asked.append(size)
+
+    node, asked = nodes[0], [0]
+    node.images.incoming.reserve.make_room = make_room
+    await node.build(project)
+    assert max(asked) > sum((project / name).stat().st_size for name in NAMES)
+
+
 async def test_many_large_copies_leave_room_below_dockers_limit_of_layers(
     nodes: list[Node], project: Path
 ) -> None:
