@@ -1,12 +1,15 @@
 """Follows random changes of the store to the route tables of nodes."""
 
+import itertools
 import random
+from collections.abc import Iterable
 
 import pytest
 from msgspec.structs import replace
 
 from common.model.base import Annotations, Object
 from common.model.certificates import Certificate
+from common.model.node import Node, NodeState
 from common.model.routes import NETWORK_ID, PROXY
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
@@ -36,6 +39,12 @@ def task(of: Service, number: int, node: str, desired: TaskState = TaskState.RUN
             NetworkAttachment(network_id=NETWORK_ID, addresses=(f"10.0.0.{number}/24",)),
         ),
     )
+
+
+def released(image: str, version: int) -> Service:
+    labels = {"shoal.route": "a.test:80"}
+    made = build.service(networks=(NETWORK_ID,), labels=labels, image=image, spec_version=version)
+    return replace(made, id="web")
 
 
 def change(rng: random.Random) -> Object:
@@ -133,13 +142,6 @@ def test_a_task_has_the_last_port_that_was_set_for_its_program(updates, port, le
 
 
 def test_the_last_task_of_a_release_lingers_and_then_leaves_the_proxies_first() -> None:
-    def released(image: str, version: int) -> Service:
-        labels = {"shoal.route": "a.test:80"}
-        made = build.service(
-            networks=(NETWORK_ID,), labels=labels, image=image, spec_version=version
-        )
-        return replace(made, id="web")
-
     def flush(*changes: Object) -> list[float]:
         for changed in changes:
             assignments.observe(changed, removed=False)
@@ -188,6 +190,86 @@ def test_the_last_task_of_a_release_lingers_and_then_leaves_the_proxies_first() 
     assert flush(third, stop(new[0])) == [0]
     assert flush(newest, stop(new[1])) == [route_table.SHORT_LINGER_S]
     assert flush(stop(newest)) == [0]
+
+
+def step_of_updates(rng: random.Random, store: dict[str, Object], number: int) -> Object:
+    """Return a new release, a new task, a task that has got further, or a node that has changed."""
+    web, node = store["web"], store["n2"]
+    assert isinstance(web, Service)
+    assert isinstance(node, Node)
+    tasks = [each for each in store.values() if isinstance(each, Task) and each.service_id == "web"]
+    unfinished = [each for each in tasks if not each.status.state.has_ended]
+    draw = rng.random()
+    if draw < 0.1:
+        return released(f"web:{rng.randrange(3)}", number)
+    if draw < 0.15:
+        state = rng.choice((NodeState.READY, NodeState.DOWN))
+        return replace(node, status=replace(node.status, state=state))
+    if len(unfinished) < 4:
+        new = task(web, number, rng.choice(NODES))
+        status = replace(new.status, state=TaskState.STARTING)
+        return replace(new, slot=rng.randint(1, 2), status=status)
+    old = rng.choice(unfinished)
+    if draw < 0.5:
+        return replace(old, desired_state=TaskState.SHUTDOWN)
+    state = TaskState.FAILED if draw < 0.65 else TaskState.RUNNING
+    return replace(old, status=replace(old.status, state=state))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_during_updates_only_running_tasks_get_requests_and_none_lingers_for_good(
+    seed: int,
+) -> None:
+    def flush() -> None:
+        result = assignments.flush()
+        delayed.extend(hold.task_id for hold in result.holds)
+        for sent in result.increments.values():
+            if sent.routes:
+                table.apply(sent.routes)
+            stopped.update(shown.id for shown in sent.tasks if not shown.desired_state.to_run)
+
+    def task_ids(servers: Iterable[str]) -> set[str]:
+        return {"web-" + at.removeprefix("10.0.0.").removesuffix(":80") for at in servers}
+
+    rng, assignments, table = random.Random(seed), Assignments(), RouteTable()
+    nodes = [replace(build.node(id), id=id) for id in NODES]
+    store = {
+        each.id: each for each in (*nodes, released("web:0", 1), task(service(PROXY), 1, "n1"))
+    }
+    delayed: list[str] = []
+    stopped: set[str] = set()
+    for each in store.values():
+        assignments.observe(each, removed=False)
+    for id in NODES:
+        assignments.subscribe_node(id)
+    for number in range(2, 250):
+        changed = step_of_updates(rng, store, number)
+        store[changed.id] = changed
+        assignments.observe(changed, removed=False)
+        if delayed and rng.random() < 0.3:
+            assignments.release_delayed_stop(delayed.pop(rng.randrange(len(delayed))))
+        if rng.random() < 0.4:
+            continue
+        flush()
+        [route] = table.service_routes("web")
+        for id in task_ids(itertools.chain(route.servers, *route.releases)):
+            assert assignments.index.tasks[id].status.state is TaskState.RUNNING
+            assert id not in stopped
+        if number % 10:
+            continue
+        while delayed:
+            assignments.release_delayed_stop(delayed.pop())
+            flush()
+        anew = route_table.RouteTable(
+            assignments.index.serving_tasks, assignments.index.starting_tasks
+        )
+        anew.observe(store["web"], removed=False)
+        anew.pop_change()
+        [route] = table.service_routes("web")
+        sorted_releases = tuple(tuple(sorted(servers)) for servers in route.releases)
+        assert (replace(route, releases=sorted_releases),) == anew.snapshot.routes["web"]
+        for each in assignments.index.tasks.values():
+            assert each.desired_state.to_run or each.id in stopped
 
 
 def test_tasks_that_differ_but_need_no_update_are_one_release() -> None:
