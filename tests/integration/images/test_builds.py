@@ -72,6 +72,8 @@ def test_commands_see_all_files_of_a_large_copy_and_change_none_of_its_layers(
     shoal("image", "rm", "large:1")
     seen = shoal("container", "run", "--rm", "large:2", "sh", "-c", "cat /size; ls /app | wc -l")
     assert seen.split() == ["2001", "1999"]
+    # The daemon removes a build's files in the background, and the next tests look for any.
+    wait_until(lambda: leftovers(shoal) == [], "the files of the builds are gone", 60)
 
 
 def test_copy_stays_cached_when_a_build_arg_changes(shoal: Docker, directory: Directory) -> None:
