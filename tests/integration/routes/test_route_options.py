@@ -30,6 +30,7 @@ from manager.routes import proxy_service, status
 from manager.routes.listing import service_routes
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
+from worker.proxy.haproxy_state import SPARE_MIN, SPECIAL
 
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
 
@@ -289,7 +290,7 @@ def test_after_any_changes_a_route_does_what_its_labels_say(
         path = proxy.get("x.a.test/api/b", login(text)).seen["path"]
         assert path == ("/b" if "strip" in labels else "/api/b")
         assert proxy.get("b.test").status == (308 if "redirect" in labels else 404)
-    assert proxy.loads <= 3
+    assert proxy.loads <= 1 + 2 * step // SPARE_MIN[SPECIAL]  # a step uses up to two backends
 
 
 class _LateBody(BaseHTTPRequestHandler):
