@@ -34,6 +34,7 @@ from manager.orchestrator import (
     lasting_hostname,
     partitioned_nodes,
     restart,
+    task_watch,
     unavailable_nodes,
     update,
 )
@@ -375,11 +376,8 @@ class Orchestrator:
             if state is before and task.desired_state is old.desired_state and not frees:
                 return
             if state.has_ended and not before.has_ended:
-                began = old.status if before is TaskState.RUNNING else task.status
-                if was_booting and state is TaskState.FAILED:
-                    began = task.status  # the time of monitoring counts from the end of a boot
                 ran = self._ran.setdefault(task.service_id, {})
-                ran[task.id] = task.status.timestamp - began.timestamp
+                ran[task.id] = task_watch.watched_time(old, task)
             if task.desired_state is old.desired_state and not frees:
                 tracker = self._trackers.get(task.service_id)
                 awaited = tracker is None or tracker.is_waiting_for(task)

@@ -7,7 +7,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import boot_watch
 from common.reason_codes import Reason
-from manager.orchestrator.reconcile_state import unexpired_deadline
+from manager.orchestrator.reconcile_state import should_run, unexpired_deadline
 from manager.specs.long_running_services import must_keep_running
 
 # A task without a health check has to run for so long, as in the docker command.
@@ -48,6 +48,20 @@ def has_proved_its_spec(task: Task, now: dt.datetime) -> bool:
     if task.status.reason is Reason.BOOTING:
         return False
     return (now - running_since(task)).total_seconds() >= boot_watch.BOOT_MAX_S
+
+
+def watched_time(before: Task, ended: Task) -> dt.timedelta:
+    """Return how long a task has run. A worker's crash counts from the end of its boot."""
+    if before.status.state is not TaskState.RUNNING:
+        return dt.timedelta()
+    ran = ended.status.timestamp - before.status.timestamp
+    if ended.status.state is not TaskState.FAILED or not boot_watch.is_worker(before):
+        return ran
+    if before.status.reason is Reason.BOOTING:
+        return dt.timedelta()
+    if before.status.reason is Reason.HEALTHY or before.leaving or not should_run(before):
+        return ran
+    return min(ran, ended.updated_at - before.updated_at)  # see `watch_end`
 
 
 def watch_end(

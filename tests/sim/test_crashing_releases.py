@@ -194,10 +194,11 @@ async def test_more_replicas_of_a_busy_worker_are_not_taken_for_booting(site):
     assert 5 <= took_s(await site.deploy(1, Program(boots_s=FOREVER), replicas=3)) < 7
 
 
-async def test_a_crash_in_the_boot_is_rolled_back_if_the_service_asks_for_that(site):
+@pytest.mark.parametrize("ends_s", [12, 17])
+async def test_a_crash_in_or_after_the_boot_is_rolled_back_if_the_service_asks(site, ends_s):
     update = UpdateConfig(failure_action="rollback")
     await site.deploy(1, update=update)
-    assert (await site.deploy(2, Program(12, 12), update=update)).state == "failed"
+    assert (await site.deploy(2, Program(12, ends_s), update=update)).state == "failed"
     await asyncio.sleep(30)
     assert site.cluster.serving("jobs") == ["jobs:1"]
 
