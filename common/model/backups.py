@@ -55,6 +55,7 @@ class Snapshot(Model, frozen=True, kw_only=True):
     cluster_id: str
     plan_id: str
     is_foreign: bool = False  # set by the leader: its cluster does not descend from this version
+    is_interim: bool = False  # made between the regular ones; see `manager/backups/schedule.py`
 
 
 class ClusterRestoreState(Model, frozen=True, kw_only=True):
@@ -152,6 +153,7 @@ class BackedUpVolume(Model, frozen=True, kw_only=True):
     stack: str = ""
     services: tuple[str, ...] = ()
     status: BackupStatus | None = None
+    interval_seconds: int = 0  # from the label shoal.backup.every; 0: only the schedule applies
 
 
 class MountWithoutBackup(Model, frozen=True, kw_only=True):

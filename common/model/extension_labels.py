@@ -49,6 +49,7 @@ BACKUP = "shoal.backup"
 BACKUP_BY = "shoal.backup.by"
 BACKUP_BEFORE = "shoal.backup.before"
 BACKUP_PAUSE = "shoal.backup.pause"
+BACKUP_EVERY = "shoal.backup.every"
 BACKUP_CHECK = "shoal.backup.check"
 BACKUP_RESTORE = "shoal.backup.restore"
 BACKUP_OF = "shoal.backup.of"  # the cluster sets this label on the jobs that it creates for backups

@@ -59,6 +59,9 @@ class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
     verify: bool = False  # SAVE and SAVE_CLUSTER: keep a snapshot only if it can be read back
     unstarted_task_ids: tuple[str, ...] = ()  # CHECK: only look whether the backup has their data
     data_subset: str = ""  # CHECK_REPOSITORY: also read this part of the data, such as "3/8"
+    # Since 0.6.0. An earlier node copies all files each time, and its versions are not thinned out.
+    is_interim: bool = False  # SAVE and SAVE_CLUSTER: for the new snapshots
+    keep_copy_s: float = 0.0  # SAVE: for so long, the node keeps its copy for the next backup
 
 
 class BackupResult(msgspec.Struct, frozen=True, kw_only=True):

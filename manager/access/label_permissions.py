@@ -15,6 +15,7 @@ _SETTINGS = frozenset({
     labels.SCHEDULE_HISTORY, labels.NEAR, labels.NEAR_PREFERRED, labels.APART,
     labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE, labels.ROUTE_CERT,
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_PAUSE,
+    labels.BACKUP_EVERY,
     labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO, labels.TIME_LIMIT, labels.RUN_OF,
     labels.ROUTE_REDIRECT, labels.ROUTE_STRIP, labels.ROUTE_PASSWORD, labels.ROUTE_TIMEOUT,
     labels.ROUTE_CHECK,

@@ -41,6 +41,7 @@ from manager.specs import defaults, extensions
 from manager.specs.normalize import normalize_like_swarm
 from manager.store.node_version_checks import (
     ACCESS,
+    BACKUP_INTERVALS,
     BACKUPS,
     REPOSITORY_BACKUPS,
     SHARED_PORTS,
@@ -115,6 +116,8 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
             newer.add(extension_labels.BACKUP_BEFORE)
         if not newer.isdisjoint(spec.labels):
             check_manager_releases(view, REPOSITORY_BACKUPS, "backups in a repository")
+    if extension_labels.BACKUP_EVERY in spec.labels:
+        check_manager_releases(view, BACKUP_INTERVALS, "backup intervals of services")
     if extension_labels.OPEN_TO in spec.labels:
         check_manager_releases(view, ACCESS, "access rights")
     if extension_labels.TIME_LIMIT in spec.labels:

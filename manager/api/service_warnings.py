@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Callable
 
 from common.model import extension_labels
+from common.model.backups import BackupPlan
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
@@ -24,7 +25,7 @@ from manager.specs import (
 )
 from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import View
-from manager.volume_rules import change_warnings, sharing
+from manager.volume_rules import change_warnings, consumers, sharing
 
 _START_FIRST = "write order: start-first under deploy: update_config:"
 _LONG_GRACE = dt.timedelta(seconds=30)  # a worker may be absent for so long without a warning
@@ -52,6 +53,7 @@ def collect_warnings(
         gaps = _gap_warnings(view, service) or _long_stop_warnings(view, service)
     return [
         *_backup_warnings(view, service),
+        *_backup_interval_warnings(view, service),
         *_stopped_run_warnings(view, service),
         *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
@@ -283,6 +285,19 @@ def _backup_warnings(view: View, service: Service) -> list[str]:
     if any(found.spec.mode.is_job for name in names for found in view.find(Service, name=name)):
         return partial
     return [f"there are no backups of {service.spec.name} until the job {backup.by} exists"]
+
+
+def _backup_interval_warnings(view: View, service: Service) -> list[str]:
+    if extensions.parse_stored(service.spec).backup_every is None:
+        return []
+    label = f"label {extension_labels.BACKUP_EVERY} of {service.spec.name} has no effect"
+    if not view.find(BackupPlan):
+        return [f"{label} until backups are enabled; see: shoal backup enable --help"]
+    for name in local_volumes.volume_record_names(service):
+        mounts = consumers.writable_mounts(service, name)
+        if any(mount.type != "bind" and not backup_labels.is_excluded(mount) for mount in mounts):
+            return []
+    return [f"{label}, as it writes to no volume with backups; see: shoal backup ls"]
 
 
 def _order_warnings(view: View, service: Service) -> list[str]:

@@ -149,6 +149,22 @@ def pause_limit_s(group: Iterable[CoveredVolume]) -> float:
     return min((limit.total_seconds() for limit in given if limit), default=default)
 
 
+def own_interval(group: Iterable[CoveredVolume]) -> dt.timedelta | None:
+    """Return the shortest interval in the labels of the writers, or None."""
+    given = (extensions.parse_stored(one.spec).backup_every for one in writing_services(group))
+    return min(filter(None, given), default=None)
+
+
+def intervals(found: Iterable[CoveredVolume]) -> dict[str, dt.timedelta]:
+    """Return the interval of each volume that has one. Volumes of one pause share theirs."""
+    return {
+        target.name: every
+        for group in group_by_writers(found)
+        if (every := own_interval(group))
+        for target in group
+    }
+
+
 def newest_volume_created_at(found: Iterable[CoveredVolume]) -> dt.datetime:
     """Return when the newest volume was created. Only a later cluster's backup knows all."""
     return max((target.record.created_at for target in found), default=ZERO_TIME)
@@ -302,6 +318,7 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
         )
         note = f"no backup of {_some(lacking)}; see: shoal backup enable --help"
         return BackupOverview(uncovered=tuple(gaps), note=note if lacking else "")
+    every = intervals(found)
     covered = [
         BackedUpVolume(
             name=target.name,
@@ -309,6 +326,7 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
             stack=target.stack,
             services=tuple(sorted(service.spec.name for service in target.services)),
             status=view.get(BackupStatus, target.name),
+            interval_seconds=int(every.get(target.name, dt.timedelta()).total_seconds()),
         )
         for target in found
     ]

@@ -1,6 +1,7 @@
 """Decides which versions of a backup are kept. Does no I/O.
 
 Only periods that have a version count, so backups that keep failing use up none of the good ones.
+Interim versions stay in addition to the regular ones, and never take the place of one.
 """
 
 import datetime as dt
@@ -12,7 +13,8 @@ from common.errors import Invalid
 from common.model.backups import KEEP, BackupPlan, BackupStatus, Snapshot
 from manager.backups.snapshot_selection import is_foreign_snapshot
 
-RECENT = dt.timedelta(hours=24)  # all versions of this time before the newest one are kept
+RECENT = dt.timedelta(hours=24)  # all regular versions of this time before the newest one are kept
+UNTHINNED = dt.timedelta(hours=2)  # and all interim ones of this; then one for each hour of RECENT
 BEFORE_LOSS = dt.timedelta(days=30)  # for the last version before a volume has lost its data
 QUIET = dt.timedelta(days=35)  # a cluster that has made no version for so long counts as gone
 COUNT_MAX = 1000
@@ -44,22 +46,35 @@ def expired_snapshots(
             series.setdefault(one.name, []).append(one)
     counts = parse(plan.keep)
     found: list[Snapshot] = []
-    around_loss = {_pause(one) for versions in series.values() for one in _around_loss(versions)}
+    regular = {name: [one for one in own if not one.is_interim] for name, own in series.items()}
+    both = (*series.values(), *regular.values())
+    around_loss = {_pause(one) for versions in both for one in _around_loss(versions)}
     last_good = {(one.id, one.loss.last_good) for one in statuses if one.loss is not None}
     around_loss |= {_pause(one) for one in snapshots if (one.name, one.made_at) in last_good}
-    for versions in series.values():
-        kept = {one.id for one in versions if versions[0].made_at - one.made_at < RECENT}
-        # Empty versions must not push out the last one with data.
-        kept |= {next((one.id for one in versions if one.size), "")}
-        kept |= {one.id for one in versions if _pause(one) in around_loss}
+    for name, versions in series.items():
+        kept = [*_within(regular[name], RECENT), *_within(versions, UNTHINNED)]
+        kept += _newest_of_periods(_within(versions, RECENT), "h")
+        kept += _newest_of_periods(versions, "h")[: counts.get("h", 0)]
+        for own in (versions, regular[name]):  # empty ones must not push out the last with data
+            kept += [one for one in own if one.size][:1]
+        kept += (one for one in versions if _pause(one) in around_loss)
         for unit, count in counts.items():
-            newest: dict[str, str] = {}
-            for one in versions:
-                newest.setdefault(one.made_at.astimezone(dt.UTC).strftime(_PERIODS[unit]), one.id)
-            kept |= set([*newest.values()][:count])
-        found += (one for one in versions if one.id not in kept)
+            kept += _newest_of_periods(regular[name], unit)[:count]
+        kept_ids = {one.id for one in kept}
+        found += (one for one in versions if one.id not in kept_ids)
     owned = _owned_plans(plan, snapshots)
     return [one for one in found if one.plan_id in owned]
+
+
+def _within(versions: Sequence[Snapshot], span: dt.timedelta) -> list[Snapshot]:
+    return [one for one in versions if versions[0].made_at - one.made_at < span]
+
+
+def _newest_of_periods(versions: Sequence[Snapshot], unit: str) -> list[Snapshot]:
+    newest: dict[str, Snapshot] = {}
+    for one in versions:
+        newest.setdefault(one.made_at.astimezone(dt.UTC).strftime(_PERIODS[unit]), one)
+    return [*newest.values()]
 
 
 def _owned_plans(plan: BackupPlan, snapshots: Sequence[Snapshot]) -> set[str]:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import datetime as dt
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -12,7 +12,6 @@ from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
 from common.errors import Conflict, Invalid, Unavailable, describe_error
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
-from common.model.base import ZERO_TIME
 from common.model.caller_context import acting_as, non_admin_caller
 from manager.backups import coverage, results, schedule, steps
 from manager.backups.coverage import CoveredVolume
@@ -32,6 +31,7 @@ from manager.volume_rules.consumers import service_stack
 LOOK_S = 20.0  # between two looks for what is due; nodes reach a new leader in less time
 REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
 
+Key = tuple[str, str]  # the kind of a step, and the name of its first backup
 Step = Callable[[], Coroutine[Any, Any, list[str]]]
 
 
@@ -53,7 +53,7 @@ class BackupRunner:
 
     async def run(self) -> None:
         """Start what is due, until cancelled. Errors of the store end this method."""
-        running: dict[tuple[str, str], asyncio.Task[list[str]]] = {}
+        running: dict[Key, asyncio.Task[list[str]]] = {}
         async with asyncio.TaskGroup() as group:
             with self._store.watch(kinds=frozenset({BackupPlan})) as watcher:
                 while True:
@@ -64,11 +64,11 @@ class BackupRunner:
                     await asyncio.sleep(LOOK_S)
                     running = {key: task for key, task in running.items() if not task.done()}
                     # Each in a task of its own, so that a command that hangs delays no other.
-                    for key, step in self._due(self._store.view()):
+                    for key, step in self._due(self._store.view(), {*running}):
                         if key not in running:
                             running[key] = group.create_task(step(), name="scheduled backup")
 
-    def _due(self, view: View) -> Iterator[tuple[tuple[str, str], Step]]:
+    def _due(self, view: View, running: Collection[Key]) -> Iterator[tuple[Key, Step]]:
         plan, now = find_backup_plan(view), self._clock.now()
         if plan is None or plan.is_recovering or plan.is_drill:
             return
@@ -82,19 +82,31 @@ class BackupRunner:
         def status(name: str) -> BackupStatus | None:
             return schedule.drop_future_times(view.get(BackupStatus, name), now)
 
-        def is_due(name: str, since: dt.datetime) -> bool:
-            return schedule.next_attempt_at(plan, status(name), since) <= now
+        def is_due(name: str, since: dt.datetime, every: dt.timedelta | None = None) -> bool:
+            return schedule.next_attempt_at(plan, status(name), since, every) <= now
+
+        def is_interim(name: str, since: dt.datetime) -> bool:
+            return schedule.is_interim(plan, status(name), since, at)
 
         def needs_check(name: str) -> bool:
             return schedule.next_verify_at(plan, status(name)) <= now
 
         for group in groups:
+            every = coverage.own_interval(group)
+            if not any(is_due(one.name, one.record.created_at, every) for one in group):
+                continue
+            interim = all(is_interim(one.name, one.record.created_at) for one in group)
             is_running = any((lock := self._saving.get(t.name)) and lock.locked() for t in group)
-            if not is_running and any(is_due(one.name, one.record.created_at) for one in group):
-                yield ("save", group[0].name), partial(do.back_up_volumes, group, at)
-        if is_due(CLUSTER, coverage.newest_volume_created_at(found)):
-            yield ("save", CLUSTER), partial(do.back_up_cluster, at)
-        if is_due(REPOSITORY, ZERO_TIME) and not steps.running_restore(view):
+            # A regular backup queues behind an interim one, to get the version of its whole stack.
+            if not is_running or ("interim", group[0].name) in running:
+                step = partial(do.back_up_volumes, group, at, is_interim=interim)
+                yield ("interim" if interim else "save", group[0].name), step
+        if is_due(CLUSTER, since := coverage.newest_volume_created_at(found)):
+            step = partial(do.back_up_cluster, at, is_interim=is_interim(CLUSTER, since))
+            yield ("save", CLUSTER), step
+        hourly = schedule.HOUR if coverage.intervals(found) else None
+        is_time = schedule.next_removal_at(plan, status(REPOSITORY), hourly) <= now
+        if is_time and not steps.running_restore(view):
             yield ("save", REPOSITORY), partial(do.remove_expired, at)
         for group in groups:
             if any(needs_check(target.name) for target in group):

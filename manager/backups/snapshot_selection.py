@@ -2,13 +2,14 @@
 
 import datetime as dt
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from common.errors import Conflict, NotFound
 from common.model.backups import BackupPlan, BackupStatus, Snapshot, backup_version
 from manager.store.view import View
 
 LATEST = "latest"
+_ANY = ""  # the start of all versions
 NEW_VOLUME = dt.timedelta(days=7)  # for so long, "latest" may mean the volume that it has replaced
 
 
@@ -31,15 +32,7 @@ def choose_snapshots(
     for name in sorted({*names} - {one.name for one in own}):
         raise NotFound(f"the repository has no backup of {name}; see: shoal backup ls")
     listing = f"see: shoal backup ls {' '.join(sorted(names))}"
-    wanted = version.strip().replace(" ", "T")
-    if re.fullmatch(r"[0-9a-f]{8,64}", wanted.lower()):
-        fitting = [one for one in own if one.id.startswith(wanted.lower())]
-    else:
-        start = "" if wanted.lower() == LATEST else wanted.upper()
-        fitting = [s for s in own if backup_version(s.made_at).startswith(start)]
-        exact = [one for one in fitting if backup_version(one.made_at) == start]
-        fitting = [one for one in fitting if not is_foreign_snapshot(plan, one)] or exact
-    if not fitting:
+    if not (fitting := _fitting(plan, own, version)):
         raise NotFound(f"{', '.join(sorted(names))} has no version {version[:80]!r}; {listing}")
     runs: dict[object, dict[str, Snapshot]] = {}
     for one in own:
@@ -47,7 +40,7 @@ def choose_snapshots(
     newest = max(fitting, key=lambda one: one.made_at)
     for one in sorted(fitting, key=lambda one: one.made_at, reverse=True):
         if len(run := runs[one.made_at, one.plan_id]) == len({*names}):
-            if wanted.lower() == LATEST and one.made_at < newest.made_at:
+            if version.strip().lower() == LATEST and one.made_at < newest.made_at:
                 raise Conflict(
                     f"the last backup of all these volumes is {backup_version(one.made_at)}, and "
                     f"{newest.name} has a newer one; choose with --version, or restore each volume "
@@ -58,6 +51,46 @@ def choose_snapshots(
         f"no such backup has all of {', '.join(sorted(names))}; restore each volume by its own "
         f"name; {listing}"
     )
+
+
+def choose_for_intervals(
+    plan: BackupPlan,
+    snapshots: Sequence[Snapshot],
+    names: Collection[str],
+    version: str,
+    groups: Iterable[Collection[str]],
+) -> dict[str, Snapshot]:
+    """Like `choose_snapshots`, if each of `groups` of volumes has an interval of its own.
+
+    A version then means a time: each group, and all other volumes together, get their newest backup
+    up to that time.
+    """
+    parts = [part for group in groups if (part := {*names}.intersection(group))]
+    parts += filter(None, [{*names}.difference(*parts)])
+    fitting = _fitting(plan, [one for one in snapshots if one.name in names], version)
+    if len(parts) == 1 or not fitting:
+        return choose_snapshots(plan, snapshots, names, version)
+    until = max(one.made_at for one in fitting)
+    earlier = [one for one in snapshots if one.made_at <= until]
+    for name in sorted({*names} - {one.name for one in earlier}):
+        raise NotFound(
+            f"{name} has no version up to {backup_version(until)}; see: shoal backup ls {name}"
+        )
+    chosen: dict[str, Snapshot] = {}
+    for part in parts:
+        has_version = any(one.name in part for one in fitting)
+        chosen |= choose_snapshots(plan, earlier, part, version if has_version else _ANY)
+    return chosen
+
+
+def _fitting(plan: BackupPlan, snapshots: Sequence[Snapshot], version: str) -> list[Snapshot]:
+    wanted = version.strip().replace(" ", "T")
+    if re.fullmatch(r"[0-9a-f]{8,64}", wanted.lower()):
+        return [one for one in snapshots if one.id.startswith(wanted.lower())]
+    start = "" if wanted.lower() == LATEST else wanted.upper()
+    fitting = [one for one in snapshots if backup_version(one.made_at).startswith(start)]
+    exact = [one for one in fitting if backup_version(one.made_at) == start]
+    return [one for one in fitting if not is_foreign_snapshot(plan, one)] or exact
 
 
 def check_not_outdated(view: View, found: Mapping[str, Snapshot]) -> None:

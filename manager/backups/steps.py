@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from common.asyncio_tasks import race
+from common.asyncio_tasks import race, read_in_thread
 from common.byte_sizes import format_bytes
 from common.clock import Clock
 from common.errors import Conflict, ShoalError, describe_error
@@ -94,7 +94,12 @@ class BackupSteps:
     # Backups
 
     async def back_up_volumes(
-        self, group: Sequence[CoveredVolume], at: dt.datetime, may_be_empty: Collection[str] = ()
+        self,
+        group: Sequence[CoveredVolume],
+        at: dt.datetime,
+        may_be_empty: Collection[str] = (),
+        *,
+        is_interim: bool = False,
     ) -> list[str]:
         """Back up the volumes of one pause as the version `at`."""
         names = [target.name for target in group]
@@ -105,14 +110,20 @@ class BackupSteps:
                     if (lock := self._saving.setdefault(name, asyncio.Lock())).locked():
                         self._notify(f"waiting for an earlier backup of {name}")
                     await held.enter_async_context(lock)
-                return await self._save(group, at, may_be_empty)
+                return await self._save(group, at, may_be_empty, is_interim=is_interim)
 
         return await self._attempt(work(), names, partial(blocking_operation, group), self._failed)
 
     async def _save(
-        self, group: Sequence[CoveredVolume], at: dt.datetime, may_be_empty: Collection[str]
+        self,
+        group: Sequence[CoveredVolume],
+        at: dt.datetime,
+        may_be_empty: Collection[str],
+        *,
+        is_interim: bool,
     ) -> list[str]:
         node = self._home(group)
+        every = coverage.own_interval(group)
         earlier = await self._earlier_results(node, group)
         for service in coverage.writing_services(group):
             settings = extensions.parse_stored(service.spec)
@@ -141,8 +152,10 @@ class BackupSteps:
                 made_at=at,
                 volumes=tuple(volumes),
                 pause_s=coverage.pause_limit_s(group),
+                is_interim=is_interim,
+                keep_copy_s=schedule.keep_copy_s(self._plan, at, every),
             )
-            await self._note(result, earlier)
+            await self._note(result, earlier, every)
         for name, reason in result.refused.items():
             await self._failed([name], reason, waits=result.paused_s > 0)
         return [f"{name}: {reason}" for name, reason in result.refused.items()]
@@ -169,12 +182,14 @@ class BackupSteps:
             require_min_release(node, VERIFIED_BACKUPS)
         return result
 
-    async def back_up_cluster(self, at: dt.datetime) -> list[str]:
+    async def back_up_cluster(self, at: dt.datetime, *, is_interim: bool = False) -> list[str]:
         async def work() -> list[str]:
             async with self._turn:
                 self._notify("backing up the cluster's state and images")
-                result = await self._write(self._own_id, actions.SAVE_CLUSTER, made_at=at)
-                await self._note(result, {})
+                result = await self._write(
+                    self._own_id, actions.SAVE_CLUSTER, made_at=at, is_interim=is_interim
+                )
+                await self._note(result, {}, None)
             found = await writable_layer_data.query_data_paths(self._store.view(), self._repository)
             await self._store.update(
                 lambda tx: results.record_writable_layer_data(tx, self._plan, found)
@@ -183,7 +198,9 @@ class BackupSteps:
 
         return await self._attempt(work(), [CLUSTER], lambda _: "", self._failed)
 
-    async def _note(self, result: BackupResult, earlier: Mapping[str, BackupStatus]) -> None:
+    async def _note(
+        self, result: BackupResult, earlier: Mapping[str, BackupStatus], every: dt.timedelta | None
+    ) -> None:
         for one in result.snapshots:
             old = earlier.get(one.name, BackupStatus(id=one.name))
             age = result.ages.get(one.name, VolumeAge())
@@ -209,7 +226,7 @@ class BackupSteps:
                 loss=loss,
                 copy_size=result.needed_bytes,
             )
-            warning = "; ".join(result.notes)
+            warning = "; ".join((*result.notes, *self._slowness(one.made_at, every)))
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
                 self._notify(f"warning: {one.name}: {warning}")
         if result.snapshots:
@@ -219,6 +236,17 @@ class BackupSteps:
                 f"{format_bytes(sum(one.size for one in result.snapshots))}, "
                 f"{format_bytes(result.sent_bytes)} sent{pause}"
             )
+
+    def _slowness(self, at: dt.datetime, every: dt.timedelta | None) -> list[str]:
+        """Return a warning if the scheduled backup that began `at` has outlasted its interval."""
+        taken_s = (self._clock.now() - at).total_seconds()
+        interval_s = schedule.interval(self._plan, at, every).total_seconds()
+        if not self._is_scheduled or taken_s <= interval_s:
+            return []
+        return [
+            f"it took {taken_s:.0f} s, including any wait for other backups and checks, but one is "
+            f"due every {interval_s:.0f} s; if that repeats, choose a longer interval"
+        ]
 
     async def remove_expired(self, at: dt.datetime) -> list[str]:
         async def work() -> list[str]:
@@ -239,13 +267,19 @@ class BackupSteps:
             found = await self._repository.snapshots(self._own_id)
             # The user may have chosen to keep more while this step was waiting.
             plan = self._store.view().get(BackupPlan, self._plan.id) or self._plan
-            statuses = self._store.view().all(BackupStatus)
-            ids = [one.id for one in retention.expired_snapshots(plan, found, statuses)]
+            statuses = [*self._store.view().all(BackupStatus)]
+            expired = await read_in_thread(retention.expired_snapshots, plan, found, statuses)
+            ids = [one.id for one in expired]
             for start in range(0, len(ids) or 1, FORGET_MAX):
                 some = tuple(ids[start : start + FORGET_MAX])
                 await self._do(self._own_id, actions.FORGET, snapshot_ids=some)
-            if ids or status.error:
-                self._notify(f"freeing the space of {len(ids)} expired versions")
+            # Pruning reads the whole index and rewrites packs, and no backup can run meanwhile.
+            may_prune = not self._is_scheduled or schedule.is_prune_due(plan, status.made_at, at)
+            is_frequent = schedule.interval(plan, at, None) < schedule.DAY or any(
+                one.is_interim for one in found
+            )  # then earlier removals have left their space
+            if status.error or (may_prune and (ids or is_frequent)):
+                self._notify(f"freeing the space of {len(ids) or 'all'} expired versions")
                 await self._do(self._own_id, actions.PRUNE)
 
         def write(tx: Tx) -> str:

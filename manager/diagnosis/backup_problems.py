@@ -21,6 +21,7 @@ from manager.specs.local_volumes import volume_record_names
 from manager.store.view import View
 
 CHECK_LATE = dt.timedelta(days=1)
+_START_DELAY = dt.timedelta(seconds=30)  # until the leader has noticed that a backup is due
 
 
 def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
@@ -45,9 +46,20 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     found = coverage.covered_volumes(view)
     since = {target.name: target.record.created_at for target in found}
     since |= {CLUSTER: coverage.newest_volume_created_at(found), REPOSITORY: ZERO_TIME}
+    intervals = coverage.intervals(found)
+    # No backup was due before its label was there, which came with one of these changes.
+    changed_at = {
+        target.name: max((s.updated_at for s in coverage.writing_services(group)), default=now)
+        for group in coverage.group_by_writers(found)
+        for target in group
+    }
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
-        yield from _problems(plan, status, schedule.backup_due_at(plan, status, created_at), now)
+        due = schedule.backup_due_at(plan, status, created_at)
+        if every := intervals.get(name):
+            by_label = schedule.backup_due_at(plan, status, created_at, every)
+            due = min(due, max(by_label, changed_at[name]))
+        yield from _problems(plan, status, due, now, every)
     for target in found:
         yield from _room_problems(snapshot, target.record)
 
@@ -96,8 +108,16 @@ def backups_needed_by(view: View, service: Service) -> set[str]:
     return own | {REPOSITORY, CLUSTER} if own else own
 
 
+def _patience(plan: BackupPlan, due: dt.datetime, every: dt.timedelta | None) -> dt.timedelta:
+    return min(schedule.interval(plan, due, every) + _START_DELAY, schedule.LATE)
+
+
 def _problems(
-    plan: BackupPlan, status: BackupStatus, due: dt.datetime, now: dt.datetime
+    plan: BackupPlan,
+    status: BackupStatus,
+    due: dt.datetime,
+    now: dt.datetime,
+    every: dt.timedelta | None,
 ) -> Iterator[Problem]:
     problem = partial(Problem, kind="backup", id=status.id, name=status.id)
     names = () if status.id == REPOSITORY else (status.id,)
@@ -119,10 +139,11 @@ def _problems(
             reasons=(status.error, last),
             remedy="correct that, and run: " + run,
         )
-    elif now > due + schedule.LATE and status.id != REPOSITORY:
+    elif status.id != REPOSITORY and now > due and now - due > _patience(plan, due, every):
+        is_overdue = now > due + schedule.LATE
         yield problem(
-            severity="error",
-            text="the backup is overdue",
+            severity="error" if is_overdue else "warning",
+            text="the backup is overdue" if is_overdue else "the backup outlasts its interval",
             since=due,
             reasons=("it is still running, or waits for another backup, a move or a restore", last),
             remedy="see what it waits for: " + run,

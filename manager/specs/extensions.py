@@ -123,6 +123,7 @@ class ServiceExtensions:
     - `publish_over`: whether published ports also answer if another program has them
     - `before_backup`: a command to run in the service's containers before a backup
     - `backup_pause`: how long a backup may pause the service; None means the default
+    - `backup_every`: the time between the backups of its volumes; None means the schedule's
     - `backup_check`: whether a check of a backup starts the service: "start", "files" or ""
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
@@ -160,6 +161,7 @@ class ServiceExtensions:
     backup: BackupSettings | None = None
     before_backup: str = ""
     backup_pause: dt.timedelta | None = None
+    backup_every: dt.timedelta | None = None
     backup_check: str = ""
     restore: str = ""
     backup_of: str = ""
@@ -436,6 +438,14 @@ def parse_pause_limit(name: str, text: str) -> dt.timedelta:
     return limit
 
 
+def parse_backup_interval(name: str, text: str) -> dt.timedelta:
+    """Parse the time between two backups. Raises Invalid."""
+    interval = parse_duration_label(name, text)
+    if not dt.timedelta(minutes=1) <= interval <= dt.timedelta(days=1):
+        raise Invalid(f"label {name} = {text[:80]!r} is out of range; use 1m to 24h, such as 15m")
+    return interval
+
+
 def parse_backup_check(name: str, text: str) -> str:
     """Check what a check of a backup does with a service. Raises Invalid."""
     if text not in ("start", "files"):
@@ -588,6 +598,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_BY: ("backup_by", parse_nonempty),
     extension_labels.BACKUP_BEFORE: ("before_backup", parse_nonempty),
     extension_labels.BACKUP_PAUSE: ("backup_pause", parse_pause_limit),
+    extension_labels.BACKUP_EVERY: ("backup_every", parse_backup_interval),
     extension_labels.BACKUP_CHECK: ("backup_check", parse_backup_check),
     extension_labels.BACKUP_RESTORE: ("restore", parse_nonempty),
     extension_labels.BACKUP_OF: ("backup_of", parse_nonempty),

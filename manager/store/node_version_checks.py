@@ -31,6 +31,7 @@ PATH_RESTORES = "0.5.0"  # first release that restores single paths, and measure
 EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume moves to them
 STATEFUL_SERVICES = "0.6.0"  # first release that knows shoal.stateful and shoal.data_version
 PORT_RESULTS = "0.6.0"  # first release whose nodes also report the ports that answer
+BACKUP_INTERVALS = "0.6.0"  # first release that knows the label shoal.backup.every
 SPARE_IMAGES = "0.6.0"  # first release whose nodes keep spare copies of images
 NEWER_WRITES = "0.6.0"  # first release that stores `VolumeCopy.newer_writes`
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit

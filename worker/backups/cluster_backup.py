@@ -32,6 +32,7 @@ async def back_up_cluster(
         size=0,
         cluster_id=task.cluster_id,
         plan_id=task.plan_id,
+        is_interim=task.is_interim,
     )
     async with scratch_directory(restic.host.engine, "cluster-") as directory:
         notes = await files.write(directory)

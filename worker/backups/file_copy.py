@@ -13,6 +13,7 @@ from common.disk.streamed_files import data_ranges
 
 _COPIED = 8 << 20  # bytes that the kernel copies at once
 _COMPARED = 128 << 10  # bytes that are compared at once; both blocks fit into a CPU's cache
+_PAGE = 8 << 10  # databases change such pages
 _FICLONE = 0x40049409
 _CANNOT_COPY = (errno.EXDEV, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS)
 
@@ -78,24 +79,26 @@ def has_reflinks(directory: Path) -> bool:
         return True
 
 
-def copy_content(source: int, target: int, size: int, step: Step) -> None:
+def copy_content(source: int, target: int, size: int, step: Step) -> bool:
     """Make the file `target` equal to the first `size` bytes of `source`, and keep the holes.
 
     If `target` is an earlier copy, only the blocks that differ are written. Reading is faster
-    than writing, and the kernel slows down a process that writes much.
+    than writing, and the kernel slows down a process that writes much. Returns whether any did.
     """
     old_size = min(os.fstat(target).st_size, size)
     os.ftruncate(target, size)
     hole = 0
+    differs = False
     for begin, end in data_ranges(source, 0, size):
         for stale in data_ranges(target, hole, min(begin, old_size)):
-            _update(source, target, *stale, step)
+            differs |= _update(source, target, *stale, step)
         middle = min(max(begin, old_size), end)
-        _update(source, target, begin, middle, step)
+        differs |= _update(source, target, begin, middle, step)
         _copy(source, target, middle, end, step)
         hole = end
     for stale in data_ranges(target, hole, old_size):
-        _update(source, target, *stale, step)
+        differs |= _update(source, target, *stale, step)
+    return differs
 
 
 def _copy(source: int, target: int, begin: int, end: int, step: Step) -> None:
@@ -114,11 +117,28 @@ def _copy(source: int, target: int, begin: int, end: int, step: Step) -> None:
         begin += count
 
 
-def _update(source: int, target: int, begin: int, end: int, step: Step) -> None:
+def _update(source: int, target: int, begin: int, end: int, step: Step) -> bool:
+    differs = False
     for offset in range(begin, end, _COMPARED):
         count = min(end - offset, _COMPARED)
         step(count)
-        data, done = os.pread(source, count, offset), 0
-        if data != os.pread(target, count, offset):
-            while done < len(data):
-                done += os.pwrite(target, data[done:], offset + done)
+        data = os.pread(source, count, offset)
+        old = os.pread(target, count, offset)
+        if data != old:
+            differs = True
+            done, last = _differing_span(data, old)
+            while done < last:
+                done += os.pwrite(target, data[done:last], offset + done)
+    return differs
+
+
+def _differing_span(new: bytes, old: bytes) -> tuple[int, int]:
+    """Return the range of `new` from the first to the last page that `old` does not have."""
+    pages = range(0, len(new), _PAGE)
+
+    def differs(at: int) -> bool:
+        return new[at : at + _PAGE] != old[at : at + _PAGE]
+
+    first = next(filter(differs, pages), len(new))
+    last = next(filter(differs, reversed(pages)), 0)
+    return first, min(last + _PAGE, len(new))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread
+from common.asyncio_tasks import read_in_thread, run_in_own_thread
 from common.disk.disk_usage import disk_usage
 from common.errors import NotFound, ShoalError
 from common.model.backups import Repository, Snapshot
@@ -40,6 +40,12 @@ class _Message(msgspec.Struct, frozen=True):
 
 class _Config(msgspec.Struct, frozen=True):
     id: str
+
+
+def _complete_snapshots(listing: Sequence[ResticSnapshot]) -> list[Snapshot]:
+    marked = tuple(id for one in listing for id in one.finished_ids)
+    complete = (one for one in listing if not one.is_unfinished or one.id.startswith(marked))
+    return sorted(filter(None, map(parse_snapshot, complete)), key=lambda one: one.made_at)
 
 
 class Restic:
@@ -77,10 +83,7 @@ class Restic:
 
     async def snapshots(self) -> list[Snapshot]:
         """Return the complete snapshots that Shoal has made, oldest first."""
-        listing = await self._list()
-        marked = tuple(id for one in listing for id in one.finished_ids)
-        complete = (one for one in listing if not one.is_unfinished or one.id.startswith(marked))
-        return sorted(filter(None, map(parse_snapshot, complete)), key=lambda one: one.made_at)
+        return await read_in_thread(_complete_snapshots, await self._list())
 
     async def _list(self) -> list[ResticSnapshot]:
         command = ResticCommand(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
@@ -191,7 +194,7 @@ class Restic:
         marked = tuple(id for one in listing for id in one.finished_ids)
         unwanted, finished, foreign = [], list[str](), []
         for one in listing:
-            if (ours := parse_snapshot(one)) is None:
+            if not (one.id in ids or one.is_unfinished) or (ours := parse_snapshot(one)) is None:
                 continue
             if one.id in ids:
                 unwanted.append(one.id)

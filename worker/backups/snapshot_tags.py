@@ -49,6 +49,7 @@ def restic_backup_options(snapshot: Snapshot) -> list[str]:
         "stack": snapshot.stack,
         "key": snapshot.key,
         "size": str(snapshot.size),
+        "interim": "yes" if snapshot.is_interim else "",
     }
     time = snapshot.made_at.astimezone(dt.UTC).strftime("%Y-%m-%d %H:%M:%S")
     given = [f"--tag={name}={quote(value)}" for name, value in tags.items() if value]
@@ -72,4 +73,5 @@ def parse_snapshot(listed: ResticSnapshot) -> Snapshot | None:
         key=tags.get("key", ""),
         cluster_id=tags.get("cluster", ""),
         plan_id=tags.get("plan", ""),
+        is_interim="interim" in tags,
     )

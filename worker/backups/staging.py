@@ -23,9 +23,10 @@ from worker.backups.container_pause import (
     containers_that_can_write,
     run_while_paused,
 )
+from worker.backups.kept_copies import KeptCopies
 from worker.backups.open_files import FilesInUse, files_in_use
 from worker.backups.scratch_dirs import scratch_directory
-from worker.backups.staging_copy import LastBackup, StagingCopy
+from worker.backups.staging_copy import POOL, LastBackup, StagingCopy
 from worker.engine import task_journals
 from worker.engine.engine import Engine
 from worker.images.store.reserve_guard import MakeRoom, free_nothing
@@ -67,12 +68,14 @@ async def stage_volumes(
     also_copy: Collection[Path] = (),
     last: Mapping[str, LastBackup] | None = None,
     make_room: MakeRoom = free_nothing,
+    kept: KeptCopies | None = None,
+    keep_s: float = 0.0,
 ) -> AsyncIterator[StagedVolumes]:
     """Within this context, provide a copy of plain `volumes`. Raises ShoalError and OSError.
 
     Their writers are paused for at most `pause_s` seconds. With 0, they keep running, and the files
     are copied once. `also_copy` are results of `StagedVolumes.changed_files`, which are not linked
-    again.
+    again. The copy starts from the files in `kept`, and stays there for `keep_s` seconds.
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
     records = list(map(engine.volumes.get_record, volumes))
@@ -84,6 +87,8 @@ async def stage_volumes(
     async with contextlib.AsyncExitStack() as stack:
         with translate_disk_errors(f"copy {', '.join(volumes)} for a backup"):
             directory = await stack.enter_async_context(scratch_directory(engine, "staged-"))
+            if kept is not None:
+                kept.take(volumes, directory / POOL)
             copy = await run_in_thread_shielded(
                 StagingCopy, sources, directory, also_copy, last, make_room_from_thread
             )
@@ -92,6 +97,9 @@ async def stage_volumes(
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")
             await _in_thread(copy, copy.build_tree)
         yield StagedVolumes(copy, paused_s)
+        with contextlib.suppress(OSError):  # the backup is good all the same
+            if kept is not None and keep_s and await _in_thread(copy, copy.refill_pool):
+                kept.put(volumes, directory / POOL, directory.parent, keep_s)
 
 
 async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: StagingCopy) -> float:

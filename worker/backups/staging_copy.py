@@ -7,6 +7,7 @@ Its methods block: call them in a thread.
     tree/NAME   the volumes; made of links into the pool, after the last pass
 
 So the pass in the pause only reads the status of each file, and updates those that have changed.
+The pool may start with the files of an earlier copy. The first pass compares them in full.
 """
 
 import contextlib
@@ -38,6 +39,7 @@ SETTLED_NS = 2 * 10**9
 _BLOCK = 4096  # what a file is taken to need besides its content
 _ROOM_STEP = 8 << 20  # the free space is read again after so many bytes
 _UNSURE = -1
+POOL = "pool"
 
 
 class CopyCancelled(Exception):
@@ -72,7 +74,7 @@ class _LinkedFile(NamedTuple):
 
 
 class StagingCopy:
-    """A copy of the volumes `sources` (name -> path) in the empty `directory`.
+    """A copy of the volumes `sources` (name -> path) in `directory`, which has at most a POOL.
 
     The files `also_copy`, whose paths begin with the volume's name, are never linked. All methods
     raise OSError, ShoalError and CopyCancelled.
@@ -99,9 +101,9 @@ class StagingCopy:
         self._sources = sources
         self._directory = directory
         self._also_copy = set(map(str, also_copy))
-        self._pool = directory / "pool"
+        self._pool = directory / POOL
         self._links = directory / "links"  # like the pool, for the volumes' own files
-        self._pool.mkdir()
+        self._pool.mkdir(exist_ok=True)
         self._links.mkdir()
         self._device = directory.stat().st_dev
         self._has_reflinks = file_copy.has_reflinks(directory)
@@ -155,8 +157,10 @@ class StagingCopy:
             self._largest, large = _SMALL, 0
         needed += 0 if self._has_reflinks else min(small + large, self._budget)
         self.needed_bytes = needed
-        self._make_room(self._directory, needed + _ROOM_STEP)
-        self._need(needed, f"needs {format_size(needed)}")
+        with os.scandir(self._pool) as kept:
+            missing = max(needed - sum(_taken(f.stat(follow_symlinks=False)) for f in kept), 0)
+        self._make_room(self._directory, missing + _ROOM_STEP)
+        self._need(missing, f"needs {format_size(needed)}")
 
     def copy_changes(self, in_use: FilesInUse) -> None:
         """Make a pass. `in_use` must have been found just before.
@@ -179,6 +183,25 @@ class StagingCopy:
             self._check_inode(directory)
         self._copied.clear()
         remove_tree(self._pool)
+
+    def refill_pool(self) -> bool:
+        """Put the copies in `tree` back into the pool, if that helps the next backup.
+
+        Returns False if copies cost nothing here, or if the disk has no room to spare for them.
+        """
+        room = read_disk_space(self._directory)
+        spare = room.free - 3 * room.reserved_bytes
+        if self._has_reflinks or room.is_low_on_inodes or spare < 2 * self.needed_bytes:
+            return False
+        self._pool.mkdir()
+        for directory in self._listing():
+            for name, key in directory.files.items():
+                self._step(0)
+                if key not in self._linked:
+                    path = f"{self.tree}/{directory.path}/{name}"
+                    with contextlib.suppress(OSError):  # a second name, or too long a path
+                        os.link(path, f"{self._pool}/{key:x}", follow_symlinks=False)
+        return True
 
     def changed_files(self) -> set[Path]:
         """Return the paths of the linked files that have changed since the last pass."""
@@ -218,9 +241,9 @@ class StagingCopy:
                     # It may have the inode of a file that was copied and then deleted. Without a
                     # pause, no later pass corrects that, so it gets a key that no inode has.
                     key |= len(self._copied) << 128
-                    self._copy(key, source, info)
+                    self._copy(key, source, path, info)
                 elif key not in self._updated and not self._link(source, path, name, info):
-                    self._copy(key, source, info)
+                    self._copy(key, source, path, info)
                 self._check_mtime(path, info)
             finally:
                 os.close(source)
@@ -272,7 +295,8 @@ class StagingCopy:
         self._linked[key] = _LinkedFile.of(os.fstat(source))
         return True
 
-    def _copy(self, key: int, source: int, info: os.stat_result) -> None:
+    def _copy(self, key: int, source: int, directory: str, info: os.stat_result) -> None:
+        is_first = key not in self._copied
         is_mapped = inode_key(info) in self._in_use.mapped
         path, is_file = f"{self._pool}/{key:x}", stat.S_ISREG(info.st_mode)
         self._step(_BLOCK)
@@ -294,7 +318,10 @@ class StagingCopy:
                     file_copy.fd_path(source), os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC
                 )
                 opened.callback(os.close, content)
-                file_copy.copy_content(content, target, info.st_size, self._step)
+                has_same_mtime = os.fstat(target).st_mtime_ns == info.st_mtime_ns
+                differs = file_copy.copy_content(content, target, info.st_size, self._step)
+                if is_first and differs and has_same_mtime:  # restic knows the kept file's inode
+                    self.true_mtimes.pop(directory.partition("/")[0], None)
             attributes = file_copy.read_attributes(source, info)
             if is_mapped:  # with its old time, restic would take it for unchanged
                 attributes = attributes._replace(mtime_ns=time.time_ns())

@@ -11,6 +11,7 @@ from worker.backups import restic_errors, writable_layer_data
 from worker.backups.backup_verification import check_volume_backups
 from worker.backups.cluster_backup import ClusterStateFiles, back_up_cluster, check_cluster_backup
 from worker.backups.container_pause import PauseLimitExceeded
+from worker.backups.kept_copies import KeptCopies
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticRunner
 from worker.backups.staging_copy import LastBackup
@@ -25,6 +26,7 @@ class BackupTaskRunner:
         self._host = host
         self._cluster = cluster
         self._last_backups: dict[str, tuple[str, LastBackup]] = {}
+        self._kept = KeptCopies()
 
     async def run(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
@@ -49,7 +51,7 @@ class BackupTaskRunner:
                 found = tuple(await restic.snapshots())
                 return BackupResult(snapshots=found, notes=tuple(restic.notes))
             case backups.SAVE:
-                return await back_up_volumes(restic, task, self._last_backups)
+                return await back_up_volumes(restic, task, self._last_backups, self._kept)
             case backups.SAVE_CLUSTER if self._cluster is not None:
                 return await back_up_cluster(restic, task, self._cluster)
             case backups.CHECK_CLUSTER if self._cluster is not None:

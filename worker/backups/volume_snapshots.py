@@ -11,6 +11,7 @@ from common.errors import Conflict, Invalid
 from common.model.backups import Snapshot, VolumeAge
 from common.protocol.backups import BackupResult, BackupTask, BackupVolume
 from worker.backups import restic_errors
+from worker.backups.kept_copies import KeptCopies
 from worker.backups.restic import Restic
 from worker.backups.staging import StagedVolumes, stage_volumes
 from worker.backups.staging_copy import LastBackup
@@ -21,7 +22,7 @@ ATTEMPTS = 4
 
 
 async def back_up_volumes(
-    restic: Restic, task: BackupTask, known: dict[str, tuple[str, LastBackup]]
+    restic: Restic, task: BackupTask, known: dict[str, tuple[str, LastBackup]], kept: KeptCopies
 ) -> BackupResult:
     """Make a snapshot of each volume of `task` that is not refused.
 
@@ -44,7 +45,14 @@ async def back_up_volumes(
     last = {name: times for name, (to, times) in before.items() if to == address}
     for _ in range(ATTEMPTS):
         async with stage_volumes(
-            engine, names, task.pause_s, to_copy, last, restic.host.make_room
+            engine,
+            names,
+            task.pause_s,
+            to_copy,
+            last,
+            restic.host.make_room,
+            kept,
+            task.keep_copy_s,
         ) as copy:
             paused_s = max(paused_s, copy.paused_s)
             empty = await read_in_thread(_without_data, copy.directory, present)
@@ -59,6 +67,7 @@ async def back_up_volumes(
                     key=volume.key,
                     cluster_id=task.cluster_id,
                     plan_id=task.plan_id,
+                    is_interim=task.is_interim,
                 )
                 directory = copy.directory / volume.name
                 # Links give old files a new ctime each time, so restic would read them all.

@@ -46,6 +46,10 @@ def show_overview(found: dict[str, Any], output: str) -> None:
         when = f"; next at {upcoming.astimezone():%Y-%m-%d %H:%M %Z}" if upcoming else ""
         print_indented(f"Repository: {found['Address']}")
         print_indented(f"Schedule:   {found['Schedule']}{when}")
+        for item in covered:
+            if seconds := item.get("IntervalSeconds"):
+                count, unit = (seconds, "s") if seconds % 60 else (seconds // 60, "m")
+                print_indented(f"{item['Name']} also every {count}{unit}", " " * 12)
         print_indented(f"Keep:       {found['Keep']}")
         if found.get("IsDrill"):
             print_indented("This cluster is a drill, so it makes no backups.")

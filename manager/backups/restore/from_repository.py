@@ -16,7 +16,7 @@ from common.model.service import Service
 from common.protocol.backups import MEASURE, RESTORE, BackupVolume
 from common.protocol.local_volumes import PROGRESS_S, VolumeReply
 from common.release_versions import is_older
-from manager.backups import snapshot_selection
+from manager.backups import coverage, snapshot_selection
 from manager.backups.repository import RemoteRepository
 from manager.backups.restore import empty_volume_guard
 from manager.backups.restore.placement import source_and_target_nodes
@@ -104,7 +104,7 @@ class RepositorySource:
     async def choose_snapshots(
         self, reader: str, volumes: Sequence[str], *, may_lack: bool = False
     ) -> dict[str, Snapshot]:
-        """Return the snapshots for `volumes`, all of one version. `reader` is the id of a node."""
+        """Return the snapshots for `volumes`, as of one version. `reader` is the id of a node."""
         view, request = self._view, self._request
         snapshots = await self._repository.snapshots(reader)
         sources = _sources(view, request.source, volumes, snapshots)
@@ -112,8 +112,13 @@ class RepositorySource:
             saved = {one.name for one in snapshots}
             saved |= {one.id for one in view.all(BackupStatus) if one.made_at or one.error}
             sources = {name: one for name, one in sources.items() if one in saved} or sources
-        found = snapshot_selection.choose_snapshots(
-            self._repository.plan, snapshots, sources.values(), request.version
+        groups = [
+            [target.name for target in group]
+            for group in coverage.group_by_writers(coverage.covered_volumes(view))
+            if coverage.own_interval(group)
+        ]
+        found = snapshot_selection.choose_for_intervals(
+            self._repository.plan, snapshots, sources.values(), request.version, groups
         )
         if request.version.strip().lower() == snapshot_selection.LATEST:
             snapshot_selection.check_not_outdated(view, found)

@@ -27,6 +27,7 @@ from common.protocol.backups import (
     LIST,
     OPEN,
     PRUNE,
+    SAVE,
     BackupVolume,
 )
 from tests.support.backups.backup_node import FIRST_NIGHT, BackupNode, backup_node, described
@@ -331,3 +332,22 @@ async def test_a_change_that_keeps_size_and_mtime_is_backed_up(node, monkeypatch
     await node.restore(back=saved)
     assert (node.node.engine.volumes.path("back") / "table").read_bytes() == b"2"
     assert read_all == [True, False, True]
+
+
+async def test_a_kept_copy_gives_exact_versions(node: BackupNode) -> None:
+    await node.do(CREATE)
+    volume = await node.volume("data", table=os.urandom(3 << 20), gone=b"soon")
+    wanted = {"volumes": (BackupVolume(name="data"),), "pause_s": 10.0}
+    await node.do(SAVE, made_at=FIRST_NIGHT, keep_copy_s=600, **wanted)
+    assert len(node.leftovers()) == 1
+    before = (volume / "table").stat()
+    with (volume / "table").open("r+b") as file:
+        os.pwrite(file.fileno(), b"changed", 2 << 20)
+    os.utime(volume / "table", ns=(before.st_atime_ns, before.st_mtime_ns))
+    (volume / "gone").unlink()
+    later = FIRST_NIGHT.replace(minute=15)
+    await node.do(SAVE, made_at=later, is_interim=True, **wanted)
+    regular, interim = (await node.do(LIST)).snapshots
+    assert (regular.is_interim, interim.is_interim) == (False, True)
+    await node.restore(copy=interim)
+    assert described(node.node.engine.volumes.path("copy")) == described(volume)

@@ -92,6 +92,7 @@ LABELS = {
     "shoal.backup.by": "restic",
     "shoal.backup.before": "pg_dump -f /data/dump",
     "shoal.backup.restore": "restic restore latest",
+    "shoal.backup.every": "15m",
     "shoal.backup.of": "db",
     "shoal.run.of": "db",
     "shoal.route": "app.example.com:8000,app.example.com/api:9000",

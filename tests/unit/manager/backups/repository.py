@@ -35,6 +35,7 @@ class Nodes:
         self.disks, self.store, self.clock = disks, disks.world.store, LoopClock()
         self.snapshots, self.contents, self.sizes = [], {}, {}
         self.ages, self.failures = {}, {}  # by volume, and by action
+        self.seconds = {}  # that an action takes
         self.layer_data = ()  # of each task
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
@@ -72,7 +73,8 @@ class Nodes:
         self.writing += writes
         try:
             assert self.writing <= 1
-            await asyncio.sleep(10**7 if task.action in self.hangs else 1)
+            seconds = self.seconds.get(task.action, 1)
+            await asyncio.sleep(10**7 if task.action in self.hangs else seconds)
         finally:
             self.writing -= writes
         if self.error:
@@ -116,6 +118,7 @@ class Nodes:
             stack=volume.stack,
             cluster_id=task.cluster_id,
             plan_id=task.plan_id,
+            is_interim=task.is_interim,
         )
         self.snapshots.append(snapshot)
         self.contents[snapshot.id] = content

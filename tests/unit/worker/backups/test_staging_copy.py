@@ -16,9 +16,10 @@ from common.errors import Invalid, ShoalError
 from tests.support.seeds import for_seeds
 from worker.backups import staging_copy
 from worker.backups.open_files import FilesInUse, files_in_use, inode_key
-from worker.backups.staging_copy import StagingCopy
+from worker.backups.staging_copy import POOL, LastBackup, StagingCopy
 
 OLD = (10**18, 10**18)
+ROOMY = DiskSpace(total=1 << 40, free=1 << 39, files=10**6, free_files=10**6)
 OPERATIONS = (
     *("write", "mkdir") * 3,
     *("cut", "remove", "rename", "link", "symlink", "fifo", "mode", "xattr", "age"),
@@ -112,6 +113,52 @@ def new_copy(base: Path, name: str = "copy", also_copy: set[Path] = frozenset())
     return StagingCopy({"v": base / "volume"}, base / name, also_copy)
 
 
+def successor(copy: StagingCopy, base: Path, monkeypatch: pytest.MonkeyPatch) -> StagingCopy:
+    """Finish `copy`, and return a new one that starts from its files."""
+    copy.build_tree()
+    with monkeypatch.context() as patch:
+        patch.setattr(copy, "_has_reflinks", False)
+        patch.setattr(staging_copy, "read_disk_space", lambda _: ROOMY)
+        assert copy.refill_pool()
+    shutil.rmtree(copy.tree)
+    (base / "next").mkdir()
+    (copy.tree.parent / POOL).rename(base / "next" / POOL)
+    last = LastBackup(copy.copied_ns, time.time_ns(), copy.inodes)
+    return StagingCopy({"v": base / "volume"}, base / "next", last={"v": last})
+
+
+def test_a_kept_copy_gets_only_the_changed_pages_whatever_the_times_say(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy, table = new_copy(tmp_path), tmp_path / "volume/table"
+    table.write_bytes(os.urandom(4 << 20))
+    os.utime(table, ns=(2 * 10**18, 2 * 10**18))
+    copy.copy_changes(in_use())
+    copy = successor(copy, tmp_path, monkeypatch)
+    with table.open("r+b") as file:
+        for offset in (0, 1_000_000, (4 << 20) - 7):
+            os.pwrite(file.fileno(), b"changed", offset)
+    os.utime(table, ns=(2 * 10**18, 2 * 10**18))
+    written, pwrite = [], os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda *given: written.append(given[1]) or pwrite(*given))
+    monkeypatch.setattr(copy, "_has_reflinks", False)
+    copy.copy_changes(in_use())
+    copy.build_tree()
+    assert (copy.tree / "v/table").read_bytes() == table.read_bytes()
+    assert (copy.tree / "v/table").stat().st_nlink == 1
+    assert list(map(len, written)) == [8192] * 3
+    assert copy.true_mtimes == {}
+
+
+def test_no_copy_is_kept_on_a_disk_without_room_to_spare(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy = new_copy(tmp_path)
+    copy.needed_bytes = ROOMY.free // 2
+    monkeypatch.setattr(staging_copy, "read_disk_space", lambda _: ROOMY)
+    assert not copy.refill_pool()
+
+
 def test_the_copy_equals_the_volume_in_the_last_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +171,10 @@ def test_the_copy_equals_the_volume_in_the_last_pass(
         monkeypatch.setattr(staging_copy, "COLD_BUDGET", rng.choice((0, 100_000)))
         copy, writer = new_copy(base), Writer(base / "volume", tmp_path / "outside", rng)
         writer.act(150)
+        if rng.random() < 0.5:  # the files of an earlier backup were kept
+            copy.copy_changes(in_use())
+            copy = successor(copy, base, monkeypatch)
+            writer.act(60)
         if rng.random() < 0.5:
             copy.plan_hard_links(NOTHING_OPEN)
         with monkeypatch.context() as patch:
