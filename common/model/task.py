@@ -317,7 +317,7 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_env: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
-    # For how long it was running, if it has ended by itself. Managers before 0.6.0 drop it.
+    # For how long it was running, if it has ended. Managers before 0.6.0 drop it.
     ran_s: float = 0.0
     # Read these through `reason` and `blocking_resource`: earlier releases neither set nor keep
     # them.

@@ -50,7 +50,7 @@ def _mark_restart(old: TaskStatus, new: TaskStatus) -> TaskStatus:
 
 def _with_run_time(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     ran_s = 0.0
-    if old.state is TaskState.RUNNING and new.state in _UNPLANNED_ENDS:
+    if old.state is TaskState.RUNNING and new.state.has_ended:
         ran_s = max((new.timestamp - old.timestamp).total_seconds(), 0.0)
     return msgspec.structs.replace(new, ran_s=ran_s)
 

@@ -31,6 +31,13 @@ def has_done_its_round(service: Service, task: Task) -> bool:
     return task.status.ran_s >= STABLE.total_seconds()
 
 
+def has_kept_running(task: Task) -> bool:
+    """Say whether `task` still runs, or has run for a while until it was stopped."""
+    if task.status.state is TaskState.SHUTDOWN:
+        return task.status.ran_s >= STABLE.total_seconds()
+    return task.status.state is TaskState.RUNNING
+
+
 def predecessor(task: Task, slot_tasks: Sequence[Task]) -> Task | None:
     """Return the task before `task` among those of its slot, which are sorted by age."""
     place = [other.id for other in slot_tasks].index(task.id)

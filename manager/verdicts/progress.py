@@ -48,6 +48,10 @@ from manager.volume_rules import homes
 
 _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
 _BOOTING = "still booting, as its CPU use shows"
+_NOW_ENDS = (
+    "its command has ended with exit code 0, but the one before it kept running; if that is "
+    "intended, deploy again, and otherwise roll back"
+)
 NO_NODE = "no node is available that matches the service's constraints"
 
 
@@ -128,6 +132,8 @@ def evaluate_deploy_step(
         return _unchanged_but(found, "its tasks keep failing, as they did before")
     if not has_ended and successors.is_paused_by_single_crashes(service, found.tasks):
         return _second_attempt(found, service, now)
+    if not has_ended and _no_longer_keeps_running(view, step, found):
+        return found.with_state(ProgressState.UNVERIFIED, _NOW_ENDS)
     if found.verdict is not VerdictState.WAITING:
         return found
     cause = _absent_home(view, service, "it")
@@ -146,6 +152,22 @@ def _is_still_crashing(step: DeploymentStep, progress: ServiceProgress, now: dt.
     if not step.was_crashing or step.applied_at is None or progress.state is ProgressState.READY:
         return False
     return (now - step.applied_at).total_seconds() >= timeouts.CRASHING_S
+
+
+def _no_longer_keeps_running(view: View, step: DeploymentStep, progress: ServiceProgress) -> bool:
+    """Whether a new task has ended for good, where the earlier one ran until it was stopped.
+
+    That may be a worker which has lost its loop, or a setup step which has become quicker.
+    """
+    if progress.state is not ProgressState.READY or step.applied_at is None or step.is_one_time:
+        return False
+    ended = tasks_not_restarted(progress.tasks)
+    emptied = {slot_key(task) for task in ended if task.created_at >= step.applied_at}
+    if not emptied:
+        return False
+    tasks = sorted(view.find(Task, service_id=step.service_id), key=by_age)
+    earlier = {slot_key(task): task for task in tasks if task.created_at < step.applied_at}
+    return any(task_watch.has_kept_running(earlier[key]) for key in emptied & earlier.keys())
 
 
 def _second_attempt(paused: ServiceProgress, service: Service, now: dt.datetime) -> ServiceProgress:

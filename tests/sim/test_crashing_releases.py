@@ -230,6 +230,23 @@ async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
     assert (await site.cluster.ended(2)).state == "succeeded"
 
 
+@pytest.mark.parametrize("condition", ["on-failure", "none"])
+@pytest.mark.parametrize(
+    ("order", "boots_s", "ends_s"),
+    [("stop-first", 0, 1), ("stop-first", 12, 13), ("start-first", 12, 13)],
+)
+async def test_a_worker_that_now_ends_with_0_is_unverified(site, order, condition, boots_s, ends_s):
+    spec = {"restart": RestartPolicy(condition=condition), "update": UpdateConfig(order=order)}
+    ending = Program(boots_s, ends_s, exit_code=0)
+    await site.deploy(1, **spec)
+    ended = await site.deploy(2, ending, **spec)
+    assert ended.verdict == "unverified"
+    assert ended.error.startswith("s_jobs: its command has ended with exit code 0")
+    # From now on, it is a setup step.
+    assert (await site.deploy(2, **spec)).verdict == "ready"
+    assert (await site.deploy(3, ending, **spec)).verdict == "ready"
+
+
 @pytest.mark.parametrize("ends_s", [1, 12])
 async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_else(site, ends_s):
     await site.deploy(1, Program(ends_s, ends_s))

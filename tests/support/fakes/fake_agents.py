@@ -95,6 +95,9 @@ class FakeAgents:
             # Like `status_updates.py`, keep the reason for which a manager has stopped the task.
             err = task.status.err if state is TaskState.SHUTDOWN else ""
             status = TaskStatus(state=state, err=err, timestamp=LoopClock().now())
+            if (task.status.state, state) == (TaskState.RUNNING, TaskState.SHUTDOWN):
+                ran = status.timestamp - task.status.timestamp
+                status = replace(status, ran_s=ran.total_seconds())
             tx.put(replace(task, node_id=node_id, status=status))
 
         await self.store.update(write)
