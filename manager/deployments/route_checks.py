@@ -106,11 +106,18 @@ class RouteChecks:
             answers = await self.monitor.probe(view, proofs.unproven(listed), start)
             proofs.record(answers)
             view = self._store.view()
+            unproven = proofs.unproven(listed)
             verdicts = [
                 self._judge_route(view, route, ids, proofs.asked_since(route, start))
-                for route in proofs.unproven(listed)
+                for route in unproven
+                if not self._lacks_connection(route)
             ]
-            verdicts += port_verdicts
+            # The verdict on a port says best why there is no connection.
+            verdicts += port_verdicts or [
+                _unconnected_verdict(route, proofs.unconnected_s(route))
+                for route in unproven
+                if self._lacks_connection(route) and route.service_id in ids
+            ]
             worst = min(verdicts, key=lambda each: _WORST_FIRST.index(each.state), default=_READY)
             if worst.state is VerdictState.READY and exposed - _exposed_tasks(view, ids):
                 # What has no task was not tried. The caller asks again when all tasks run.
@@ -124,13 +131,14 @@ class RouteChecks:
             if not proofs.is_recovering:
                 await asyncio.sleep(max(PAUSE_S, (loop_time() - start) / 20))
 
+    def _lacks_connection(self, route: RouteStatus) -> bool:
+        """Whether `route` is a published page whose last probe could not connect."""
+        result = self.monitor.pages.results.get(route.name)
+        return bool(route.published) and (result is None or not result.value.answer)
+
     def _judge_route(
         self, view: View, route: RouteStatus, ids: Collection[str], start: float
     ) -> Verdict:
-        if route.published:
-            result = self.monitor.pages.results.get(route.name)
-            if result is None or not result.value.answer:
-                return _READY  # the verdict on the port says why there is no connection
         if route.is_working:
             return Verdict(VerdictState.WAITING, f"{_title(route)} answers again")
         worked = self.monitor.has_worked(route.service_id, route.name)
@@ -180,6 +188,7 @@ class _Proofs:
         self._lacking = Counter[str]()  # how many good answers each route has yet to give
         self._answered_at: dict[str, float] = {}  # for the first time
         self._closed_at: dict[tuple[str, int], float] = {}  # by task and target port
+        self._unconnected_at: dict[str, float] = {}
         self.is_recovering = False  # whether the next requests need no pause
 
     def record(self, answers: Sequence[RouteStatus]) -> None:
@@ -187,6 +196,7 @@ class _Proofs:
             if route.answer:
                 self._answers[route.name] = route
                 self._answered_at.setdefault(route.name, loop_time())
+                self._unconnected_at.pop(route.name, None)
             if route.is_working:
                 self._lacking[route.name] -= 1
             elif route.answer not in ("", routes.NO_ROUTE, routes.NO_TASK):
@@ -196,6 +206,10 @@ class _Proofs:
     def asked_since(self, route: RouteStatus, start: float) -> float:
         """The time for a published page begins when its program has begun to listen."""
         return self._answered_at.get(route.name, loop_time()) if route.published else start
+
+    def unconnected_s(self, route: RouteStatus) -> float:
+        """Take note that `route` takes no connection, and return for how long it has not."""
+        return loop_time() - self._unconnected_at.setdefault(route.name, loop_time())
 
     def closed_s(self, port: PortStatus) -> float:
         """Take note of the result for `port`, and return for how long it has been closed."""
@@ -293,6 +307,14 @@ def route_verdict(
     if waited_s < limit_s:
         return Verdict(VerdictState.WAITING, f"{_title(route)} {text}")
     return Verdict(state, f"{_title(route)} {text}{hint}; see: shoal why {about}")
+
+
+def _unconnected_verdict(page: RouteStatus, waited_s: float) -> Verdict:
+    """Judge a published page that has answered before, and whose tasks listen."""
+    text = f"{_title(page)} could not be tried: the leader gets no connection at {page.host}"
+    if waited_s < http_probe.ERROR_S:
+        return Verdict(VerdictState.WAITING, text)
+    return Verdict(VerdictState.UNVERIFIED, f"{text}; see: shoal why {page.service}")
 
 
 def _title(route: RouteStatus) -> str:

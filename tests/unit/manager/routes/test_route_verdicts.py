@@ -502,6 +502,22 @@ async def test_a_published_page_that_fails_every_other_time_gets_a_verdict(site:
     assert await site.state("api", after_s=300) is VerdictState.FAILED
 
 
+@pytest.mark.parametrize(
+    ("refused_s", "after", "state"),
+    [
+        (5, 200, VerdictState.READY),
+        (5, 404, VerdictState.FAILED),
+        (99, 200, VerdictState.UNVERIFIED),
+    ],
+)
+async def test_an_open_port_without_a_connection_proves_nothing(site, refused_s, after, state):
+    await site.deploy(OPEN, "api")
+    site.checks.forget("key")
+    site.answer = ""
+    asyncio.get_running_loop().call_later(refused_s, setattr, site, "answer", after)
+    assert await site.state("api") is state
+
+
 async def test_no_result_is_awaited_from_a_node_that_cannot_give_one(site: Site) -> None:
     await site.deploy(OPEN, "api")
     node = site.store.view().get(Node, "m1")
