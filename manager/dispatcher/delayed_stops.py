@@ -113,6 +113,9 @@ class DelayedStops:
             return False
         return node.applied >= sequence
 
+    def on_heartbeat(self, node_id: str) -> None:
+        self._barrier.on_heartbeat(node_id, event_loop_time())
+
     def on_proxy_caught_up(self, node_id: str) -> None:
         if self._barrier.on_proxy_caught_up(node_id, event_loop_time()):
             self._changed.set()

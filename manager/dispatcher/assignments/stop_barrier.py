@@ -1,9 +1,9 @@
-"""Delays a task's stop until no node sends it new requests any more (timeout: 10 s).
+"""Delays a task's stop until no node sends it new requests any more.
 
 Each node balances requests by its own copy of the endpoint table, and learns of a change a moment
 after the leader. If a task stopped at once, requests from nodes with an old copy would fail in
-every rolling update. So the task is first taken out of the tables, and stopped afterwards. The
-timeout keeps one slow node from holding up the update.
+every rolling update. So the task is first taken out of the tables, and stopped afterwards. A
+node holds this up for 10 seconds if it is silent, and for a minute at most if it is only slow.
 
     begin ── nodes have confirmed, and proxies have polled (or are late) ──► drain ──► released
 
@@ -21,6 +21,7 @@ polls, and so knows from when on the proxy can know of a stop.
 """
 
 import heapq
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 
@@ -31,15 +32,16 @@ from common.protocol.timeouts import ANSWER_S
 NOTICE_S = 2.0
 # A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.
 POLL_S = 20.0
-LAG_S = 60.0  # a node's HAProxy that has lagged for this many seconds holds up no stop any more
+LAG_S = 60.0  # a node or its HAProxy that has lagged for so many seconds holds up no stop any more
 
 
 class _Batch:
     """Tasks whose stop waits for confirmations of the same nodes."""
 
     def __init__(
-        self, tasks: Iterable[str], nodes: Iterable[str], drain_s: Callable[[], float]
+        self, tasks: Iterable[str], nodes: Iterable[str], drain_s: Callable[[], float], now: float
     ) -> None:
+        self.began_at = now
         self.tasks = tuple(tasks)
         self.drain_s = drain_s
         self.nodes = dict.fromkeys(nodes)
@@ -61,6 +63,7 @@ class StopBarrier:
         # (service id, proxy) -> time of the last poll, the oldest first
         self._polled_at: OrderedDict[tuple[str, str], float] = OrderedDict()
         self._lagging: dict[str, float] = {}  # node id -> end of the wait for its HAProxy
+        self._heard_at: dict[str, float] = {}  # node id -> time of its last heartbeat
         self._held: dict[_Batch, None] = {}  # those that wait only for such nodes
         # When to stop waiting for a batch of tasks: a heap of (time, counter, draining, batch).
         # `draining`: no confirmation is awaited any more, and the tasks complete their last
@@ -88,7 +91,7 @@ class StopBarrier:
         With `service_id`, also wait for the next poll of each proxy that polls this service.
         With `is_routed`, also wait while the HAProxy of a node lags.
         """
-        batch = _Batch(tasks, sequences, drain_s)
+        batch = _Batch(tasks, sequences, drain_s, now)
         batch.is_routed = is_routed
         for node_id, sequence in sequences.items():
             self._waiting.setdefault(node_id, deque()).append((sequence, batch))
@@ -113,6 +116,10 @@ class StopBarrier:
         if not waiting:
             self._waiting.pop(node_id, None)
 
+    def on_heartbeat(self, node_id: str, now: float) -> None:
+        """Record that the node's daemon works, so that its confirmations will come."""
+        self._heard_at[node_id] = now
+
     def on_proxy_lagging(self, node_id: str, now: float) -> None:
         """Record that the node's HAProxy may still send requests to tasks that are to stop."""
         self._lagging.setdefault(node_id, now + LAG_S)
@@ -130,6 +137,7 @@ class StopBarrier:
 
     def forget_node(self, node_id: str, now: float) -> None:
         """Stop waiting for a node that is down or was removed."""
+        self._heard_at.pop(node_id, None)
         self.on_proxy_caught_up(node_id, now)
         for _, batch in self._waiting.pop(node_id, ()):
             self._satisfied(batch, node_id, now)
@@ -146,6 +154,8 @@ class StopBarrier:
             _, _, draining, batch = heapq.heappop(self._timers)
             if draining:
                 released += batch.tasks
+            elif (until := self._patience_end(batch)) > now:
+                self._push(until, batch)
             else:
                 self.late_nodes += batch.nodes
                 batch.nodes.clear()
@@ -161,6 +171,11 @@ class StopBarrier:
     @property
     def _proxy_gone_at(self) -> float | None:
         return next((at + POLL_S for at in self._polled_at.values()), None)
+
+    def _patience_end(self, batch: _Batch) -> float:
+        """Return until when the nodes that have not confirmed count as slow, and not as silent."""
+        heard_at = max((self._heard_at.get(id, -math.inf) for id in batch.nodes), default=-math.inf)
+        return min(heard_at + self._deadline_s, batch.began_at + LAG_S)
 
     def _stop_waiting(self, service_id: str, proxy: str, now: float) -> None:
         """Forget a proxy of a service, and continue with the batches that waited for it."""

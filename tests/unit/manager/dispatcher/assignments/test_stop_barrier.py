@@ -1,5 +1,7 @@
 """Tests which nodes must confirm before a task gets its stop signal."""
 
+import pytest
+
 from manager.dispatcher.assignments.stop_barrier import LAG_S, POLL_S, StopBarrier
 
 
@@ -24,6 +26,21 @@ def test_a_node_that_does_not_confirm_delays_a_stop_until_the_deadline() -> None
     assert barrier.tasks_ready_to_stop(2.2) == ["t"]
     barrier.on_applied("a", 1, now=3)  # this confirmation is too late to have an effect
     assert barrier.tasks_ready_to_stop(9) == []
+
+
+@pytest.mark.parametrize(
+    ("last_heartbeat", "confirmation", "release"),
+    [(99, 25, 25), (20, None, 30), (99, None, LAG_S)],
+)
+def test_a_stop_waits_for_a_slow_node_with_heartbeats(last_heartbeat, confirmation, release):
+    barrier = StopBarrier(deadline_s=10)
+    barrier.delay_stops(["t"], {"a": 1}, now=0, drain_s=lambda: 0)
+    for now in range(100):
+        if now % 5 == 0 and now <= last_heartbeat:
+            barrier.on_heartbeat("a", now)
+        if now == confirmation:
+            barrier.on_applied("a", 1, now)
+        assert barrier.tasks_ready_to_stop(now) == ["t"] * (now == release)
 
 
 def test_a_stop_does_not_wait_for_a_lost_node() -> None:
