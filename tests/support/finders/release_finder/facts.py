@@ -11,9 +11,10 @@ class Visit:
     status: int = 0  # 0: no answer
     release: int = 0  # 0: not from a task, such as a proxy's error page
     failed_files: tuple[str, ...] = ()
+    error: str = ""  # why there is no answer
 
     def __str__(self) -> str:
-        page = f"status {self.status}" if self.status else "no answer"
+        page = self.error or f"status {self.status}"
         if self.release:
             page += f" from release {self.release}"
         return ", ".join([page, *self.failed_files])

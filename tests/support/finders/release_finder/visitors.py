@@ -32,8 +32,8 @@ def load_page(stack: Stack, address: str) -> Visit:
         try:
             with socket.create_connection(target, _PATIENCE_S * patience()) as connection:
                 return ask(connection, stack.host + path, _HEADERS)
-        except (OSError, http.client.HTTPException):
-            return Answer(0, "", "")
+        except (OSError, http.client.HTTPException) as error:
+            return Answer(0, repr(error), "")
 
     began_s = time.monotonic()
     page = get(stack.case.path)
@@ -42,6 +42,8 @@ def load_page(stack: Stack, address: str) -> Visit:
     source = re.search(r'href="(.+?)".*src="(.+?)".*(release (\d))', page.text, re.DOTALL)
     if source is None or page.status != 200:
         time.sleep(_READING_S)
+        if page.status == 0:
+            return Visit(began_s, error=f"{page.text} at {address}")
         return Visit(began_s, page.status, int(source[4]) if source else 0)
     stylesheet, script, content, release = source.groups()
     files = {"stylesheet": get(stylesheet)}
@@ -61,7 +63,7 @@ def wait_for_job(queue: JobQueue) -> Visit:
     try:
         release = queue.add_job().result(_PATIENCE_S * patience())
     except TimeoutError:
-        return Visit(began_s)
+        return Visit(began_s, error="the job is not done")
     time.sleep(_READING_S)
     return Visit(began_s, 200, release)
 
