@@ -18,7 +18,7 @@ from tests.support.finders.release_finder.job_queue import JobQueue
 from tests.support.finders.release_finder.stack import LOGIN, Stack, prepare_lab
 from worker.network.netns_syscalls import setns_net
 
-_COMMAND_LIMIT_S = 400
+_COMMAND_LIMIT_S = 660  # the command's own limit is ten minutes
 _AGREEMENT_LIMIT_S = 180  # for several crashes with their delays, on a busy computer
 _BETWEEN_DIAGNOSES_S = 5
 _VISITS = 4  # enough to meet each of two replicas through each of two nodes
