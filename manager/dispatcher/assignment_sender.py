@@ -168,7 +168,8 @@ class AssignmentSender:
     def on_heartbeat(self, connection: AgentConnection, beat: Heartbeat) -> None:
         connection.answer_heartbeat()
         node_id = connection.node_id
-        self._stops.on_heartbeat(node_id)
+        if beat.sequence:  # 0: it cannot apply its assignments, so waiting longer would not help
+            self._stops.on_heartbeat(node_id)
         if not beat.proxy_lags:
             self._stops.on_proxy_caught_up(node_id)
         if beat.digest and beat.sequence == self._nodes.records[node_id].sent:
