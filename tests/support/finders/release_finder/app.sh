@@ -7,15 +7,19 @@ ask() {
     until echo "$STACK $RELEASE $task $1" | nc "$QUEUE" "$QUEUE_PORT"; do sleep 1; done
 }
 
-# Takes about eight seconds. Less than a third of that is work, so that many can boot at a time.
+# Takes eight seconds. Less than a third of that is work, so that many can boot at a time. Each
+# burst is 25 ms of CPU time: on a busy computer, the program waits for a CPU, as a real boot does.
 use_cpu() {
-    for _ in $(seq 90); do
-        read -r began _ </proc/uptime
-        now=$began
-        while [ $((${now%.*}${now#*.} - ${began%.*}${began#*.})) -lt 3 ]; do
-            read -r now _ </proc/uptime
+    read -r began _ </proc/uptime
+    now=$began
+    while [ $((${now%.*}${now#*.} - ${began%.*}${began#*.})) -lt 800 ]; do
+        read -r before_ns _ </proc/self/schedstat
+        used_ns=$before_ns
+        while [ $((used_ns - before_ns)) -lt 25000000 ]; do
+            read -r used_ns _ </proc/self/schedstat
         done
         usleep 60000
+        read -r now _ </proc/uptime
     done
 }
 
