@@ -111,7 +111,8 @@ def test_no_command_connects_without_the_check() -> None:
     of_client |= {"client/connection.py", "client/failover.py"}
     of_client.add("machines/ssh_session.py")  # gives a subclass of Client another transport
     migrate = {"commands/stacks/migrate.py"}  # changes Docker, and checks that it is Docker
-    assert found - console - agent - uninstall - migrate == of_client
+    recover = {"machines/old_machine.py"}  # changes only the daemon that has the node's id
+    assert found - console - agent - uninstall - migrate - recover == of_client
 
 
 def test_the_console_does_not_open_for_another_daemon(tmp_path: Path) -> None:

@@ -16,12 +16,10 @@ class Daemon(BaseHTTPRequestHandler):
         found = self.server.problems if path.endswith("/problems") else []
         if path == "/shoal/backups":
             found = {"Note": "1 volume has no backup"}
-        raw = json.dumps(
-            {"ID": "id", "Spec": {"Name": "web"}} if path.endswith("/web") else found
-        ).encode()
-        self.send_response(
-            self.server.backups if path == "/shoal/backups" else 404 if "/nodes/" in path else 200
-        )
+        if path == "/shoal/diagnosis/web":
+            found = {"Stack": "", "Problems": self.server.problems, "Incidents": [], "Events": []}
+        raw = json.dumps(found).encode()
+        self.send_response(self.server.backups if path == "/shoal/backups" else 200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(raw)))
         if self.server.is_stale:
