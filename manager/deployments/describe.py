@@ -6,6 +6,7 @@ from common.model.base import Model
 from common.model.deployment import RUNNING, Deployment, DeploymentStep
 from common.model.service import Service
 from common.model.stack import StackObjectChange
+from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from manager.deployments import contents
 from manager.specs import revisions
@@ -50,6 +51,8 @@ class DeploymentInfo(Model, frozen=True, kw_only=True):
 
 def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) -> DeploymentInfo:
     """Return `deployment`. While it runs, its services have their progress in `view`."""
+    failed_task = view.get(Task, deployment.failed_task)
+    failed_service_id = failed_task.service_id if failed_task else None
 
     def service(step: DeploymentStep) -> DeployedServiceInfo:
         found = ServiceProgress(step.status)
@@ -62,7 +65,7 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
             status=found.text,
             is_ready=found.is_ready,
             is_live=found.is_ready or found.state is ProgressState.LIVE,
-            has_cause=bool(found.reason),
+            has_cause=bool(found.reason) or step.service_id == failed_service_id,
             is_rolled_back=_is_rolled_back(view, step),
             is_held=step.is_pending,
             is_changed=step.is_changed,
