@@ -6,7 +6,6 @@ route has to work, and another failing route of its stack leaves the change unve
 
 import asyncio
 import datetime as dt
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 
 from common.clock import Clock
@@ -28,6 +27,7 @@ from manager.store.store import Store, View
 
 PAUSE_S = 0.25
 PROOFS = 4  # good answers in a row after a bad one: behind nginx, only some replicas may fail
+REPLICA_PROOFS = 8  # the same if there are replicas, of which a virtual IP chooses one at random
 CLOSED_S = 10.0  # a busy program can miss a single connection
 _READY = Verdict(VerdictState.READY, "")
 _NODES_LAG = Verdict(
@@ -94,7 +94,7 @@ class RouteChecks:
             self._verdicts[key] = _NODES_LAG
             return
         start = loop_time()
-        proofs = _Proofs()
+        proofs = _Proofs(REPLICA_PROOFS if _has_replicas(self._store.view(), ids) else 1)
         while True:
             view = self._store.view()
             services = _affected(view, ids)
@@ -183,9 +183,10 @@ class RouteChecks:
 class _Proofs:
     """The answers of routes and ports during one check."""
 
-    def __init__(self) -> None:
+    def __init__(self, needed: int) -> None:
+        self._needed = needed  # good answers of a route that has given no bad one
         self._answers: dict[str, RouteStatus] = {}
-        self._lacking = Counter[str]()  # how many good answers each route has yet to give
+        self._lacking: dict[str, int] = {}  # how many good answers each route has yet to give
         self._answered_at: dict[str, float] = {}  # for the first time
         self._closed_at: dict[tuple[str, int], float] = {}  # by task and target port
         self._unconnected_at: dict[str, float] = {}
@@ -193,6 +194,7 @@ class _Proofs:
 
     def record(self, answers: Sequence[RouteStatus]) -> None:
         for route in answers:
+            self._lacking.setdefault(route.name, self._needed)
             if route.answer:
                 self._answers[route.name] = route
                 self._answered_at.setdefault(route.name, loop_time())
@@ -200,7 +202,7 @@ class _Proofs:
             if route.is_working:
                 self._lacking[route.name] -= 1
             elif route.answer not in ("", routes.NO_ROUTE, routes.NO_TASK):
-                self._lacking[route.name] = PROOFS
+                self._lacking[route.name] = max(PROOFS, self._needed)
         self.is_recovering = bool(answers) and all(route.is_working for route in answers)
 
     def asked_since(self, route: RouteStatus, start: float) -> float:
@@ -225,7 +227,7 @@ class _Proofs:
 
         def is_proven(route: RouteStatus) -> bool:
             if route.name in judged:
-                return route.is_working and self._lacking[route.name] <= 0
+                return route.is_working and self._lacking.get(route.name, 0) <= 0
             return route.answer not in ("", routes.NO_ROUTE)
 
         answered = (route.with_answer(self._answers.get(route.name)) for route in listed)
@@ -254,6 +256,15 @@ def _exposed_tasks(view: View, ids: Collection[str]) -> set[str]:
         for task in view.find(Task, service_id=service.id)
         if task.status.is_up and task.desired_state.to_run
     }
+
+
+def _has_replicas(view: View, ids: Collection[str]) -> bool:
+    """Whether one of these services has several tasks, between which requests alternate."""
+    for id in ids:
+        tasks = view.find(Task, service_id=id)
+        if sum(task.status.is_up and task.desired_state.to_run for task in tasks) > 1:
+            return True
+    return False
 
 
 def _is_first_release(view: View, service: Service) -> bool:

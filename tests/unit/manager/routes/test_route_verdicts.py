@@ -518,6 +518,14 @@ async def test_an_open_port_without_a_connection_proves_nothing(site, refused_s,
     assert await site.state("api") is state
 
 
+async def test_one_good_answer_does_not_pass_two_replicas(site: Site) -> None:
+    await site.change("php", 200, 200)
+    await site.put(replace(site.store.view().get(Task, "php.1"), id="php.2", slot=2))
+    site.requests = 0
+    site.answer = lambda: 200 if site.requests % 2 else 500
+    assert await site.state("php") is VerdictState.FAILED
+
+
 async def test_no_result_is_awaited_from_a_node_that_cannot_give_one(site: Site) -> None:
     await site.deploy(OPEN, "api")
     node = site.store.view().get(Node, "m1")
