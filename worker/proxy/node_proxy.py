@@ -120,10 +120,7 @@ class NodeProxy:
                 pid, route, server, secure=self._table.has_certificate(route.host)
             )
 
-        try:
-            pid = await self.control.pid()
-        except OSError as error:
-            raise HAProxyNotRunning("HAProxy does not run") from error
+        pid = await self._master_pid()
         if not await wait_for_event(self._is_known, SETTLE_S):
             raise Unavailable("no manager has sent the routes")
         # If the old task had to stop first, there may be no good response to compare with.
@@ -133,6 +130,19 @@ class NodeProxy:
             task.service_annotations.labels,
         )
         return await find_status_regression(entries, address, labels, ask, has_failed=has_failed)
+
+    async def _master_pid(self) -> int:
+        """Raises HAProxyNotRunning. Waits for a reload, in which the master refuses connections."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + SETTLE_S
+        while True:
+            try:
+                return await self.control.pid()
+            except OSError as error:
+                may_reload = self._worker is not None or self._lock.locked()
+                if not may_reload or now() >= deadline:
+                    raise HAProxyNotRunning("HAProxy does not run") from error
+            await asyncio.sleep(_POLL_S)
 
     async def run(self) -> None:
         """Send changes to HAProxy until cancelled."""

@@ -131,3 +131,20 @@ async def test_a_task_whose_predecessor_had_to_stop_must_answer_well(
     task = replace(task, service_annotations=annotations)
     bad = await proxy.check_http_status(task, "10.0.0.2", has_failed=False)
     assert (bad is not None) == stops_first
+
+
+async def test_a_reload_lets_no_new_task_skip_its_status_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxy = NodeProxy(tmp_path)
+    await proxy.apply_change(RouteChange(complete=True))
+    route = RouteEntry(host="a.test", path="", service="web", servers=(), check="")
+    monkeypatch.setattr(proxy, "_table", Mock(service_routes=lambda _: [route]))
+    monkeypatch.setattr(proxy.control, "pid", AsyncMock(side_effect=[ConnectionRefusedError, 7]))
+    answer = AsyncMock(return_value=ProbeResponse(500))
+    monkeypatch.setattr("worker.proxy.node_proxy.probe_task", answer)
+    task = build.task()
+    annotations = replace(task.service_annotations, labels={"shoal.route": "a.test:80"})
+    task = replace(task, service_annotations=annotations)
+    async with proxy._lock:  # as during a reload
+        assert await proxy.check_http_status(task, "10.0.0.2", has_failed=True) is not None
