@@ -15,6 +15,17 @@ STABLE = dt.timedelta(seconds=5)
 _BOOT_LIMIT = dt.timedelta(seconds=boot_watch.STARVED_MAX_S)  # also if its node falls silent
 # If the previous release never came to rest either, the CPU says little about a boot.
 _BOOT_LIMIT_IF_BUSY = dt.timedelta(seconds=20)
+_NEXT_STATUS_CHECK = dt.timedelta(seconds=15)  # a node repeats it every 10 s at the latest
+
+
+def failed_start_deadline(task: Task, since: dt.datetime) -> dt.datetime:
+    """Return when the failed start of `task` counts against an update that began at `since`.
+
+    A resumed update may accept the answer for which the task was held back (--no-compare).
+    """
+    if task.status.reason is Reason.BAD_RESPONSE and task.updated_at < since:
+        return since + _NEXT_STATUS_CHECK
+    return since
 
 
 def has_crashed(service: Service, task: Task) -> bool:

@@ -491,10 +491,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and not task.waits_for
         and not _may_finish_setup(context.service, task)
         and _is_awaited(context, slot, task)
-        and (
-            _overdue_at(task, _started(context.service)) <= context.now
-            or task.status.reason in START_FAILED
-        )
+        and _overdue_at(task, _started(context.service)) <= context.now
     )
 
 
@@ -512,6 +509,8 @@ def _may_finish_setup(service: Service, task: Task) -> bool:
 
 def _overdue_at(task: Task, since: dt.datetime) -> dt.datetime:
     """Return when `task` has to run, in an update begun at `since`. A restart delay is added."""
+    if task.status.reason in START_FAILED and not has_exited(task):
+        return task_watch.failed_start_deadline(task, since)
     return max(task.start_after or task.created_at, since) + _progress_limit(task)
 
 

@@ -320,3 +320,26 @@ async def test_a_release_that_failed_its_status_check_runs_only_if_repeated(clus
     await asyncio.sleep(200)
     images = [image_of(task) for task in running(cluster.store.view().find(Task))]
     assert images == ["new" if then == "repeat" else "old"] * 2
+
+
+@pytest.mark.parametrize(("passes", "verdict"), [(True, "ready"), (False, "failed")])
+async def test_a_repeated_update_waits_for_the_next_status_check(cluster, passes, verdict):
+    await cluster.create(image="old", replicas=2)
+    await cluster.verdict()
+    cluster.agents.starts_s = 1000
+    await cluster.change(image="new", replicas=2)
+    await asyncio.sleep(30)
+    cluster.agents.starts_s = 0.1
+    [task] = [task for task in cluster.store.view().all(Task) if image_of(task) == "new"]
+    bad = TaskStatus(state=TaskState.STARTING, err="404", reason_code=Reason.BAD_RESPONSE.value)
+    await cluster.put(replace(task, status=bad))
+    assert (await cluster.verdict()).verdict == "failed"
+    await asyncio.sleep(1)
+    await cluster.change(image="new", replicas=2)
+    async with asyncio.TaskGroup() as group:
+        outcome = group.create_task(cluster.verdict())
+        await asyncio.sleep(9)
+        if passes:
+            held = cluster.store.view().get(Task, task.id)
+            await cluster.put(replace(held, status=TaskStatus(state=TaskState.RUNNING)))
+    assert outcome.result().verdict == verdict
