@@ -86,7 +86,8 @@ class WebSocketChannels:
         """Forward a stream to the page until it ends, and then tell the page why it ended."""
         error = ""
         try:
-            if len(self._open) > OPEN_MAX:
+            # A closed stream stays in `_open` until its task has ended.
+            if sum(not task.cancelling() for task in self._open.values()) > OPEN_MAX:
                 raise CliError(
                     f"this tab has {OPEN_MAX} streams open already; close some logs or terminals"
                 )
