@@ -49,6 +49,7 @@ _LISTS = (
 )
 _ANSWER = OBJECT | {"Volumes": [], "Steps": [], "Parts": [], "Counts": {}, "StatusCode": 0}
 _ANSWER |= {"Descriptor": {"digest": f"sha256:{'a' * 64}"}}
+_VERDICT = {"Verdict": "ready", "Services": [{"Verdict": "ready", "Status": "converged"}]}
 _STAT = base64.b64encode(json.dumps(DIRECTORY).encode())
 _OK = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
 _OK += b"X-Docker-Container-Path-Stat: %b\r\n" % _STAT
@@ -98,6 +99,8 @@ def check(tmp_path, monkeypatch):
                     pair[1].sendall(failure)
                 else:
                     found = [] if re.match(_LISTS, f"{method} {url}") else _ANSWER
+                    if url.startswith("/shoal/verdict"):
+                        found = _VERDICT
                     pair[1].sendall(_OK + b"\r\n" + json.dumps(found).encode())
                 pair[1].shutdown(socket.SHUT_WR)
                 return pair[0]
