@@ -53,7 +53,10 @@ def test_no_acknowledged_order_is_lost(shop: Shop) -> None:
     shop.deploy()
     first = shop.place("db")
     # The database moves to `second`, which then fails. Commands go to the third machine.
-    second, shop.via = (machine for machine in shop.cluster.machines if machine is not first)
+    # The uploads have to be elsewhere: a restore succeeds only if the site answers afterwards.
+    uploads_home = shop.place("worker")
+    others = [machine for machine in shop.cluster.machines if machine is not first]
+    second, shop.via = sorted(others, key=lambda machine: machine is uploads_home)
     with Customers(shop.cluster, shop.port) as customers:
         update_and_roll_back_the_app(shop, customers)
         update_the_databases(shop, customers)
