@@ -72,6 +72,16 @@ def assert_site_runs(cluster, machine, release):
     assert "shortage: node-memory" not in machine.log_tail(1000)
 
 
+def test_a_second_replica_waits_with_a_reason(cluster, machine):
+    """It comes first, because a peak counts only for the release that was measured."""
+    assert shoal(cluster, "service", "scale", "--detach", "shop_web=2").returncode == 0
+    tasks = ("service", "ps", "--no-trunc", "shop_web")
+    wait_until(lambda: "insufficient memory" in shoal(cluster, *tasks).stdout, "it waits", WAIT_S)
+    assert "by its recent use" in shoal(cluster, "why").stdout
+    assert_site_runs(cluster, machine, 1)
+    assert shoal(cluster, "service", "scale", "shop_web=1").returncode == 0
+
+
 def test_the_old_task_stops_first_and_the_command_says_so(cluster, machine):
     done = deploy(cluster, 2)
     assert done.returncode == 0
@@ -84,14 +94,6 @@ def test_the_old_release_comes_back_if_the_new_one_fails(cluster, machine):
     assert done.returncode == 1
     assert "exited with code 1" in done.stdout
     assert "the old task had stopped first" in done.stdout
-    assert_site_runs(cluster, machine, 2)
-
-
-def test_a_second_replica_waits_with_a_reason(cluster, machine):
-    assert shoal(cluster, "service", "scale", "--detach", "shop_web=2").returncode == 0
-    tasks = ("service", "ps", "--no-trunc", "shop_web")
-    wait_until(lambda: "insufficient memory" in shoal(cluster, *tasks).stdout, "it waits", WAIT_S)
-    assert "by its recent use" in shoal(cluster, "why").stdout
     assert_site_runs(cluster, machine, 2)
 
 
