@@ -96,7 +96,7 @@ def hosts_to_try(hosts: Sequence[str], home: Home) -> list[str]:
 
 
 def stop_writers(daemon: Client, home: Home) -> None:
-    """Have the node stop the tasks with the volumes that will be restored. Raises CliError."""
+    """Fence the node: stop its tasks that mount the volumes to restore. Raises CliError."""
     name = home["Hostname"]
     volumes = [volume["Name"] for volume in home["Volumes"] if volume["To"]]
     click.echo(f"{name} still runs; stopping its tasks that have {fmt.truncated_list(volumes)}")

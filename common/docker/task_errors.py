@@ -11,7 +11,7 @@ _PLAIN_WORDS = {
 
 
 def in_plain_words(error: str) -> str:
-    """Return `error` with another beginning, if that is one of Docker's."""
+    """Replace Docker's prefix of `error`, such as "task: non-zero exit (1)", by plain words."""
     for pattern, words in _PLAIN_WORDS.items():
         # matches text: Docker's
         if beginning := re.match(pattern, error):

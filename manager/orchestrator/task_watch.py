@@ -80,7 +80,7 @@ def watched_time(before: Task, ended: Task) -> dt.timedelta:
     if before.status.reason is Reason.HEALTHY or before.leaving or not should_run(before):
         return ran
     since_last_change = ended.updated_at - before.updated_at  # see `watch_end`
-    if ran - since_last_change > _BOOT_LIMIT:  # too late to be the report of the boot's end
+    if ran - since_last_change > _BOOT_LIMIT:  # an update this late cannot mark the end of startup
         return ran
     return min(ran, since_last_change)
 

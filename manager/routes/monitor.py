@@ -179,7 +179,7 @@ class RouteMonitor:
         return self._worked.get(service_id, {}).get(name)
 
     def mark_verified(self, view: View, services: Sequence[Service]) -> None:
-        """Note that a change of `services` has ended well."""
+        """Record the routes and ports of `services` as working, after a successful update."""
         for service in services:
             self._settled_at.pop(service.id, None)
             self._note_ports(view, service)

@@ -95,7 +95,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
         return http_probe.if_intended(self.status, has_stack=has_stack)
 
     def with_answer(self, tried: "RouteStatus | None") -> "RouteStatus":
-        """Return this route with the answer of an earlier state of it."""
+        """Return this route with the probe result of `tried`, if there is one."""
         if tried is None:
             return self
         return replace(

@@ -23,7 +23,7 @@ _WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")
 _FILE_RULES = "7"  # Increase this number if these steps create other layers from the same files.
 _COMMENT = "buildkit.dockerfile.v0"  # tells other programs the format of `created_by`
 _STEP = "shoal.step"  # field in an image's history that identifies the build step, for --cache-from
-_CONTINUED = "shoal.continued"  # field of a line in the history whose step has further layers
+_CONTINUED = "shoal.continued"  # marks a history entry whose build step has more layers
 _OF_OTHERS = ("container", "container_config", "id", "parent", "docker_version")
 
 
