@@ -3,7 +3,11 @@
 import functools
 import re
 
+from common.version import VERSION
+
 FIRST = "0.1.0"
+# The release before this one. No node of a cluster is older, and neither is `Cluster.release`.
+FLOOR = "0.5.0"
 
 # The release of Docker that is most similar to Shoal. Clients derive Shoal's features from it.
 _DOCKER = "28.5.0"
@@ -21,6 +25,21 @@ def parse_release(release: str) -> tuple[int, int, int]:
 def is_older(release: str, than: str) -> bool:
     """Whether `release` is older than `than`. For example, 0.9.1 is older than 0.10.0."""
     return parse_release(release) < parse_release(than)
+
+
+def next_release(release: str) -> str:
+    """Return the release after `release`, such as 0.6.0 after 0.5.2."""
+    major, minor, _ = parse_release(release)
+    return f"{major}.{minor + 1}.0"
+
+
+def is_compatible(release: str) -> bool:
+    """Whether a node with `release` is at most one release apart from this one.
+
+    For example, 0.6.0 works with 0.5.x, 0.6.x and 0.7.x.
+    """
+    too_new = next_release(next_release(VERSION))
+    return not is_older(release, FLOOR) and is_older(release, too_new)
 
 
 def engine_version(release: str) -> str:

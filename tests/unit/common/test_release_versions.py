@@ -3,8 +3,11 @@ import re
 import pytest
 
 from common.release_versions import (
+    FLOOR,
     engine_version,
+    is_compatible,
     is_older,
+    next_release,
     parse_release,
     release_in_engine_version,
 )
@@ -29,6 +32,19 @@ def test_releases_are_compared_by_their_numbers(release: str, than: str, older: 
 
 def test_a_text_without_numbers_is_the_oldest_release() -> None:
     assert parse_release("unknown") == (0, 0, 0)
+
+
+def test_the_floor_is_the_release_before_this_one() -> None:
+    assert parse_release(next_release(FLOOR))[:2] == parse_release(VERSION)[:2]
+
+
+@pytest.mark.parametrize(
+    ("distance", "compatible"), [(-2, False), (-1, True), (0, True), (1, True), (2, False)]
+)
+def test_only_consecutive_releases_are_compatible(distance: int, compatible: bool) -> None:
+    major, minor, _ = parse_release(VERSION)
+    assert is_compatible(f"{major}.{minor + distance}.0") is compatible
+    assert is_compatible(f"{major}.{minor + distance}.12") is compatible
 
 
 def test_the_engine_version_passes_the_checks_of_docker_clients() -> None:
