@@ -38,8 +38,8 @@ DAMAGED = ResticFailureCause(
     "|does not match|not found in (index|repository)|is damaged|unexpected EOF|is too short"
     r"|Load\(<(data|index)/.*(no such file|does not exist)",
     "the repository {} is damaged: `restic check --read-data` names the files. Restore another "
-    "version. For new backups, repair it (see Damage in the guide to backups), or run `shoal "
-    "backup disable`, and enable them with another address",
+    "version. For new backups, repair it (see Damage in docs/reference/backups.md), or run "
+    "`shoal backup disable`, and enable them with another address",
 )
 UNDELETED = ResticFailureCause(
     "", "the repository {} has not deleted old versions: give its credentials the right to delete"
