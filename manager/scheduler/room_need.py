@@ -2,8 +2,9 @@
 
 A wrong estimate must not keep a service from running, so each has a limit:
 
-- A peak counts only for the release that had it, for the task that replaces a running one, and for
-  a further replica of a release that runs but is not measured yet.
+- A task waits only for a peak of its own release, for that of a running task that it replaces, and
+  for an earlier one while its release is being measured in another task. Otherwise the earlier peak
+  only decides which nodes come first.
 - After a crash, the peak may be that of a leak. Only what the service needs to start counts.
 - A task that takes the place of its predecessor needs no room beyond that.
 - A release that was killed beside its predecessor needs the room that it would have in its place.
@@ -57,12 +58,13 @@ def estimate_room(view: View, nodes: NodeSet, task: Task) -> RoomNeed:
     size = nodes.sizes.get(task.service_id)
     old = predecessor(view, task)
     peak = start = 0
-    if size is not None and _is_size_of(view, size, task, is_new_replica=old is None):
+    if size is not None and _is_size_of(view, size, task, old):
         start = wanted.within_limit(least_to_start(size))
         peak = max(wanted.within_limit(size.peak), start)
+    last_peak = wanted.within_limit(size.peak) if size else 0
     need = RoomNeed(
         memory=reserved or peak,
-        peak=reserved or peak,
+        peak=reserved or peak or last_peak,
         disk=_image_size(size),
         is_peak=bool(peak and not reserved),
         has_waited=task.status.reason in WAITS_FOR_ROOM,
@@ -154,18 +156,18 @@ def largest(needs: Sequence[RoomNeed]) -> RoomNeed:
     return replace(max(needs, key=lambda need: need.memory), home="", at_home=None)
 
 
-def _is_size_of(view: View, size: ServiceSize, task: Task, *, is_new_replica: bool) -> bool:
-    """Whether `size` is the best estimate for `task`.
+def _is_size_of(view: View, size: ServiceSize, task: Task, old: Task | None) -> bool:
+    """Whether `size` is the best estimate for `task`, whose predecessor is `old`.
 
     That of an earlier release is replaced once a task of the new one has warmed up. So only a
     replica beside such a task can wait for it without waiting for good.
     """
     if size.release == release_of(task.spec):
         return True
-    return is_new_replica and any(
-        _serves(other) and other.spec == task.spec
-        for other in view.find(Task, service_id=task.service_id)
-    )
+    if old is not None and old.spec != task.spec:  # the update itself must go on
+        return False
+    siblings = view.find(Task, service_id=task.service_id)
+    return any(_stays_on_node(other) and other.spec == task.spec for other in siblings)
 
 
 def _has_outgrown_room(view: View, room: NodeRoom, task: Task, old: Task) -> bool:
@@ -186,10 +188,7 @@ def _is_outgoing(view: View, task: Task) -> bool:
         return True
     slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
     return task.job_iteration is None and any(
-        other.created_at > task.created_at
-        and other.desired_state.to_run
-        and other.status.state.on_node
-        for other in slot
+        other.created_at > task.created_at and _stays_on_node(other) for other in slot
     )
 
 
@@ -201,6 +200,10 @@ def _starts_first(service: Service) -> bool:
     status = service.update_status
     is_rollback = status is not None and status.state.startswith("rollback_")
     return update_order.is_start_first(service, rollback=is_rollback)
+
+
+def _stays_on_node(task: Task) -> bool:
+    return task.desired_state.to_run and task.status.state.on_node
 
 
 def _serves(task: Task) -> bool:

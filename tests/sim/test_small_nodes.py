@@ -29,6 +29,12 @@ async def watch(cluster: SmallNodes, name: str, seconds: int) -> int:
     return min(counts)
 
 
+async def release_unmeasured(cluster: SmallNodes, name: str, image: str) -> None:
+    await cluster.release(name, image)
+    while set(images(cluster, name)) != {image}:
+        await cluster.wait(1)
+
+
 async def test_large_and_small_services_in_turn_do_not_overfill_one_node() -> None:
     async with SmallNodes(a=640, b=640, c=640) as cluster:
         for number in range(9):
@@ -125,12 +131,36 @@ async def test_a_replica_beside_an_unmeasured_release_waits_until_it_is_measured
     async with SmallNodes(a=640) as cluster:
         await cluster.create("web", "app:400")
         await cluster.wait(130)
-        await cluster.release("web", image)
-        while images(cluster, "web") != [image]:
-            await cluster.wait(1)
+        await release_unmeasured(cluster, "web", image)
         await cluster.scale("web", 2)
         await cluster.wait(140)
         assert len(cluster.serving("web")) == in_the_end
+        assert not cluster.kills
+
+
+async def test_the_successor_of_an_unmeasured_release_prefers_room_for_the_earlier_peak() -> None:
+    async with SmallNodes(a=1000) as cluster:
+        await cluster.create("web", "app:900")
+        await cluster.wait(130)
+        await release_unmeasured(cluster, "web", "app:901")
+        for name, memory in (("b", 700), ("c", 1500), ("d", 700)):
+            await cluster.add_node(name, memory)
+        await cluster.power("a", on=False)
+        await cluster.wait(140)
+        assert cluster.serving("web")
+        assert not cluster.kills
+
+
+async def test_the_successor_of_an_unmeasured_release_waits_beside_another_replica() -> None:
+    async with SmallNodes(a=640, b=640) as cluster:
+        await cluster.create("web", "app:400")
+        await cluster.wait(130)
+        await cluster.scale("web", 2)
+        await cluster.wait(130)
+        await release_unmeasured(cluster, "web", "app:401")
+        await cluster.power("a", on=False)
+        await cluster.wait(140)
+        assert len(cluster.waiting("web")) == 1
         assert not cluster.kills
 
 
