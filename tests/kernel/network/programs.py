@@ -17,6 +17,7 @@ from contextlib import ExitStack
 
 _AT_ONCE = 50  # maximum number of requests that are sent at the same time
 _FLOOD_MAX = 2_000_000  # connections
+_ACK = 0x10
 
 
 def say(line: str) -> None:
@@ -113,6 +114,16 @@ def peer(address: str, port: int) -> str:
     """Connect to an address, and return the peer address that the kernel reports."""
     with socket.create_connection((address, port), timeout=3) as sock:
         return str(sock.getpeername()[0])
+
+
+def stray(server: str, port: int, client: str, client_port: int) -> None:
+    """Send TCP segments from the server's end of a connection, most of them outside its window."""
+    addresses = socket.inet_aton(server) + socket.inet_aton(client)
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as sock:
+        for sequence in range(0, 1 << 32, 1 << 30):
+            head = struct.pack("!HHI4xBB2x", port, client_port, sequence, 5 << 4, _ACK)
+            total = int.from_bytes(addresses + head, "big") + socket.IPPROTO_TCP + len(head) + 4
+            sock.sendto(head + struct.pack("!H2x", -total % 0xFFFF), (client, 0))
 
 
 def probe(expected: int, targets: list[str]) -> list[str]:
@@ -280,6 +291,9 @@ def main(words: list[str]) -> None:
             connect(address, int(port))
         case ["peer", address, port]:
             say(json.dumps(peer(address, int(port))))
+        case ["stray", server, port, client, client_port]:
+            stray(server, int(port), client, int(client_port))
+            say(json.dumps(None))
         case ["probe", expected, *targets]:
             say(json.dumps(probe(int(expected), targets)))
         case ["ask-udp", address, port, count]:

@@ -115,3 +115,28 @@ async def test_without_cgroup_v2_nftables_balances_alone(
     assert translated(netns) == 40
     await web.activate(web.replicas[1], False)
     assert await ask(netns, VIP, 80, 20) == {"web.10": 20}
+
+
+async def test_a_segment_outside_the_window_causes_no_reset(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Unless nftables translates it back, the client's kernel answers it with a reset."""
+    monkeypatch.setattr(ebpf_balancer, "_MOUNTS", Path("/dev/null"))
+    lab = await make_lab(1)
+    client, task = (await two_backends(lab)).replicas
+    netns = client.sandbox.netns
+    flow = await flow_to(netns, VIP, "tcp", "web.11")
+    before = resets_sent(netns)
+    listed = sh("nsenter", f"--net={netns}", "ss", "-Htn", "state", "established", "dst", VIP)
+    own_end = listed.split()[2]
+    await run(task.sandbox.netns, "stray", task.endpoint.address, "80", *own_end.split(":"))
+    assert await say(flow) == "web.11"
+    assert resets_sent(netns) == before
+    flow.kill()
+    await flow.communicate()
+
+
+def resets_sent(netns: str) -> int:
+    lines = sh("nsenter", f"--net={netns}", "cat", "/proc/net/snmp").splitlines()
+    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+    return int(values[names.index("OutRsts")])
