@@ -11,6 +11,7 @@ The direct path is measured twice, to show the noise.
 
     overlay    sandbox to sandbox on two lab machines, compared with the machines' own network
     vip        a service's virtual IP, compared with its task's address, from the same sandbox
+    balancers  a virtual IP that nftables translates, compared with one that eBPF replaces
     ingress    a published port from outside, compared with a server on the machine itself
     changes    a change of one backend among 10 to 10,000 services; 10,000 endpoints of one network
     names      DNS queries to one node's resolver
@@ -41,7 +42,7 @@ from bench.network.testbed import Rig
 from bench.network.tools import BenchError, check_tools
 
 FULL, QUICK = Size(200), Size(60)
-PARTS = ("overlay", "vip", "ingress", "changes", "names", "cluster", "docker")
+PARTS = ("overlay", "vip", "balancers", "ingress", "changes", "names", "cluster", "docker")
 Part = Callable[[Rig], Awaitable[None]]
 
 
@@ -58,6 +59,7 @@ def _parts(options: argparse.Namespace, report: Report) -> dict[str, Part]:
     return {
         "overlay": lambda rig: network_paths.overlay(rig, size, report),
         "vip": lambda rig: network_paths.vip(rig, size, report, proxy),
+        "balancers": lambda rig: network_paths.balancers(rig, size, report),
         "ingress": lambda rig: network_paths.ingress(rig, size, report, proxy),
         "changes": changes,
         "names": lambda rig: network_tables.names(rig, size.seconds, report),

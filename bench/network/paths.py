@@ -10,6 +10,7 @@ from bench.network.tools import Place
 from common.protocol.endpoint_table import PublishedPort
 
 VIP = "10.0.0.2"
+OTHER_VIP = "10.0.0.3"
 
 
 async def overlay(rig: Rig, size: Size, report: Report) -> None:
@@ -46,6 +47,36 @@ async def vip(rig: Rig, size: Size, report: Report, proxy: bool) -> None:
     await rig.remove(service_of("web", VIP))
     await rig.close(near)
     await rig.close(far)
+
+
+async def balancers(rig: Rig, size: Size, report: Report) -> None:
+    """Compare virtual IPs that nftables translates with those that the eBPF program replaces.
+
+    Each of two nodes has a client and a task. The second has no daemon, and so no eBPF program.
+    """
+    first, second = rig.nodes[:2]
+    if not first.networks.uses_ebpf_balancer:
+        report.title("Load balancers: not compared, because this kernel takes no eBPF balancer")
+        return
+    by_ebpf = await rig.box(first, "10.0.1.1")
+    by_nftables = await rig.box(second, "10.0.1.2")
+    web = await rig.box(first, "10.0.1.3", "web")
+    api = await rig.box(second, "10.0.1.4", "api")
+    await rig.put(service_of("web", VIP), service_of("api", OTHER_VIP))
+    places = {
+        "the same node": {
+            "eBPF": Way(by_ebpf.netns, VIP),
+            "nftables": Way(by_nftables.netns, OTHER_VIP),
+        },
+        "another node": {
+            "eBPF": Way(by_ebpf.netns, OTHER_VIP),
+            "nftables": Way(by_nftables.netns, VIP),
+        },
+    }
+    async with rig.without_daemon(second), server(web.netns, api.netns) as pid:
+        for place, ways in places.items():
+            report.title(f"Load balancers, with the task on {place}")
+            await compare(ways, {"pour": {}, "rate": {}, "turn": {}}, size, [pid], report)
 
 
 async def ingress(rig: Rig, size: Size, report: Report, proxy: bool) -> None:

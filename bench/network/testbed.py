@@ -8,6 +8,8 @@ entry. Programs run in the sandboxes with nsenter.
 import asyncio
 import os
 import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import msgspec
@@ -100,6 +102,15 @@ class Rig:
         node = Node(int(machine.name[1:]), machine, networks, netns)
         await networks.join(node.id, node.number, POOL, node.ip, 4789)
         return node
+
+    @asynccontextmanager
+    async def without_daemon(self, node: Node) -> AsyncIterator[None]:
+        """Stop the network part of a node's daemon for a block. Its sandboxes keep working."""
+        await node.networks.close()
+        try:
+            yield
+        finally:
+            node.networks = (await self._node(node.machine)).networks
 
     @property
     def client(self) -> str:
