@@ -99,7 +99,67 @@ class ManagerComponents:
         return root.decode(), own.decode()
 
     def create_leader_components(self) -> LeaderComponents:
-        dispatcher = Dispatcher(
+        dispatcher = self._create_dispatcher()
+        managers = list_managers(self._raft.status)
+        own_id = next((manager.node_id for manager in managers if manager.leader), "")
+        monitor = RouteMonitor(self._store, self._clock, own_id, dispatcher.ports, dispatcher.stops)
+        route_checks = RouteChecks(self._store, self._clock, monitor)
+        asks = dispatcher.local_volumes
+        moves = VolumeMoves(
+            store=self._store,
+            asks=asks,
+            listener_of=dispatcher.node_address,
+            planner=self.api.planner,
+            routes=route_checks,
+            clock=self._clock,
+            ids=self._ids,
+        )
+        before = PreBackupHooks(self._store, dispatcher.execs)
+        backups = BackupRunner(
+            store=self._store,
+            asks=asks,
+            clock=self._clock,
+            own_id=own_id,
+            before=before.run_in_service,
+        )
+        others: list[Runnable] = [
+            Provisioner(self._store, CSIController(self._storage)),
+            moves,
+            route_checks,
+            dispatcher.ports,
+            AbandonedCopies(self._store, asks),
+            StackExpirer(self._store, self.api.stacks, asks, self._clock),
+            VolumeSizeRecorder(self._store, asks),
+            before,
+            backups,
+            Issuer(
+                store=self._store, clock=self._clock, authority=self._authority, probe=probe_host
+            ),
+        ]
+        restores = RestoreCoordinator(
+            store=self._store,
+            moves=moves,
+            repository=backups.repository,
+            clock=self._clock,
+            ids=self._ids,
+            logs=dispatcher.logs,
+        )
+        returns = VolumeReverts(store=self._store, moves=moves, ids=self._ids)
+        return LeaderComponents(
+            dispatcher,
+            self._create_loops(dispatcher, route_checks),
+            others,
+            volume_moves=moves,
+            restores=restores,
+            returns=returns,
+            notifier=self._create_notifier(dispatcher, monitor),
+            routes=route_checks,
+            backups=backups,
+            plans=BackupPlans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
+        )
+
+    def _create_dispatcher(self) -> Dispatcher:
+        return Dispatcher(
             self._store,
             self._clock,
             self._rng,
@@ -109,12 +169,10 @@ class ManagerComponents:
             first_leader=self._raft.is_first_leader,
             resources=self.api.resource_reports,
         )
+
+    def _create_loops(self, dispatcher: Dispatcher, route_checks: RouteChecks) -> list[Loop]:
         scheduler = Scheduler(dispatcher.resources)
-        own = (one.node_id for one in list_managers(self._raft.status) if one.leader)
-        own_id = next(own, "")
-        monitor = RouteMonitor(self._store, self._clock, own_id, dispatcher.ports, dispatcher.stops)
-        route_checks = RouteChecks(self._store, self._clock, monitor)
-        loops: list[Loop] = [
+        return [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterUpgrader(),
             RecoveryGate(Deployer(self.api.deployments, route_checks)),
@@ -131,47 +189,9 @@ class ManagerComponents:
             Rebalancer(lambda: scheduler.nodes),
             RootRotation(lambda root: new_token(root.encode(), self._rng)),
         ]
-        moves = VolumeMoves(
-            store=self._store,
-            asks=dispatcher.local_volumes,
-            listener_of=dispatcher.node_address,
-            planner=self.api.planner,
-            routes=route_checks,
-            clock=self._clock,
-            ids=self._ids,
-        )
-        asks, before = dispatcher.local_volumes, PreBackupHooks(self._store, dispatcher.execs)
-        backups = BackupRunner(
-            store=self._store,
-            asks=asks,
-            clock=self._clock,
-            own_id=own_id,
-            before=before.run_in_service,
-        )
-        others: list[Runnable] = [
-            Provisioner(self._store, CSIController(self._storage)),
-            moves,
-            route_checks,
-            dispatcher.ports,
-            AbandonedCopies(self._store, dispatcher.local_volumes),
-            StackExpirer(self._store, self.api.stacks, asks, self._clock),
-            VolumeSizeRecorder(self._store, dispatcher.local_volumes),
-            before,
-            backups,
-            Issuer(
-                store=self._store, clock=self._clock, authority=self._authority, probe=probe_host
-            ),
-        ]
-        restores = RestoreCoordinator(
-            store=self._store,
-            moves=moves,
-            repository=backups.repository,
-            clock=self._clock,
-            ids=self._ids,
-            logs=dispatcher.logs,
-        )
-        returns = VolumeReverts(store=self._store, moves=moves, ids=self._ids)
-        notifier = Notifier(
+
+    def _create_notifier(self, dispatcher: Dispatcher, monitor: RouteMonitor) -> Notifier:
+        return Notifier(
             store=self._store,
             clock=self._clock,
             managers=lambda: list_managers(self._raft.status),
@@ -180,16 +200,4 @@ class ManagerComponents:
             port_faults=dispatcher.ports.faults,
             resources=lambda: dispatcher.resources.by_node,
             pressure=dispatcher.shortages.pressure.copy,
-        )
-        return LeaderComponents(
-            dispatcher,
-            loops,
-            others,
-            volume_moves=moves,
-            restores=restores,
-            returns=returns,
-            notifier=notifier,
-            routes=route_checks,
-            backups=backups,
-            plans=BackupPlans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
         )
