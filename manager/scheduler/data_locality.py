@@ -8,6 +8,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeRecord, is_bind_record_name
 from common.reason_codes import NO_CAUSE, Cause, Reason
+from manager.queries import group_majority
 from manager.queries.held_specs import held_specs
 from manager.queries.nodes import constraints_allow, is_placed, placement_blocker, was_ever_placed
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
@@ -21,7 +22,6 @@ from manager.volume_rules import (
     colocation,
     consumers,
     homes,
-    member_volumes,
     record_updates,
     records,
     sharing,
@@ -118,7 +118,7 @@ def _kept_for_members(view: View, service: Service) -> dict[str, Cause]:
     This applies to `shoal.replicated`. A replica with an empty volume could otherwise take the only
     node on which one with data can run.
     """
-    group = member_volumes.group_of(view, service)
+    group = group_majority.find_group(view, service)
     kept = {}
     for member in group.members if group is not None else ():
         if any(map(is_placed, view.find(Task, slot=(member.service.id, member.slot)))):

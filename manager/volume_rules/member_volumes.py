@@ -8,7 +8,8 @@ from typing import NamedTuple
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeRecord
-from manager.specs import defaults, local_volumes, replication_groups
+from manager.queries import group_majority
+from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import VolumeScope
 from manager.specs.replication_groups import Group, Member
 from manager.store.view import View
@@ -32,10 +33,6 @@ class ReplicatedVolume(NamedTuple):
         return self.volumes[0].name
 
 
-def group_of(view: View, service: Service) -> Group | None:
-    return replication_groups.group_of(service, view.all(Service))
-
-
 def of_group(view: View, group: Group) -> list[ReplicatedVolume]:
     """Return the volumes of `group`, also those of slots that are empty now."""
     by_path: dict[str, list[MemberVolume]] = {}
@@ -55,7 +52,7 @@ def of_group(view: View, group: Group) -> list[ReplicatedVolume]:
 def find(view: View, name: str) -> ReplicatedVolume | None:
     """Return the replicated volume of which `name` is the volume of one member, or None."""
     for service in consumers.services_mounting(view, name):
-        group = group_of(view, service)
+        group = group_majority.find_group(view, service)
         for replicated in of_group(view, group) if group else ():
             if any(volume.name == name for volume in replicated.volumes):
                 return replicated

@@ -15,7 +15,7 @@ from common.model.volume import CopyState
 from manager.api.nodes import find_node
 from manager.backups import coverage
 from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
-from manager.queries import nodes
+from manager.queries import group_majority, nodes
 from manager.specs.replication_groups import Group
 from manager.store.node_version_checks import REPLICATION_GROUPS, require_min_release
 from manager.store.view import View
@@ -101,7 +101,7 @@ def hold_all_members(view: View, parts: Sequence[NodeRestorePlan]) -> list[NodeR
 def check_no_job(view: View, services: Iterable[Service]) -> None:
     """Raise Conflict if a job would restore only one of the members of a group."""
     for service in services:
-        group = member_volumes.group_of(view, service)
+        group = group_majority.find_group(view, service)
         if group is not None and len(group.services) > 1:
             raise Conflict(
                 f"a job cannot restore {service.spec.name} alone, because it would catch up from "
@@ -187,7 +187,7 @@ def _elsewhere(
 
 def _check_not_per_node(view: View, name: str, service: Service) -> None:
     copies = records.get(view, name).copies_in_state(CopyState.USED, CopyState.FOUND)
-    group = member_volumes.group_of(view, service)
+    group = group_majority.find_group(view, service)
     if group is not None and len(copies) > 1 and not member_volumes.find(view, name):
         raise Conflict(
             f"several nodes have a volume {name}, and the members of {group.name} would catch up "
