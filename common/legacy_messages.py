@@ -11,7 +11,6 @@ from collections.abc import Mapping
 
 from common.reason_codes import Reason
 
-UNKNOWN_ROUTE_BODY = b'{"message":"page not found"}'
 # In each table, the first pattern that matches at the start of the text counts.
 _TASK_MESSAGES = {
     "waiting for a volume": Reason.VOLUME_IN_USE,

@@ -83,7 +83,7 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     is_recovering: bool = False
     recovery: ClusterRestoreState | None = None  # only in a cluster that was restored from its kit
     # Id of each plan from which this one descends -> until when its versions are this cluster's.
-    # The id "" stands for any plan. If a leader of 0.4.0 drops the field, `created_at` decides.
+    # The id "" stands for any plan. In plans that 0.4.0 has stored, `created_at` decides.
     ancestors: dict[str, dt.datetime] = {}
 
     @property
@@ -121,7 +121,6 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     check_result: str = ""  # what it has shown
     check_failed_at: dt.datetime | None = None  # of the last check, unless that has succeeded
     check_error: str = ""
-    # Since 0.5.0. An earlier leader drops these fields, and then behaves as it always has.
     age: VolumeAge = VolumeAge()  # at the last good backup
     loss: DataLoss | None = None
     waits_for_schedule: bool = False  # an earlier attempt would only fail again, and do harm

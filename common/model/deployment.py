@@ -83,7 +83,7 @@ class Deployment(Object, frozen=True, kw_only=True):
 
     @property
     def verdict(self) -> VerdictState:
-        """An unverified deployment is SUCCEEDED with an `error`, which release 0.4.0 can read."""
+        """An unverified deployment is stored as SUCCEEDED with an `error`."""
         if self.state == SUCCEEDED:
             return VerdictState.UNVERIFIED if self.error else VerdictState.READY
         return VerdictState.WAITING if self.state == RUNNING else VerdictState.FAILED

@@ -190,4 +190,4 @@ class Node(Object, frozen=True, kw_only=True):
     spec_version: Version | None = None  # changes only when `spec` changes
     # None: unknown, because the node has a release before 0.3.0, or too many volumes to report
     volumes: VolumeInventory | None = None
-    checks: NodeCheckResults | None = None  # None: not checked yet, or a release before 0.3.0
+    checks: NodeCheckResults | None = None  # None: not checked yet

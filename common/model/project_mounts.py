@@ -128,13 +128,6 @@ def is_extended_archive(first_part: bytes) -> bool:
     return first_part.startswith(_EXTENDED)
 
 
-def required_release(mounts: Iterable[ProjectMount]) -> str:
-    """Return the first release whose nodes can prepare `mounts`."""
-    if any(mount.is_extended for mount in mounts):
-        return EXTENDED_RELEASE
-    return RELEASE
-
-
 def is_within(path: str, directory: str) -> bool:
     """Return whether `path` is `directory` or below it. An empty `directory` has all paths."""
     return not directory or path == directory or path.startswith(f"{directory}/")

@@ -310,10 +310,9 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     node_address: str = ""  # address of the task in its node's own subnet, for the ingress network
     # Boot id of the node at the time of the report; after a reboot, `state` is out of date
     boot_id: str = ""
-    # The paths that the container's image declares as VOLUME. A manager of release 0.3.0 drops
-    # them, and the agent reports them again.
+    # The paths that the container's image declares as VOLUME.
     image_volumes: tuple[str, ...] = ()
-    # See common/volumes/image_settings.py. Managers before 0.6.0 drop it in the same way.
+    # See common/volumes/image_settings.py. Managers before 0.6.0 drop it, so it is sent again.
     image_env: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()

@@ -57,7 +57,7 @@ class RaftJoin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Releases before 0.4.0 send no body, and ignore this one."""
+    """Says that a node leaves."""
 
     for_good: bool = False  # False if the machine only shuts down
 

@@ -17,7 +17,6 @@ CREDIT = 16  # number of output messages that may be sent before the first ExecC
 INPUT_CREDIT = 16  # number of input messages that may be sent before the first ExecInputAck
 PIECE = 32 * 1024  # maximum number of bytes in one message
 COPY_PIECE = 4 * PIECE  # the same for the archives of copies
-TRANSFERS_SINCE = "0.5.0"
 NODE_EXECS_MAX = 128  # maximum number of open requests on one node
 
 
@@ -58,7 +57,7 @@ class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
     """Run a command in the container of a task. `env` is added to the container's own variables.
 
     Without `command`, connect to the container's own process. This is only for the task of a run,
-    which waits for it (from release 0.4.0 on). An empty first output says that it is connected.
+    which waits for it. An empty first output says that it is connected.
     """
 
     request_id: str

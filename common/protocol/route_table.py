@@ -52,10 +52,9 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     service: str  # its name
     servers: tuple[str, ...]  # the `server_name` of each task that can take requests
     options: RouteOptions = RouteOptions()
-    # Nodes of release 0.3.0 ignore `options`. If they must not serve the route without them, its
-    # servers travel in this field, which these nodes ignore too.
+    # A leader of 0.5.0 sends `servers` in this field if the route has a password or `strips`.
     guarded_servers: tuple[str, ...] = ()
-    check: str = CHECK_OFF  # the label shoal.route.check; leaders before 0.5.0 expect no check
+    check: str = CHECK_OFF  # the label shoal.route.check
     # With these, its page has given 2xx or 3xx, and has to go on doing so.
     page_schemes: tuple[str, ...] = ()
     has_own_certificate: bool = False  # by the label shoal.route.cert

@@ -23,13 +23,12 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import APART, BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
 from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
-from common.model.node import Node, Role
+from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
-from common.release_versions import is_older
 from manager.access import label_references
 from manager.access.label_references import LabelReference
 from manager.access.stack_ownership import admin_only_error, may_use_object, object_stack
@@ -40,7 +39,6 @@ from manager.store.view import View
 from manager.volume_rules import records
 
 _IMAGE_ID = re.compile(r"sha256:.*|[0-9a-f]+")
-_NAMES_OF_IMAGES = "0.4.0"  # first release whose managers confirm the names of shared images
 
 
 class ReferenceChecker:
@@ -247,8 +245,8 @@ class ReferenceChecker:
             if node.volumes is None and node.description.hostname:
                 raise Forbidden(
                     f"{caller.name} cannot use volume {name}, because node "
-                    f"{node.description.hostname} has not reported its volumes; start it with "
-                    "release 0.4.0 or later, or remove it"
+                    f"{node.description.hostname} has not reported its volumes; upgrade and "
+                    "start it, or remove it"
                 )
         owners = set()
         view = self._before
@@ -304,15 +302,13 @@ class ReferenceChecker:
         is_planned = name.tag == UNBUILT and not name.digest  # `stack plan` builds nothing
         if is_planned and "_" in name.path and self._is_own_name(name.path):
             return False
-        # An older manager may have made the build, and cannot say under which name.
-        has_proof = not any(map(_is_old_manager, self._before.all(Node)))
         # Only a name with the prefix STACK_ shows which stack built the image.
-        is_taken = not (has_proof and "_" in name.path) and any(
-            one.endswith(name.digest) for one in _images_ever(self._foreign)
+        is_taken = "_" not in name.path and any(
+            other.endswith(name.digest) for other in _images_ever(self._foreign)
         )
         if not name.digest or is_taken or not self._is_own_name(name.path):
             raise Hidden(f"No such image: {image}")
-        return has_proof
+        return True
 
     def _has_had(self, image: str) -> bool:
         """Whether a rollback of one of the caller's stacks or services can bring `image` back."""
@@ -347,11 +343,6 @@ def _not_found(what: str, name: str, stack: str) -> Hidden:
     return Hidden(
         f"{what} {name} not found; one outside of the stack needs the label {OPEN_TO}={stack}"
     )
-
-
-def _is_old_manager(node: Node) -> bool:
-    release = node.description.engine.engine_version
-    return node.role is Role.MANAGER and bool(release) and is_older(release, _NAMES_OF_IMAGES)
 
 
 def _has_driver(mount: Mount) -> bool:

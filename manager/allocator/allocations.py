@@ -22,7 +22,6 @@ from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
-from common.release_versions import is_older
 from manager.allocator.host_networks import HostSubnet, likely_provider_ranges, widest_overlap_hint
 from manager.allocator.ipam import (
     SIZE6,
@@ -43,7 +42,6 @@ from manager.allocator.port_allocator import PortAllocator, PortTaken
 from manager.allocator.vni import new_node_index_pool, new_vni_pool, requested_vni
 from manager.control.chunked_iteration import for_each_in_chunks
 from manager.specs.defaults import endpoint_ports
-from manager.store.node_version_checks import INTERNAL_MARKS
 from manager.store.view import View
 
 log = rate_limited_logger(__name__)
@@ -322,7 +320,7 @@ class AllocationState:
         """
         attachments = list(_requested_networks(task, view))
         try:
-            found = tuple(
+            attached = tuple(
                 _attachment(
                     network,
                     attachment,
@@ -334,11 +332,9 @@ class AllocationState:
             for network, _ in attachments:
                 self._release(task.id, network.id)
             raise
-        if any(one.internal for one in found) and any(
-            is_older(cluster.release, INTERNAL_MARKS) for cluster in view.find(Cluster)
-        ):
-            found = tuple(replace(one, internal=False) for one in found)
-        return tuple(map(_as_proxy, found)) if routes.is_proxy_task(task) else found
+        if routes.is_proxy_task(task):
+            return tuple(map(_as_proxy, attached))
+        return attached
 
     def release_task(self, task: Task) -> Iterator[Hashable]:
         """Free the addresses of a task that has ended or was deleted.

@@ -23,7 +23,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from common.errors import Conflict
 from common.model import routes
 from common.model.base import Object
 from common.model.cluster import Cluster
@@ -56,14 +55,11 @@ from manager.allocator.port_allocator import without_contested_ports
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, skip_placement
 from manager.store.change import Event
-from manager.store.node_version_checks import require_min_release
 from manager.store.view import Tx, View
 
 T = TypeVar("T")
 Owner = TypeVar("Owner", bound=Object)
 
-# Nodes of earlier releases do not add routes for a new subnet to their running containers.
-_GROWS_SINCE = "0.3.0"
 # Maximum number of objects in a transaction. So the transaction stays far below the size limit of a
 # Raft entry.
 PER_TX = 1000
@@ -402,11 +398,8 @@ class Allocator:
             raise full
         if network.id not in self._cannot_grow:
             try:
-                for node in tx.all(Node):
-                    if node.description.engine.engine_version:
-                        require_min_release(node, _GROWS_SINCE)
                 tx.put(self._books.add_subnet(network, list(host_networks(tx))))
-            except (BadSubnet, Conflict) as error:
+            except BadSubnet as error:
                 self._cannot_grow[network.id] = str(error)
             else:
                 self._wake_network(network)

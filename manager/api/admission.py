@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
-from common.model import extension_labels, project_mounts, task_template
-from common.model.cluster import Cluster
+from common.model import extension_labels, task_template
 from common.model.network import INGRESS, ON_EVERY_NODE
 from common.model.routes import PROXY
 from common.model.service import (
@@ -30,26 +29,19 @@ from common.model.task import (
     NetworkAttachmentConfig,
     RestartPolicy,
 )
-from common.release_versions import is_older
 from manager.api import restricted_images, validate
 from manager.deployments import service_order
 from manager.orchestrator import secret_versions
-from manager.queries import task_api_access, visibility
+from manager.queries import visibility
 from manager.queries.lookup import NotFoundWithSuggestion, find_network
 from manager.routes import proxy_service, validation
 from manager.specs import defaults, extensions
 from manager.specs.normalize import normalize_like_swarm
 from manager.store.node_version_checks import (
-    ACCESS,
     BACKUP_INTERVALS,
-    BACKUPS,
     REPLICATION_GROUPS,
-    REPOSITORY_BACKUPS,
-    SHARED_PORTS,
-    SIBLINGS,
+    STACK_PATTERNS,
     STATEFUL_SERVICES,
-    TIME_LIMITS,
-    TIMES,
     check_manager_releases,
 )
 from manager.store.store import Tx, View
@@ -73,15 +65,13 @@ async def admit_service(spec: ServiceSpec) -> ServiceSpec:
 def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
     """Admit services that arrive together, which shows those that share an image and a volume.
 
-    Their default order is stored, as leaders of 0.4.0 expect. That of a single service is not:
-    clients send back what they read, so it would still start first once it has a volume.
+    Their default order is stored. That of a single service is not: clients send back what they
+    read, so it would still start first once it has a volume.
     """
     admitted = []
     for spec in specs:
         with prefix_service_errors(spec.name):
             admitted.append(defaults.with_default_update_order(admit_spec(spec)))
-    if any(is_older(one.release, SIBLINGS) for one in view.all(Cluster)):
-        return tuple(admitted)
     return label_sibling_services(admitted)
 
 
@@ -102,42 +92,31 @@ def prefix_service_errors(name: str) -> Iterator[None]:
         raise type(error)(f"service {name}: {error}") from error
 
 
+def _check_managers_know_labels(view: View, spec: ServiceSpec) -> None:
+    """Raise Conflict if `spec` has a label that a manager may not know yet.
+
+    A manager ignores all `shoal.*` labels of a service if it does not know one of them.
+    """
+    if extension_labels.BACKUP_EVERY in spec.labels:
+        check_manager_releases(view, BACKUP_INTERVALS, "backup intervals of services")
+    for label in spec.labels.keys() & {extension_labels.STATEFUL, extension_labels.DATA_VERSION}:
+        check_manager_releases(view, STATEFUL_SERVICES, f"services with the label {label}")
+    if extension_labels.REPLICATED in spec.labels:
+        check_manager_releases(view, REPLICATION_GROUPS, "groups of replicas")
+    if "-*" in spec.labels.get(extension_labels.API_STACKS, ""):
+        feature = f"patterns in the label {extension_labels.API_STACKS}"
+        check_manager_releases(view, STACK_PATTERNS, feature)
+
+
 def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
     Fields for which Docker always shows a value get their defaults. The first route also creates
     the proxy and its network.
     """
-    if any(name.startswith(extension_labels.BACKUP) for name in spec.labels):
-        # Refuse these labels until all managers know them. A manager of an older release ignores
-        # all `shoal.*` labels of a service if it does not know one of them.
-        check_manager_releases(view, BACKUPS, "backups of volumes")
-        newer = {extension_labels.BACKUP_PAUSE, extension_labels.BACKUP_CHECK}
-        if {extension_labels.BACKUP, extension_labels.BACKUP_OF}.isdisjoint(spec.labels):
-            newer.add(extension_labels.BACKUP_BEFORE)
-        if not newer.isdisjoint(spec.labels):
-            check_manager_releases(view, REPOSITORY_BACKUPS, "backups in a repository")
-    if extension_labels.BACKUP_EVERY in spec.labels:
-        check_manager_releases(view, BACKUP_INTERVALS, "backup intervals of services")
-    if extension_labels.OPEN_TO in spec.labels:
-        check_manager_releases(view, ACCESS, "access rights")
-    if extension_labels.TIME_LIMIT in spec.labels:
-        check_manager_releases(view, TIME_LIMITS, "time limits of jobs")
-    if extension_labels.VOLUMES_WITH in spec.labels:
-        check_manager_releases(view, SIBLINGS, "roles of one image on one volume")
-    for label in spec.labels.keys() & {extension_labels.STATEFUL, extension_labels.DATA_VERSION}:
-        check_manager_releases(view, STATEFUL_SERVICES, f"services with the label {label}")
-    if extension_labels.REPLICATED in spec.labels:
-        check_manager_releases(view, REPLICATION_GROUPS, "groups of replicas")
-    if project_mounts.from_spec(spec.task_template.container_spec):
-        check_manager_releases(view, project_mounts.RELEASE, "paths of projects, such as ./data,")
+    _check_managers_know_labels(view, spec)
     validation.check_nodes_support(view, spec, view.get(Service, service_id))
     validation.check_secrets_visible(view, spec, view.get(Service, service_id))
-    if extensions.uses_new_time_syntax(spec.labels):
-        check_manager_releases(view, TIMES, "time zones, and durations such as 2d,")
-    task_api_access.check_nodes_support(view, spec, view.get(Service, service_id))
-    if extension_labels.PUBLISH_OVER in spec.labels:
-        check_manager_releases(view, SHARED_PORTS, "ports that are shared with other programs")
     spec = secret_versions.with_current_versions(view, spec, service_id)
     spec = restricted_images.mark_restricted_image(view, spec, view.get(Service, service_id))
     wanted = spec.task_template.networks or spec.networks

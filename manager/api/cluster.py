@@ -24,7 +24,6 @@ from manager.ca import external, revocation, root_rotation
 from manager.queries.lookup import version_conflict
 from manager.specs.extensions import parse_duration_label, parse_volume_policy
 from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, upgrade_blocker
-from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
 
 NewRoot = Callable[[str, str, str], Awaitable[tuple[str, str]]]
@@ -126,8 +125,6 @@ class ClusterApi:
             if cluster.version.index != version:
                 raise version_conflict("the cluster", version)
             _check_change(cluster.spec, spec)
-            if extension_labels.VOLUMES in spec.labels:
-                check_manager_releases(tx, VOLUME_HOMES, "homes of volumes")
             ca = cluster.root_ca if root is None else root_rotation.begin(cluster.root_ca, *root)
             if rotate_worker_token:
                 ca = replace(ca, join_token_worker=self._new_token(ca.certificate))

@@ -16,7 +16,6 @@ from common.clock import Clock
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import IdGenerator
-from common.model import project_mounts
 from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from common.model.audit import sanitize_audit_text
 from common.model.base import Model
@@ -38,7 +37,6 @@ from common.model.service import Service
 from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
-from common.release_versions import is_older
 from common.version import VERSION
 from manager.access import quotas
 from manager.access.authorization import authorize_changes
@@ -64,7 +62,6 @@ from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.routes import proxy_service
 from manager.store.change import PROVISIONAL
-from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress
 from manager.verdicts.failure_tracker import RolloutFailure
@@ -80,7 +77,8 @@ class DeploymentHistory(Model, frozen=True, kw_only=True):
     deployments: tuple[DeploymentInfo, ...]
     changes: tuple[StackObjectChange, ...]
     rollback_to: int
-    enabled: bool  # False: not all managers can store deployments yet
+    # These two are always true. Commands up to release 0.5.0 read them.
+    enabled: bool
     takes_project_files: bool = False
     checks_losses: bool = False
     release: str = ""  # as which the cluster works
@@ -138,10 +136,8 @@ class Deployments:
                 deployments=tuple(describe_deployment(view, one, now) for one in found),
                 changes=tuple(contents.drift_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
-                enabled=history.is_enabled(view),
-                takes_project_files=not any(
-                    is_older(one.release, project_mounts.RELEASE) for one in view.all(Cluster)
-                ),
+                enabled=True,
+                takes_project_files=True,
                 checks_losses=True,
                 release=next((cluster.release for cluster in whole.all(Cluster)), VERSION),
             )
@@ -300,7 +296,6 @@ class Deployments:
         self, spec: StackSpec, request: DeploymentOptions, begin: Callable[[Tx], _StartResult]
     ) -> DeployResponse:
         def write(tx: Tx) -> tuple[Deployment, StackChanges, View | None]:
-            check_manager_releases(tx, history.RELEASE, "deployments of stacks")
             earlier = history.list_deployments(tx, spec.name)
             for one in earlier if request.request_id else ():
                 if one.request_id == request.request_id:

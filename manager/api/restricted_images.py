@@ -12,23 +12,20 @@ from common.docker.image_reference import is_shared_image
 from common.model import routes
 from common.model.access_control import ALL_STACKS
 from common.model.caller_context import current_caller
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
-from common.release_versions import is_older
 from manager.deployments import contents
 from manager.queries.stacks import stack_objects
 from manager.queries.visibility import stack_of_service
 from manager.specs import revisions
 from manager.store.view import View
 
-RELEASE = "0.4.0"  # first release that stores the mark
-
 
 def mark_restricted_image(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     """Return `spec` with the right `restricted_image`. `old` is the service that gets `spec`."""
-    container, caller = spec.task_template.container_spec, current_caller()
+    container = spec.task_template.container_spec
+    caller = current_caller()
     if container is None or caller is None:  # the cluster derives its specs from stored ones
         return spec
     before = old.spec.task_template.container_spec if old is not None else None
@@ -37,8 +34,6 @@ def mark_restricted_image(view: View, spec: ServiceSpec, old: Service | None) ->
         mark = before.restricted_image
     elif is_shared_image(container.image) or container.image == routes.NODE_HAPROXY:
         mark = False  # these come from no registry
-    elif any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster)):
-        mark = False
     elif caller.is_admin or ALL_STACKS in caller.stacks:
         mark = container.restricted_image and any(marks)  # a rollback or a run keeps the mark
     else:

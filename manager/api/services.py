@@ -269,7 +269,7 @@ def store_new_service(
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
     full = admission.resolve_spec(tx, spec)
-    first = revisions.initial_revision(current_author(tx), now)
+    first = revisions.initial_revision(current_author(), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
     return tx.put(made if auth is None else pull_credentials.with_credentials(made, auth))
 
@@ -337,7 +337,7 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
         previous = service.spec if is_undone else update.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
-    changed = revisions.with_new_revision(service, full, "update", now, current_author(tx))
+    changed = revisions.with_new_revision(service, full, "update", now, current_author())
     return replace(
         changed,
         previous_spec=update.rollback_target(service, full),
@@ -356,7 +356,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     if (stack := version_changes.as_stack(tx, full)) is not None:
         version_changes.check(tx, stack, {})
     cause = "rollback" if to is None else f"rollback to {to}"
-    changed = revisions.with_new_revision(service, full, cause, now, current_author(tx))
+    changed = revisions.with_new_revision(service, full, cause, now, current_author())
     changed = replace(changed, previous_spec=service.spec)
     if service.spec.mode.is_job:
         return changed

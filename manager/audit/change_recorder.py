@@ -29,13 +29,13 @@ _NOT_RECORDED = (Task, ContainerAttachment, AuditPage, Deployment, VolumeOutcome
 
 
 def record_changes(tx: Tx, caller: Caller) -> None:
-    """Add one record for each object that `tx` has changed, unless the cluster keeps none yet."""
+    """Add one record for each object that `tx` has changed."""
     events = [event for event in tx.events if not isinstance(event.object, _NOT_RECORDED)]
-    if tx.events and not (events and storage.is_enabled(tx)):
+    if tx.events and not events:
         return  # the request is recorded instead
     records = [one for pair in _pairs(events) if (one := _record(tx, caller, *pair)) is not None]
     by_part = itertools.groupby(
-        records, lambda one: storage.partition_for_change(tx, caller, one.stack)
+        records, lambda record: storage.partition_for_change(caller, record.stack)
     )
     for part, some in by_part:
         storage.append(tx, part, some)

@@ -11,21 +11,16 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from common.errors import Conflict
 from common.model.access_control import ALL_STACKS, Caller
 from common.model.audit import AuditPage, AuditRecord, sanitize_audit_text
 from common.model.caller_context import current_caller
-from common.model.cluster import Cluster
 from common.model.node import Node
-from common.release_versions import is_older
 from manager.store.view import Tx, View
 
-RELEASE = "0.3.0"  # managers before it cannot read pages
 CHANGES, REQUESTS, REFUSALS = "changes", "requests", "refusals"
 BYTES_MAX = {CHANGES: 2 << 20, REQUESTS: 1 << 20, REFUSALS: 256 << 10}  # of each part's full pages
 # The changes that restricted callers make in one stack have a part of their own, CHANGES:STACK.
 OF_STACK_BYTES_MAX = 512 << 10
-_PARTS_OF_STACKS = "0.4.0"  # managers before it would not show them
 # Before compression. Each write copies the newest page into the Raft log, so pages are small.
 PAGE_BYTES = 8 << 10
 _OBJECT_BYTES = 500  # the memory that a page takes apart from its records
@@ -36,20 +31,15 @@ _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(AuditRecord)
 
 
-def is_enabled(view: View) -> bool:
-    """Whether the cluster works as a release that has the audit log."""
-    return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
-
-
-def current_author(view: View) -> str:
-    """Return the name of the client that makes the current change, if revisions can store it."""
+def current_author() -> str:
+    """Return the name of the client that makes the current change."""
     caller = current_caller()
-    return sanitize_audit_text(caller.audit_name) if caller is not None and is_enabled(view) else ""
+    return sanitize_audit_text(caller.audit_name) if caller is not None else ""
 
 
-def partition_for_change(view: View, caller: Caller, stack: str) -> str:
+def partition_for_change(caller: Caller, stack: str) -> str:
     """Return the part for a change, so that no role pushes out the records of other stacks."""
-    if caller.is_admin or any(is_older(one.release, _PARTS_OF_STACKS) for one in view.all(Cluster)):
+    if caller.is_admin:
         return CHANGES
     # Only the stacks and patterns that an admin has named get a part, to limit their number.
     return f"{CHANGES}:{caller.entry_for(stack) or ALL_STACKS}"
@@ -82,12 +72,10 @@ def append(tx: Tx, part: str, records: Iterable[AuditRecord]) -> None:
 
 
 def append_from_node(tx: Tx, node_id: str, records: Sequence[AuditRecord]) -> None:
-    """Add the records that a node has sent. Raises Conflict if the cluster keeps none yet.
+    """Add the records that a node has sent.
 
     They get the node's name here, so that no node can speak for another one, or for the store.
     """
-    if not is_enabled(tx):
-        raise Conflict(f"the audit log needs release {RELEASE} on all managers")
     node = tx.get(Node, node_id)
     name = sanitize_audit_text((node.description.hostname if node is not None else "") or node_id)
     for part, refused in ((REQUESTS, False), (REFUSALS, True)):

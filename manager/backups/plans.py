@@ -25,17 +25,11 @@ from manager.backups.repository import (
     RemoteRepository,
     find_backup_plan,
     get_cluster_id,
-    managers_support_backups,
     refuse_during_drill,
 )
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.queries import nodes
 from manager.specs import cron
-from manager.store.node_version_checks import (
-    REPOSITORY_BACKUPS,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import Store, Tx, View
 from manager.volume_operations.prepared_change import Progress
 
@@ -66,7 +60,7 @@ class BackupPlans:
             _check_changeable(plan)
             tx.delete(BackupPlan, plan.id)
             lineage = plan.next_ancestors(schedule.NEVER)  # no other cluster has a plan with its id
-            for cluster in tx.find(Cluster) if managers_support_backups(tx) else ():
+            for cluster in tx.find(Cluster):
                 tx.put(replace(cluster, backup_lineage=lineage))
             for status in tx.find(BackupStatus):
                 tx.delete(BackupStatus, status.id)
@@ -76,7 +70,6 @@ class BackupPlans:
     def enable(self, asked: BackupPlanCreate) -> AsyncGenerator[Progress, None]:
         """Return the progress. Raises Invalid and Conflict."""
         view = self._store.view()
-        check_manager_releases(view, REPOSITORY_BACKUPS, "backups in a repository")
         _check_kit(asked.kit)
         old = find_backup_plan(view)
         if old is not None:
@@ -123,7 +116,6 @@ class BackupPlans:
                 continue
             yield f"opening the repository on {name}"
             try:
-                require_min_release(node, REPOSITORY_BACKUPS)
                 result = await repository.run_task(node.id, OPEN if first else CREATE)
                 found = () if first else (await repository.run_task(node.id, LIST)).snapshots
             except ShoalError as error:

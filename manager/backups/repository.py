@@ -10,12 +10,9 @@ from common.model.backups import BackupPlan, Snapshot
 from common.model.cluster import Cluster
 from common.protocol.backups import DAMAGED, LIST, LOCKED, BackupResult, BackupTask
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
-from common.release_versions import is_older
 from manager.backups.snapshot_selection import is_foreign_snapshot
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.view import View
-
-VERIFIED_BACKUPS = "0.5.0"  # first release that knows `BackupTask.has_new_managers` and `verify`
 
 
 class BackupTaskFailed(Conflict):
@@ -46,10 +43,6 @@ def refuse_during_drill(plan: BackupPlan) -> None:
         )
 
 
-def managers_support_backups(view: View) -> bool:
-    return not any(is_older(cluster.release, VERIFIED_BACKUPS) for cluster in view.all(Cluster))
-
-
 def get_cluster_id(view: View) -> str:
     return next((cluster.id for cluster in view.all(Cluster)), "")
 
@@ -67,7 +60,6 @@ class RemoteRepository:
         self._asks = asks
         self.plan = plan
         self._cluster_id = get_cluster_id(view)
-        self._has_new_managers = managers_support_backups(view)
         self._on_damage = on_damage
 
     async def run_task(
@@ -83,7 +75,7 @@ class RemoteRepository:
             repository=self.plan.kit.repository,
             cluster_id=self._cluster_id,
             plan_id=self.plan.id,
-            has_new_managers=self._has_new_managers,
+            has_new_managers=True,
             **fields,
         )
         request = VolumeRequest(request_id="", action=BACKUPS, backup=task)

@@ -39,12 +39,11 @@ from manager.backups import (
     writable_layer_data,
 )
 from manager.backups.coverage import CoveredVolume
-from manager.backups.repository import VERIFIED_BACKUPS, BackupTaskFailed, RemoteRepository
+from manager.backups.repository import BackupTaskFailed, RemoteRepository
 from manager.queries import nodes
 from manager.specs import extensions
 from manager.store.node_version_checks import (
     REPLICATION_GROUPS,
-    REPOSITORY_BACKUPS,
     require_min_release,
 )
 from manager.store.store import Store, Tx, View
@@ -197,12 +196,10 @@ class BackupSteps:
 
     async def _write(self, node_id: str, action: str, **fields: Any) -> BackupResult:
         """Make new versions. In a damaged repository, they have to be read back."""
-        if verify := results.is_repository_damaged(view := self._store.view()):
+        verify = results.is_repository_damaged(self._store.view())
+        if verify:
             self._notify("warning: the repository is damaged, so the new version is read back")
-        result = await self._do(node_id, action, verify=verify, **fields)
-        if verify and (node := view.get(Node, node_id)) is not None:
-            require_min_release(node, VERIFIED_BACKUPS)
-        return result
+        return await self._do(node_id, action, verify=verify, **fields)
 
     async def back_up_cluster(self, at: dt.datetime, *, is_interim: bool = False) -> list[str]:
         async def work() -> list[str]:
@@ -441,7 +438,8 @@ class BackupSteps:
 
     def _home(self, group: Sequence[CoveredVolume]) -> Node:
         """Return the node that has the right files of `group` now. Raises Conflict."""
-        view, node_id = self._store.view(), group[0].record.home
+        view = self._store.view()
+        node_id = group[0].record.home
         for target in group:
             now = coverage.refresh(view, target)
             if now is None or now.record.home != node_id:
@@ -453,8 +451,8 @@ class BackupSteps:
         if node is None or not nodes.is_ready(view, node_id):
             home = format_node_names(filter(None, [group[0].record.find_copy(node_id)]))
             raise Conflict(f"its node {home} was not ready")
-        is_replicated = any(target.replicated for target in group)
-        require_min_release(node, REPLICATION_GROUPS if is_replicated else REPOSITORY_BACKUPS)
+        if any(target.replicated for target in group):
+            require_min_release(node, REPLICATION_GROUPS)
         return node
 
     async def _do(self, node_id: str, action: str, **fields: Any) -> BackupResult:

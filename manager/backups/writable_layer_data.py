@@ -24,7 +24,7 @@ async def query_data_paths(view: View, repository: RemoteRepository) -> dict[str
             paths = (
                 await repository.run_task(node.id, FIND_DATA, task_ids=tuple(services))
             ).layer_data
-        except ShoalError:  # the node is away, or has an earlier release
+        except ShoalError:  # the node is away
             paths = {task: _stored(view, service) for task, service in services.items()}
         for task, service in services.items():
             for path in paths.get(task, ()):

@@ -6,7 +6,6 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
@@ -14,18 +13,11 @@ from common.model.stack import StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
-from common.release_versions import is_older
 from manager.deployments import contents
 from manager.store.view import View
 
-RELEASE = "0.4.0"  # managers before it cannot read deployments
 KEPT = 10
 KEPT_BYTES = 1 << 20  # of one stack's compressed deployments; a usual one has 2 KiB
-
-
-def is_enabled(view: View) -> bool:
-    """Whether the cluster works as a release that stores deployments."""
-    return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
 
 
 def list_deployments(view: View, stack: str) -> list[Deployment]:

@@ -29,7 +29,6 @@ from common.model.task import (
     TaskStatus,
 )
 from common.model.task_template import build_template_context, expand_mount_source
-from common.release_versions import is_older
 from common.volumes import db_detection
 from manager.queries import visibility
 from manager.queries.lookup import not_found
@@ -41,11 +40,9 @@ from manager.queries.nodes import (
 )
 from manager.queries.stacks import stack_objects
 from manager.specs import defaults, local_volumes
-from manager.store.node_version_checks import check_manager_releases, require_min_release
 from manager.store.view import View
 from manager.volume_rules import homes, records
 
-RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait for their clients
 _NAME_MAX = 63
 _QUOTED = r'"(?:[^"\\]|\\.)*+"?|`[^`]*+`?'
 _ACTION = re.compile(r"\{\{.*?(?:\}\}|\Z)", re.DOTALL)
@@ -68,11 +65,11 @@ def build_job_spec(view: View, service: Service, config: RunConfig, id: str) -> 
 
     Raises Conflict if the command cannot run now, or could damage the service's files.
     """
-    check_manager_releases(view, RUNS, "one-off commands (stack run)")
     task = service.spec.task_template
     if task.container_spec is None:
         raise NotSupported(f"service {service.spec.name} has no containers")
-    own, nodes = task.container_spec, _nodes(view, service)
+    own = task.container_spec
+    nodes = _nodes(view, service)
     if local_volumes.has_local_data(task):
         nodes = nodes[:1]
         own = replace(own, mounts=_filled(service, nodes[0], id))
@@ -80,7 +77,7 @@ def build_job_spec(view: View, service: Service, config: RunConfig, id: str) -> 
     _check_not_twice(view, service, container, nodes)
     placement = task.placement or Placement()
     where = placement.constraints
-    if local_volumes.has_local_data(task) or any(map(_is_old, view.all(Node))):
+    if local_volumes.has_local_data(task):
         where += (f"node.id in ({', '.join(node.id for node in nodes)})",)
     suffix = f"-run-{id[:6]}"
     name = service.spec.name[: _NAME_MAX - len(suffix)] + suffix
@@ -202,13 +199,7 @@ def _nodes(view: View, service: Service) -> list[Node]:
         which = f"with the files of service {name}" if wanted else f"for service {name}"
         why = "; ".join(reasons) or "it was removed from the cluster"
         raise Conflict(f"no node {which} takes a task now: {why}")
-    if all(map(_is_old, ready)):
-        require_min_release(ready[0], RUNS)
-    return [node for node in ready if not _is_old(node)]
-
-
-def _is_old(node: Node) -> bool:
-    return is_older(node.description.engine.engine_version, RUNS)
+    return ready
 
 
 def _with_files(view: View, service: Service) -> Iterator[list[str]]:

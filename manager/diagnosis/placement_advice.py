@@ -49,7 +49,6 @@ from manager.scheduler.filters import FilterKind, NodeFilter
 from manager.scheduler.task_resources import required_resources
 from manager.specs import extensions
 from manager.specs.local_volumes import has_local_data
-from manager.store.node_version_checks import SHARED_IMAGES
 from manager.store.view import View
 from manager.volume_rules import homes
 
@@ -285,12 +284,9 @@ def _encryption(case: PlacementFailure) -> Advice:
 
 
 def _release(case: PlacementFailure) -> Advice:
-    what, release = "its image is shared", SHARED_IMAGES
-    if mounts := project_mounts.from_spec(case.task.spec.container_spec):
-        what = "it mounts paths of its project"
-        release = project_mounts.required_release(mounts)
+    release = project_mounts.EXTENDED_RELEASE
     return Advice(
-        (f"{what}, and Shoal is too old for that on {case.node_names}",),
+        (f"it mounts paths of its project, and Shoal is too old for that on {case.node_names}",),
         (f"install release {release} or a later one on {hostname_or_id(case.nodes[0])}",),
     )
 

@@ -94,7 +94,7 @@ def check_stack(view: View, stack: StackSpec, paths: Sequence[PathsFoundOnNode])
             if old and path in required_host_paths(old):
                 if not nodes.with_path(view.find(Node), path):
                     found.risks.append(f"{spec.name}: no node has {path}; to grant it, add: {flag}")
-            elif any(path in row.found or row.unknown == "old" for row in paths):
+            elif any(path in row.found for row in paths):
                 found.risks.append(
                     f"{spec.name} gets the node's {path}; if that is Docker's, it shows no task. "
                     f"For Shoal's, add: {flag}"

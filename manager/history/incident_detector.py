@@ -49,7 +49,6 @@ class IncidentDetector:
         self._ids = ids
         self._gap = gap
         self._is_gap_new = True
-        self._is_allowed = False  # whether all managers can store incidents
         self._silence = dt.timedelta()  # how long a node is silent before it is marked down
         self._nodes: dict[str, Node] = {}
         self._services: dict[str, Service] = {}
@@ -114,15 +113,12 @@ class IncidentDetector:
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         for key in [key for key, one in self._planned.items() if one.start + PLANNED <= now]:
             self._unwritten.append(self._planned.pop(key))
-        if not self._is_allowed:
-            self._unwritten.clear()
         for _ in range(min(len(self._unwritten), _PER_PASS)):
             one = self._unwritten.popleft()
             incidents.record(tx, replace(one, end=one.end and min(one.end, now)))
         incidents.prune(tx, now)
 
     def _see_cluster(self, cluster: Cluster) -> None:
-        self._is_allowed = incidents.is_supported(cluster)
         period_s = cluster.spec.dispatcher.heartbeat_period / SECOND
         self._silence = dt.timedelta(seconds=MISSED_BEATS * period_s)
 

@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from common.model.alert import Incident, IncidentKind
-from common.model.cluster import Cluster
 from common.model.service import Service
-from common.release_versions import is_older
 from manager.history import shortage_texts
 from manager.specs.revisions import current_revision
 from manager.store.store import Tx
@@ -32,10 +30,6 @@ _TEXTS = {  # when it is over, and while it lasts
     IncidentKind.TASK_FAILED: ("had a task fail", ""),
     IncidentKind.OUT_OF_MEMORY: ("ran out of memory", ""),
 }
-
-
-def is_supported(cluster: Cluster) -> bool:
-    return not is_older(cluster.release, "0.5.0")
 
 
 def record(tx: Tx, new: Incident) -> None:

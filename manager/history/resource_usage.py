@@ -11,9 +11,7 @@ import msgspec
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
 from common.protocol.usage_history import (
-    DAY_STEP_S,
     LENGTH,
-    OF_DAY,
     OF_ROUTES,
     PATH,
     STEP_S,
@@ -35,12 +33,10 @@ async def usage_in_last_hour(
 ) -> dict[str, UsageSeries]:
     """Return node id -> CPU and memory use in the last hour, of the node or of one service there.
 
-    Nodes that are down or do not answer in time are left out, and so are nodes with release 0.1.0.
+    Nodes that are down or do not answer in time are left out.
     """
     query = f"?service={quote(service_id, safe='')}" if service_id else ""
-    found = await _ask_all(client, nodes, query, UsageSeries)
-    step_s = DAY_STEP_S if service_id.startswith(OF_DAY) else STEP_S  # 0.4.0 knows only the hour
-    return {id: series for id, series in found.items() if series.step_s == step_s}
+    return await _ask_all(client, nodes, query, UsageSeries)
 
 
 async def route_counters(

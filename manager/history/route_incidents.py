@@ -10,7 +10,6 @@ from common.clock import Clock
 from common.ids import IdGenerator
 from common.model import routes
 from common.model.alert import Incident, IncidentKind
-from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.task import stack_from_labels
 from manager.history import incidents
@@ -44,8 +43,6 @@ def detect_incidents(
     view: View, monitor: RouteMonitor, now: dt.datetime, ids: IdGenerator
 ) -> list[Incident]:
     """Return the incidents that begin or end now."""
-    if not all(map(incidents.is_supported, view.all(Cluster))):
-        return []
     traffic = monitor.traffic
 
     def new(kind: IncidentKind, service: Service, start: dt.datetime, detail: str) -> Incident:

@@ -135,7 +135,7 @@ def update_services(
             lambda item: new.id if item.secret_id in ids else item.secret_id,
             lambda item: new.id if item.config_id in ids else item.config_id,
         )
-        changed = revisions.with_new_revision(service, spec, cause, now, current_author(tx))
+        changed = revisions.with_new_revision(service, spec, cause, now, current_author())
         before = update.rollback_target(service, spec)
         tx.put(replace(changed, previous_spec=before, update_status=None))
     return users

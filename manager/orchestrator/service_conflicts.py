@@ -15,8 +15,7 @@ from manager.orchestrator import dependencies
 from manager.queries import visibility
 from manager.routes import validation
 from manager.specs import defaults
-from manager.specs.local_volumes import PER_NODE, SHARED, backup_blocker
-from manager.store.node_version_checks import VOLUME_HOMES, VOLUME_RECORDS, check_manager_releases
+from manager.specs.local_volumes import backup_blocker
 from manager.store.view import View
 from manager.volume_rules import homes
 
@@ -51,12 +50,6 @@ def check_rollback(view: View, service: Service, spec: ServiceSpec) -> None:
 def _check_volumes(view: View, service: Service) -> None:
     """Raise Conflict if the tasks of `service` or its backups would miss its volumes."""
     labels = service.spec.labels
-    if extension_labels.VOLUMES in labels:
-        check_manager_releases(view, VOLUME_HOMES, "homes of volumes")
-    if labels.get(extension_labels.VOLUMES) in (PER_NODE, SHARED):
-        check_manager_releases(
-            view, VOLUME_RECORDS, "the values per-node and shared of shoal.volumes"
-        )
     homes.check_constraints(view, service)
     if extension_labels.BACKUP in labels and (why := backup_blocker(service)):
         raise Conflict(f"service {service.spec.name} cannot be backed up: {why}")

@@ -1,40 +1,16 @@
-"""Checks that the cluster can give tasks a socket of the API, and which rights a task has there."""
+"""Decides which rights a task has at its socket of the API."""
 
 from msgspec.structs import replace
 
-from common.errors import Conflict, Forbidden, Invalid
+from common.errors import Forbidden, Invalid
 from common.model.access_control import Caller
-from common.model.extension_labels import API, API_STACKS
+from common.model.extension_labels import API
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task
 from manager.specs.api_socket_labels import granted_identity
 from manager.specs.outdated_tasks import without_lasting_hostname
-from manager.store.node_version_checks import (
-    API_SOCKETS,
-    STACK_PATTERNS,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.view import View
-
-
-def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> None:
-    """Raise Conflict if `spec` gets the label while a node would ignore it."""
-    if "-*" in spec.labels.get(API_STACKS, ""):
-        check_manager_releases(view, STACK_PATTERNS, f"patterns in the label {API_STACKS}")
-    if API not in spec.labels or (old is not None and API in old.spec.labels):
-        return
-    purpose = f"sockets of the API (label {API})"
-    check_manager_releases(view, API_SOCKETS, purpose)
-    for node in view.find(Node):
-        if node.description.engine.engine_version:
-            try:
-                require_min_release(node, API_SOCKETS)
-            except Conflict as error:
-                raise Conflict(
-                    f"{purpose} need release {API_SOCKETS} on all nodes: {error}"
-                ) from error
 
 
 def task_identity(view: View, node_id: str, task_id: str) -> tuple[Caller, str]:

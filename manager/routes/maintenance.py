@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from common.audit_context import current_audit_context
-from common.errors import Conflict, Invalid, NotFound
+from common.errors import Invalid, NotFound
 from common.model.caller_context import non_admin_caller
 from common.model.node import Node
 from common.model.service import RouteMaintenance
@@ -24,8 +24,7 @@ from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, all_routes
 from manager.store.node_version_checks import (
     MAINTENANCE_PAGES,
-    check_manager_releases,
-    require_min_release,
+    check_node_releases,
 )
 from manager.store.view import Tx, View
 
@@ -112,15 +111,7 @@ def _no_route(view: View, host: str) -> NotFound:
 
 def check_releases(view: View) -> None:
     """Raise Conflict unless all nodes can serve the pages."""
-    check_manager_releases(view, MAINTENANCE_PAGES, "maintenance pages")
-    for node in view.find(Node):
-        if not node.description.engine.engine_version:
-            continue  # its join broke off
-        try:
-            require_min_release(node, MAINTENANCE_PAGES)
-        except Conflict as error:
-            needed = f"maintenance pages need release {MAINTENANCE_PAGES} on all nodes"
-            raise Conflict(f"{needed}: {error}") from error
+    check_node_releases(view, MAINTENANCE_PAGES, "maintenance pages")
 
 
 def nodes_with_proxy(view: View) -> list[Node]:

@@ -28,7 +28,6 @@ from common.model.task import (
 )
 from manager.routes.listing import all_routes
 from manager.specs import revisions
-from manager.store.node_version_checks import ROUTES, check_manager_releases, require_min_release
 from manager.store.view import Tx, View
 
 Networks = tuple[NetworkAttachmentConfig, ...]
@@ -85,7 +84,6 @@ def sync_proxy_network(
     """
     others = tuple(attachment for attachment in wanted if attachment.target != routes.NETWORK_ID)
     if extension_labels.ROUTE in spec.labels:
-        _check_releases(tx, is_new=old is None or extension_labels.ROUTE not in old.spec.labels)
         _put_network(tx)
     elif spec != SPEC and not (old and is_proxy(old.spec)):
         # Clients send the stored networks back when they remove the label.
@@ -96,17 +94,6 @@ def sync_proxy_network(
             )
         return others
     return (*others, _ATTACHMENT)  # last, because the first network gives the host name its address
-
-
-def _check_releases(view: View, *, is_new: bool) -> None:
-    """Raise Conflict unless all nodes can run a proxy, and keep tasks on its network apart."""
-    check_manager_releases(view, ROUTES, "routes")
-    for node in view.find(Node) if is_new else ():
-        if node.description.engine.engine_version:
-            try:
-                require_min_release(node, ROUTES)
-            except Conflict as error:
-                raise Conflict(f"routes need release {ROUTES} on all nodes: {error}") from error
 
 
 def _put_network(tx: Tx) -> None:

@@ -6,7 +6,6 @@ from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
 from common.model.caller_context import non_admin_caller
-from common.model.node import Node
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.protocol import route_settings
@@ -15,11 +14,9 @@ from manager.routes import error_page, maintenance, proxy_service
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
 from manager.specs import defaults, extensions
 from manager.store.node_version_checks import (
-    ROUTE_CHECKS,
-    ROUTE_OPTIONS,
     ROUTE_SETTINGS,
     check_manager_releases,
-    require_min_release,
+    check_node_releases,
 )
 from manager.store.view import View
 
@@ -58,21 +55,16 @@ def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> N
 
     An old node that joins later blocks no update. It refuses the requests of such routes.
     """
-    if (label := extension_labels.ROUTE_CHECK) in spec.labels:
-        check_manager_releases(view, ROUTE_CHECKS, f"routes with the label {label}")
-    had_page = old is not None and extension_labels.ROUTE_PAGE in old.spec.labels
-    if extension_labels.ROUTE_PAGE in spec.labels and not had_page:
+    old_labels = old.spec.labels if old is not None else {}
+    added = spec.labels.keys() - old_labels.keys()
+    if extension_labels.ROUTE_PAGE in added:
         maintenance.check_releases(view)
-    had = _newer_features(old.spec) if old else {}
-    for feature, release in _newer_features(spec).items():
-        check_manager_releases(view, release, feature)
-        for node in view.find(Node) if feature not in had else ():
-            if node.description.engine.engine_version:
-                try:
-                    require_min_release(node, release)
-                except Conflict as error:
-                    needed = f"{feature} need release {release} on all nodes"
-                    raise Conflict(f"{needed}: {error}") from error
+    for label in _SETTINGS:
+        feature = f"routes with the label {label}"
+        if label in added:
+            check_node_releases(view, ROUTE_SETTINGS, feature)
+        elif label in spec.labels:
+            check_manager_releases(view, ROUTE_SETTINGS, feature)
 
 
 def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) -> None:
@@ -92,21 +84,6 @@ def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) ->
                 f"label {label} of {spec.name}: the secret is not found; create it first"
                 f"{visibility.restricted_role_hint()}"
             )
-
-
-def _newer_features(spec: ServiceSpec) -> dict[str, str]:
-    """Return what `spec` uses that 0.3.0 cannot read, in the plural, with its first release."""
-    found = [f"routes with the label {name}" for name in _OPTIONS if name in spec.labels]
-    if routes.WILDCARD in spec.labels.get(extension_labels.ROUTE, ""):
-        found.append("wildcard hosts")
-    ranges = spec.labels.get(extension_labels.ROUTE_TRUSTED, "").split(",")
-    if sum(bool(one.strip()) for one in ranges) > extensions.RANGES_MAX:
-        found.append(f"more than {extensions.RANGES_MAX} trusted ranges")
-    releases = dict.fromkeys(found, ROUTE_OPTIONS)
-    for name in _SETTINGS:
-        if name in spec.labels:
-            releases[f"routes with the label {name}"] = ROUTE_SETTINGS
-    return releases
 
 
 def _check_labels(spec: ServiceSpec) -> None:

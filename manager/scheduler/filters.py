@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from common.docker.image_reference import is_shared_image
 from common.errors import Invalid
 from common.model import project_mounts, routes
 from common.model.extension_labels import BACKUP_OF, RUN_OF
@@ -27,7 +26,6 @@ from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet, can_run_proxy, is_ready
 from manager.scheduler.task_resources import TaskResources
 from manager.specs import constraint
-from manager.store.node_version_checks import SHARED_IMAGES
 
 LISTED_MAX = 3  # maximum number of constraints in an explanation
 ROOM_REMEDY = "it starts once there is room, so stop other tasks or add a node"
@@ -245,19 +243,15 @@ def _encryption(task: Task) -> NodeFilter | None:
 
 
 def _release(task: Task) -> NodeFilter | None:
-    """Keep a task from nodes that would ignore its project mounts, or pull its shared image."""
-    spec = task.spec.container_spec
-    if mounts := project_mounts.from_spec(spec):
-        what = "paths of projects"
-        release = project_mounts.required_release(mounts)
-    elif spec is not None and is_shared_image(spec.image):
-        what, release = "shared images", SHARED_IMAGES
-    else:
+    """Keep a task from nodes that cannot prepare its project mounts."""
+    mounts = project_mounts.from_spec(task.spec.container_spec)
+    if not any(mount.is_extended for mount in mounts):
         return None
+    release = project_mounts.EXTENDED_RELEASE
     return NodeFilter(
         FilterKind.RELEASE,
         lambda info, node: not is_older(node.description.engine.engine_version, release),
-        f"release too old for {what} on {{}}",
+        "release too old for paths of projects on {}",
     )
 
 

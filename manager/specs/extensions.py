@@ -22,8 +22,6 @@ from manager.specs import api_socket_labels, cron
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
-# What release 0.2.0 does not read in a duration: the units ns, us, d and w, and .5s or 5.s
-_NEWER_DURATION = re.compile(r"[nuµμdw]|(?<!\d)\.|\.(?!\d)")
 _TARGET = re.compile(r"(\d{1,12}(?:\.\d{1,6})?)([kmg%]?)b?")
 _SIZES = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 REPLICAS_MAX = 100_000
@@ -376,15 +374,6 @@ def parse_nonempty(name: str, text: str) -> str:
     if not text:
         raise Invalid(f"label {name} is empty; give it a value, or remove it")
     return text
-
-
-def uses_new_time_syntax(labels: Mapping[str, str]) -> bool:
-    """Whether a schedule or a duration in `labels` has a form that release 0.2.0 cannot read."""
-    schedules = (extension_labels.SCHEDULE, extension_labels.BACKUP)
-    durations = (extension_labels.LOSS_GRACE, extension_labels.AUTOSCALE_COOLDOWN)
-    return any(cron.has_time_zone(labels.get(name, "")) for name in schedules) or any(
-        _NEWER_DURATION.search(labels.get(name, "")) for name in durations
-    )
 
 
 def parse_duration_label(name: str, text: str) -> dt.timedelta:

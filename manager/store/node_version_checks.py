@@ -8,28 +8,13 @@ from manager.store.new_fields import upgrade_blocker
 from manager.store.view import View
 
 LOCAL_VOLUMES = "0.2.0"  # first release whose nodes answer requests about local volumes
-BACKUPS = "0.2.0"  # first release that knows the labels shoal.backup…
-TIMES = "0.3.0"  # first release that reads time zones in schedules, and durations such as 2d
-ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs proxies
 VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
-ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
-API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
-SHARED_PORTS = "0.3.0"  # first release that knows the label shoal.publish.over
-SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
 VOLUME_RECORDS = (
     "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
 )
-REPOSITORY_BACKUPS = "0.4.0"  # first release that runs restic, and knows shoal.backup.pause
-ROUTE_OPTIONS = "0.4.0"  # first release that knows wildcard hosts, shoal.route.strip and so on
-ROUTE_CHECKS = "0.5.0"  # first release that knows the label shoal.route.check
 MAINTENANCE_PAGES = "0.6.0"  # first release whose proxies serve them
 ROUTE_SETTINGS = "0.6.0"  # first release that knows shoal.route.allow and so on
-PORT_CHECKS = "0.5.0"  # first release whose nodes check the published ports of their tasks
-BACKEND_PORTS = "0.4.0"  # first release whose digest covers `IngressBackend.ports`, `Peer.ipv4`
 TASK_NAMES = "0.6.0"  # first release whose digest covers `OverlayEndpoint.hostname` and so on
-INTERNAL_MARKS = "0.4.0"  # first release that stores `NetworkAttachment.internal`
-SIBLINGS = "0.5.0"  # first release that knows the label shoal.volumes.with
-PATH_RESTORES = "0.5.0"  # first release that restores single paths, and measures snapshots
 EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume moves to them
 STATEFUL_SERVICES = "0.6.0"  # first release that knows shoal.stateful and shoal.data_version
 REPLICATION_GROUPS = "0.6.0"  # first release that knows the label shoal.replicated
@@ -39,7 +24,6 @@ SPARE_IMAGES = "0.6.0"  # first release whose nodes keep spare copies of images
 NEWER_WRITES = "0.6.0"  # first release that stores `VolumeCopy.newer_writes`
 STACK_PATTERNS = "0.6.0"  # first release whose roles can name stacks by a pattern, such as pr-*
 EXPIRY = "0.6.0"  # first release that stores `Stack.expiry`
-TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 
 def require_min_release(node: Node, needed: str) -> None:
@@ -59,3 +43,15 @@ def check_manager_releases(view: View, needed: str, purpose: str) -> None:
         if is_older(cluster.release, needed):
             why = upgrade_blocker(cluster, view.find(Node))
             raise Conflict(f"{purpose} need release {needed} on all managers: {why}")
+
+
+def check_node_releases(view: View, needed: str, purpose: str) -> None:
+    """Like `check_manager_releases`, but the workers need that release, too."""
+    check_manager_releases(view, needed, purpose)
+    for node in view.find(Node):
+        if not node.description.engine.engine_version:
+            continue  # its join broke off
+        try:
+            require_min_release(node, needed)
+        except Conflict as error:
+            raise Conflict(f"{purpose} need release {needed} on all nodes: {error}") from error

@@ -9,9 +9,7 @@ from msgspec.structs import replace
 from common.errors import Conflict, Invalid, Unavailable
 from common.model.host_paths import PATHS_MAX, PathsFoundOnNode
 from common.model.node import Node, NodeState
-from common.model.project_mounts import RELEASE
 from common.protocol.local_volumes import FIND_PATHS, VolumeRequest
-from common.release_versions import is_older
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.queries.nodes import hostname_or_id
 
@@ -32,8 +30,6 @@ async def query_host_paths(
         row = PathsFoundOnNode(node_id=node.id, hostname=hostname_or_id(node))
         if node.status.state is NodeState.DOWN:
             return replace(row, unknown="absent")
-        if is_older(node.description.engine.engine_version, RELEASE):
-            return replace(row, unknown="old")
         try:
             async with asyncio.timeout_at(deadline), turn:
                 found = (await requests.request(node.id, request)).paths

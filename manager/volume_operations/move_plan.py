@@ -301,7 +301,7 @@ def _respecify(
     changed, spec = service, follow(service.spec)
     if spec != service.spec:
         cause = f"{move.noun} of volume {move.volume_names[0]}"
-        changed = revisions.with_new_revision(service, spec, cause, now, current_author(tx))
+        changed = revisions.with_new_revision(service, spec, cause, now, current_author())
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)

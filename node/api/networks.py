@@ -201,7 +201,7 @@ class NetworkRoutes:
     async def disconnect(self, request: web.Request) -> web.StreamResponse:
         asked = await params.read_body(request, NetworkDisconnect)
         network = request.match_info["id"]
-        container, here = _container(asked.container), self._daemon.manager
+        container = _container(asked.container)
         if FORWARDED_HEADER not in request.headers:
             try:
                 self._daemon.engine.find(container)
@@ -214,13 +214,8 @@ class NetworkRoutes:
             # As in Docker, `force` removes an endpoint that has no container here. Only networks of
             # the cluster can have one.
             own = {row[key] for row in self._daemon.networks.list() for key in ("Name", "Id")}
-            if here is None or network in own:
+            if self._daemon.manager is None or network in own:
                 raise NotFound(f"endpoint {container[:80]} not found on this node")
-            # Imported on first use, because only managers need it.
-            from manager.store.node_version_checks import check_manager_releases
-
-            # A leader of an older release would disconnect its own container with this name.
-            check_manager_releases(here.store.view(), "0.3.0", "forced disconnections")
         return await self._release_endpoint(request)
 
     async def _release(self, request: web.Request) -> web.StreamResponse:

@@ -17,7 +17,6 @@ from typing import Protocol
 import aiohttp
 from aiohttp import web
 
-from common import legacy_messages
 from common.asyncio_tasks import race
 from common.audit_context import current_audit_context
 from common.crypto.tls import MANAGER
@@ -111,15 +110,13 @@ async def forward_to_leader(
             await asyncio.sleep(_PAUSE_S)
             continue
         async with answer:
-            begun = await answer.read() if answer.status == 404 else b""
-            code = answer.headers.get(HEADER)
-            if code == Reason.UNKNOWN_ROUTE or begun == legacy_messages.UNKNOWN_ROUTE_BODY:
+            if answer.headers.get(HEADER) == Reason.UNKNOWN_ROUTE:
                 raise Conflict(
                     f"the leading manager {leader} has an earlier release of Shoal, which cannot "
                     "do this; install this release there, too",
                     reason=Reason.UNKNOWN_ROUTE,
                 )
-            return await _relay(request, answer, begun, partial(_is_replaced, manager, leader))
+            return await _relay(request, answer, partial(_is_replaced, manager, leader))
 
 
 async def _send_request(
@@ -180,10 +177,9 @@ async def _is_replaced(manager: ForwardingManager, leader: str) -> bool:
 async def _relay(
     request: web.Request,
     answer: aiohttp.ClientResponse,
-    begun: bytes,
     is_replaced: Callable[[], Awaitable[bool]],
 ) -> web.StreamResponse:
-    """Send `answer` to the client. `begun` is the part of its body that was already read."""
+    """Send `answer` to the client."""
     response = web.StreamResponse(status=answer.status, reason=answer.reason)
     for name, value in answer.headers.items():
         if name.lower() not in _HOP_BY_HOP:
@@ -191,7 +187,6 @@ async def _relay(
     response.content_length = answer.content_length
     await response.prepare(request)
     try:
-        await response.write(begun)
         while part := await _next(request, answer.content, is_replaced):
             await response.write(part)
         await response.write_eof()

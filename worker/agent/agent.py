@@ -363,7 +363,6 @@ class Agent:
                 boot_id=self._host.boot_id,
                 listener=self._membership.state.address,
                 digest=self._networks.digest(),
-                volumes=local.inventory(),
                 volume_report=stack.enter_context(local.report_session()),
                 checks_paths=self._paths is not None,
                 drains=self._executor.drains,
@@ -432,21 +431,23 @@ class Agent:
     async def watch_for_reconnect(
         self,
         requests: Callable[[], set[type]],
-        send: Callable[[WarningsChanged], Awaitable[None]] | None,
+        send: Callable[[WarningsChanged], Awaitable[None]],
     ) -> None:
         """Raise _NewSessionNeeded when the agent needs a new session.
 
         It needs one if there is another manager to try, or if the node's description has changed.
         While clients use the session, a changed description has to wait; see `HOLD_S`.
-        With `send`, changed warnings need no new session.
+        Changed warnings go to `send`, and need no new session.
         """
         told_at = _now()  # last time when the managers had the current description
         while True:
             # Managers refuse a node that opens sessions too often (`RATE_COUNT` in `liveness.py`).
             await asyncio.sleep(min(self._heartbeat_s, DESCRIBE_S))
             await self._networks.moved(DESCRIBE_S)
-            described, now = await self._host.describe(), _now()
-            if send and (warnings := described.warnings) != self._described.warnings:
+            described = await self._host.describe()
+            now = _now()
+            warnings = described.warnings
+            if warnings != self._described.warnings:
                 await send(WarningsChanged(warnings=warnings))
                 self._described = msgspec.structs.replace(self._described, warnings=warnings)
             if described == self._described:
@@ -501,10 +502,8 @@ class Agent:
     ) -> ExecRunner:
         return ExecRunner(request, self._executor.exec, send)
 
-    async def report_volumes(
-        self, hello: Hello, welcome: Welcome, send: Callable[[VolumesChanged], Awaitable[None]]
-    ) -> None:
-        await self._local_volumes.report_changes(hello.volumes, send, welcome.takes_volume_reports)
+    async def report_volumes(self, send: Callable[[VolumesChanged], Awaitable[None]]) -> None:
+        await self._local_volumes.report_changes(send)
 
     async def handle_volume_request(
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]

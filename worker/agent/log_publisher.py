@@ -89,9 +89,6 @@ class LogSender:
             request = self._request
             if task_id in request.after:
                 request = msgspec.structs.replace(request, tail=-1)
-            elif task_id in request.continue_ns:
-                since_ns = request.continue_ns[task_id]
-                request = msgspec.structs.replace(request, since_ns=since_ns, tail=-1)
             async with contextlib.aclosing(self._executor.logs(task_id, request)) as lines:
                 async for line in lines:
                     await self._put(line)

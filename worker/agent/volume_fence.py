@@ -2,8 +2,7 @@
 
 The leader does the same for the tasks that it knows
 (`manager/dispatcher/assignments/volume_fence.py`). Only the node knows the others: orphaned and
-deleted tasks, and containers that belong to no service. It also starts tasks without a leader, and
-under a leader of an earlier release.
+deleted tasks, and containers that belong to no service. It also starts tasks without a leader.
 """
 
 import contextlib

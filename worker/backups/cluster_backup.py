@@ -38,7 +38,7 @@ async def back_up_cluster(
         notes = await files.write(directory)
         saved = await restic.backup(directory, wanted, verify=task.verify)
     if task.verify:
-        await restic.mark_finished([saved.id], may_mark=task.has_new_managers)
+        await restic.mark_finished([saved.id])
     return BackupResult(snapshots=(saved,), sent_bytes=restic.sent_bytes, notes=notes)
 
 

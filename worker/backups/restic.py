@@ -160,16 +160,16 @@ class Restic:
         arguments = ["dump", "--cache-dir", "/tmp", id, "/"]  # our cache could hide damage
         await self._run(ResticCommand(arguments, writes=False, discards_output=True))
 
-    async def mark_finished(self, ids: Sequence[str], *, may_mark: bool = False) -> None:
+    async def mark_finished(self, ids: Sequence[str]) -> None:
         """Remove the tag of unfinished snapshots. That gives them new ids.
 
-        Any other lock prevents that. With `may_mark`, an empty snapshot then marks them as
-        finished, until `forget` removes their tag.
+        Any other lock prevents that. An empty snapshot then marks them as finished, until
+        `forget` removes their tag.
         """
         try:
             await self._remove_tag(ids)
         except ResticFailed as error:
-            if error.cause is not restic_errors.LOCKED or not may_mark:
+            if error.cause is not restic_errors.LOCKED:
                 raise
             tags = (f"--tag={FINISHES}{id}" for id in ids)
             async with scratch_directory(self.host.engine, "marker-") as empty:

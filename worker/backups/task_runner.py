@@ -37,7 +37,7 @@ class BackupTaskRunner:
             failure = backups.PAUSE_TOO_SHORT
             if isinstance(error, restic_errors.ResticFailed):
                 failure = _FAILURES.get(error.cause, "")
-            if not failure or not task.has_new_managers:
+            if not failure:
                 raise
             return BackupResult(failure=failure, error=str(error))
 

@@ -28,7 +28,8 @@ async def back_up_volumes(
 
     `known` has the repository and the times of each volume's last backup, and is updated.
     """
-    engine, made_at = restic.host.engine, task.made_at
+    engine = restic.host.engine
+    made_at = task.made_at
     if made_at is None:
         raise Invalid("a backup needs a time")
     await restic.host.check_prerequisites(task.repository)  # before anything is paused
@@ -40,7 +41,8 @@ async def back_up_volumes(
         return BackupResult(refused=refused)
     to_copy: set[Path] = set()
     paused_s = 0.0
-    names, address = [one.name for one in present], task.repository.address
+    names = [volume.name for volume in present]
+    address = task.repository.address
     before = {name: known.pop(name) for name in names if name in known}
     last = {name: times for name, (to, times) in before.items() if to == address}
     for _ in range(ATTEMPTS):
@@ -56,38 +58,14 @@ async def back_up_volumes(
         ) as copy:
             paused_s = max(paused_s, copy.paused_s)
             empty = await read_in_thread(_without_data, copy.directory, present)
-            saved = []
             filled = [volume for volume in present if volume.name not in empty]
-            for volume in filled:
-                snapshot = Snapshot(
-                    id="",
-                    name=volume.saved_as or volume.name,
-                    made_at=made_at,
-                    size=0,
-                    stack=volume.stack,
-                    key=volume.key,
-                    cluster_id=task.cluster_id,
-                    plan_id=task.plan_id,
-                    is_interim=task.is_interim,
-                )
-                directory = copy.directory / volume.name
-                # Links give old files a new ctime each time, so restic would read them all.
-                by_mtime = copy.has_links and volume.name in copy.true_mtimes
-                saved.append(
-                    await restic.backup(
-                        directory,
-                        snapshot,
-                        unfinished=copy.has_links,
-                        by_mtime=by_mtime,
-                        verify=task.verify,
-                    )
-                )
-            ids = [one.id for one in saved]
+            saved = [await _save(restic, task, made_at, copy, volume) for volume in filled]
+            ids = [snapshot.id for snapshot in saved]
             changed = await copy.changed_files() if ids and copy.has_links else set()
         now_ns = time.time_ns()
         if not changed:
             if ids and (copy.has_links or task.verify):
-                await restic.mark_finished(ids, may_mark=task.has_new_managers)
+                await restic.mark_finished(ids)
             made = LastBackup(copy.copied_ns, now_ns, copy.inodes)
             known |= {volume.name: (address, made) for volume in filled}
             return BackupResult(
@@ -102,7 +80,9 @@ async def back_up_volumes(
                 },
             )
         to_copy |= changed
-        last = {name: one._replace(unlinked_ns=now_ns) for name, one in copy.true_mtimes.items()}
+        last = {
+            name: times._replace(unlinked_ns=now_ns) for name, times in copy.true_mtimes.items()
+        }
         try:
             await restic.discard(ids)
         except restic_errors.ResticFailed as error:
@@ -112,6 +92,36 @@ async def back_up_volumes(
     raise Conflict(
         f"old files such as {min(changed).name} were changed during each of {ATTEMPTS} attempts to "
         "back them up; try again"
+    )
+
+
+async def _save(
+    restic: Restic,
+    task: BackupTask,
+    made_at: dt.datetime,
+    copy: StagedVolumes,
+    volume: BackupVolume,
+) -> Snapshot:
+    """Send the staged copy of `volume` to the repository."""
+    snapshot = Snapshot(
+        id="",
+        name=volume.saved_as or volume.name,
+        made_at=made_at,
+        size=0,
+        stack=volume.stack,
+        key=volume.key,
+        cluster_id=task.cluster_id,
+        plan_id=task.plan_id,
+        is_interim=task.is_interim,
+    )
+    # Links give old files a new ctime each time, so restic would read them all.
+    by_mtime = copy.has_links and volume.name in copy.true_mtimes
+    return await restic.backup(
+        copy.directory / volume.name,
+        snapshot,
+        unfinished=copy.has_links,
+        by_mtime=by_mtime,
+        verify=task.verify,
     )
 
 

@@ -21,8 +21,6 @@ from common.asyncio_tasks import (
 from common.disk.disk_space import read_disk_space
 from common.disk.disk_usage import DirectoryUsage, measure_directory
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe_error
-from common.model.extension_labels import STACK
-from common.model.node import VolumeInventory
 from common.protocol.backups import BackupResult, BackupTask
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.local_volumes import (
@@ -47,7 +45,6 @@ from common.protocol.local_volumes import (
     VolumeReport,
     VolumeRequest,
     VolumesChanged,
-    fits_size_limit,
 )
 from common.waiting import at_most
 from worker.volumes import (
@@ -110,17 +107,6 @@ class VolumeRequestHandler:
         self._open_volume = open_volume
         self._replacing = asyncio.Lock()  # a new leader repeats the request of the last one
 
-    def inventory(self) -> VolumeInventory | None:
-        """Return the names of this node's volumes, or None if there are too many to report."""
-        named = [each for each in self._volumes.records() if ANONYMOUS not in each.labels]
-        # A volume whose record is corrupt counts as plain: its files may be nowhere else.
-        found = VolumeInventory(
-            plain=tuple(v.name for v in named if v.driver == LOCAL and not v.options),
-            mounted=tuple(v.name for v in named if v.driver != LOCAL or v.options),
-            stacks={v.name: v.labels[STACK] for v in named if STACK in v.labels},
-        )
-        return found if fits_size_limit(found) else None
-
     def report_session(self) -> AbstractContextManager[VolumeReport]:
         """Give all named volumes for a hello.
 
@@ -128,33 +114,21 @@ class VolumeRequestHandler:
         """
         return self._volumes.feed.subscribe()
 
-    async def report_changes(
-        self,
-        known: VolumeInventory | None,
-        send: Callable[[VolumesChanged], Awaitable[None]],
-        takes_reports: bool = False,
-    ) -> None:
-        """Send each change since the hello, which had the inventory `known`, until cancelled.
+    async def report_changes(self, send: Callable[[VolumesChanged], Awaitable[None]]) -> None:
+        """Send each change since the hello, until cancelled.
 
-        Without `takes_reports`, the leader gets the whole inventory each time. Raises Unavailable
-        if the leader needs a new hello.
+        Raises Unavailable if the leader needs a new hello.
 
         First name the copies that moves have left here, so that the leader can have them deleted.
         """
         copies: tuple[str, ...] = ()
         with contextlib.suppress(OSError):  # the next session tries again
             copies = await read_in_thread(incoming_move_ids, self._volumes.root)
-        if copies and takes_reports:
+        if copies:
             await send(VolumesChanged(report=VolumeReport(), copies=copies))
-        elif copies:
-            await send(VolumesChanged(inventory=known, copies=copies))
         while True:
             report = await self._volumes.feed.next_report()
-            if takes_reports:
-                await send(VolumesChanged(report=report))
-            elif (found := self.inventory()) != known:
-                known = found
-                await send(VolumesChanged(inventory=found))
+            await send(VolumesChanged(report=report))
             await asyncio.sleep(REPORT_PAUSE_S)
 
     async def serve(self, request: VolumeRequest, send: Send) -> None:

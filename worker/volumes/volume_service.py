@@ -493,7 +493,7 @@ class VolumeService:
         if volume is None:
             raise Conflict(f"the copy of volume {name} is gone from this node")
         self._volumes[name] = volume
-        if volume.is_plain_directory:  # the leader's mark comes later, and one of 0.3.0 sends none
+        if volume.is_plain_directory:  # the leader's mark comes later
             await self._marks.protect_from_prune(name)
         self._publish("volume", "create", name, {"driver": LOCAL})
 

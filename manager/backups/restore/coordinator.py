@@ -38,11 +38,6 @@ from manager.queries.nodes import hostname_or_id, is_ready
 from manager.specs import local_volumes
 from manager.specs.local_volumes import VolumeScope
 from manager.specs.replication_groups import group_key
-from manager.store.node_version_checks import (
-    PATH_RESTORES,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import Store, View
 from manager.volume_operations import change_state, move_plan, multi_node_changes
 from manager.volume_operations.change_types import Restore, staging_volume_name
@@ -133,7 +128,6 @@ class RestoreCoordinator:
         ready = [node for node in view.all(Node) if is_ready(view, node.id)]
         if (node := max(ready, key=lambda one: one.id == home, default=None)) is None:
             raise Conflict("no node is ready; see: shoal why")
-        require_min_release(node, PATH_RESTORES)
         source = RepositorySource(view, repository, self._moves.disks, request)
         snapshot = (await source.choose_snapshots(node.id, [volume]))[volume]
         return node.id, BackupDownload(repository.plan.kit.repository, snapshot, path)
@@ -156,8 +150,6 @@ class RestoreCoordinator:
             is_selected = volume in selection.only or not selection.only
             return is_selected and all(volume not in p.volumes for p in parts)
 
-        if request.path:
-            check_manager_releases(view, PATH_RESTORES, "restores of single paths")
         by_job = [one for one in selection.services if _uses_job(view, request, selection, one)]
         replicated_groups.check_no_job(view, by_job)
         for service in by_job:

@@ -15,14 +15,12 @@ from common.model.node import Node
 from common.model.service import Service
 from common.protocol.backups import MEASURE, RESTORE, BackupVolume
 from common.protocol.local_volumes import PROGRESS_S, VolumeReply
-from common.release_versions import is_older
 from manager.backups import coverage, snapshot_selection
 from manager.backups.repository import RemoteRepository
 from manager.backups.restore import empty_volume_guard, replicated_groups
 from manager.backups.restore.placement import source_and_target_nodes
 from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
 from manager.backups.restore.volume_selection import resolve_volume_path
-from manager.store.node_version_checks import PATH_RESTORES, REPOSITORY_BACKUPS, require_min_release
 from manager.store.store import View
 from manager.volume_operations.change_types import Restore
 from manager.volume_operations.multi_node_changes import parent_change_id
@@ -70,13 +68,11 @@ class RepositorySource:
             beside = (home[other] for other, user in volumes.items() if user is service)
             old, node = source_and_target_nodes(view, service, request, home[name] or max(beside))
             places[name] = old, node
-        for name, (old, node) in list(places.items()):
+        for name, (old, _) in list(places.items()):
             # A restored volume is a directory of the node, which must not replace a file server.
             if records.has_driver_or_options(view, name, old.id):
                 skipped[name] = "it has options or a driver"
                 del places[name]
-            else:
-                require_min_release(node, PATH_RESTORES if path else REPOSITORY_BACKUPS)
         chosen = {}
         if places:
             reader = next(iter(places.values()))[1]
@@ -143,8 +139,6 @@ class RepositorySource:
         return chosen
 
     async def _room(self, node: Node, chosen: Mapping[str, Snapshot], path: str) -> int:
-        if is_older(node.description.engine.engine_version, PATH_RESTORES):
-            return sum(one.size for one in chosen.values())
         volumes = tuple(BackupVolume(name=k, snapshot=one, path=path) for k, one in chosen.items())
         return (await self._repository.run_task(node.id, MEASURE, volumes=volumes)).needed_bytes
 

@@ -17,12 +17,6 @@ from manager.queries.backup_job_template import find_backup_template
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import local_volumes
 from manager.specs.local_volumes import NamedVolume, VolumeScope
-from manager.store.node_version_checks import (
-    LOCAL_VOLUMES,
-    VOLUME_HOMES,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import View
 from manager.volume_operations import move_plan
 from manager.volume_operations.move_checks import uncopied_volume_warnings
@@ -52,10 +46,7 @@ def source_and_target_nodes(
             f"them elsewhere: {elsewhere}"
         )
     new = find_node(view, to or old_id)
-    require_min_release(new, LOCAL_VOLUMES)
     move_plan.check_node_usable(new, is_new=True)
-    if old_id not in ("", new.id):
-        check_manager_releases(view, VOLUME_HOMES, "restores on another node")
     return move_plan.source_node(view, old_id or new.id), new
 
 

@@ -45,11 +45,10 @@ class EndpointTableEntry(msgspec.Struct, frozen=True, gc=False):
     topics: Topics
 
 
-def node_entries(node: Node, *, with_ipv4: bool = True) -> list[EndpointTableEntry]:
+def node_entries(node: Node) -> list[EndpointTableEntry]:
     """Return the entry with which other nodes reach `node`, if it has an index and an address.
 
     The entry also admits its packets, so a node that has left the cluster has none.
-    `with_ipv4`: whether all nodes know `Peer.ipv4`.
     """
     if not node.index or not node.status.addr or node.status.reason is Reason.NODE_LEFT:
         return []
@@ -60,7 +59,7 @@ def node_entries(node: Node, *, with_ipv4: bool = True) -> list[EndpointTableEnt
         address=node.status.addr,
         tunnel_key=node.description.tunnel_key,
         ipv6=node.description.addresses6 or UNSET,
-        ipv4=ipv4 if ipv4 and with_ipv4 else UNSET,
+        ipv4=ipv4 or UNSET,
     )
     return [EndpointTableEntry(peer, ON_ALL_NODES)]
 

@@ -20,7 +20,7 @@ from manager.dispatcher.assignments.route_table import RouteTable
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
 from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
-from manager.store.node_version_checks import BACKEND_PORTS, TASK_NAMES
+from manager.store.node_version_checks import TASK_NAMES
 
 
 class EndpointTracker:
@@ -38,7 +38,6 @@ class EndpointTracker:
         self._network_ids: dict[str, str] = {}  # by name
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
-        self._old_nodes: set[str] = set()  # ids of nodes before the release BACKEND_PORTS
         self._nodes_without_names: set[str] = set()  # ids of nodes before the release TASK_NAMES
 
     def unindexed_objects(self) -> list[Object]:
@@ -50,7 +49,6 @@ class EndpointTracker:
 
     def put_node(self, node: Node) -> None:
         release = node.description.engine.engine_version  # "" until a new node has connected
-        self._set_old(node.id, bool(release) and is_older(release, BACKEND_PORTS))
         self._set_without_names(node.id, bool(release) and is_older(release, TASK_NAMES))
         self._show_node(node)
 
@@ -111,7 +109,6 @@ class EndpointTracker:
                 self._count(old, -1)
                 self.routes.on_task_changed(old)
             case Node():
-                self._set_old(old.id, False)
                 self._set_without_names(old.id, False)
             case Service():
                 self._note_networks(old, wanted=False)
@@ -190,16 +187,6 @@ class EndpointTracker:
             for task in self._index.tasks_of_service(service_id):
                 self._show_task(task)
 
-    def _set_old(self, node_id: str, is_old: bool) -> None:
-        if is_old != (node_id in self._old_nodes):
-            self._old_nodes ^= {node_id}
-            if self._old_nodes <= {node_id}:  # it is the first one, or was the last one
-                for node in self._index.nodes.values():
-                    self._show_node(node)
-                for service_id in sorted(self._ingress):
-                    for task in self._index.serving_tasks(service_id):
-                        self._show_task(task)
-
     def _set_without_names(self, node_id: str, is_without: bool) -> None:
         if is_without != (node_id in self._nodes_without_names):
             self._nodes_without_names ^= {node_id}
@@ -221,13 +208,14 @@ class EndpointTracker:
         return task_names(task, service, node, active=active)
 
     def _show_node(self, node: Node) -> None:
-        entries = endpoint_entries.node_entries(node, with_ipv4=not self._old_nodes)
+        entries = endpoint_entries.node_entries(node)
         self._table.replace_entries(_owner(node), entries)
 
     def _show_task(self, task: Task) -> None:
-        ingress, active = task.service_id in self._ingress, self._index.is_serving(task)
+        ingress = task.service_id in self._ingress
+        active = self._index.is_serving(task)
         ports: tuple[PublishedPort, ...] = ()
-        if ingress and active and not self._old_nodes:
+        if ingress and active:
             ports = endpoint_entries.previous_ports(task, self._index.services[task.service_id])
         names = self._names(task, active=active)
         entries = endpoint_entries.task_entries(

@@ -265,9 +265,9 @@ class RouteTable:
         exceptions = Maintenance(
             digest=route_password.token_digest(stored.token),
             allow=stored.allow,
-            servers=entry.servers or entry.guarded_servers,
+            servers=entry.servers,
         )
-        return replace(entry, maintenance=exceptions, servers=(), guarded_servers=())
+        return replace(entry, maintenance=exceptions, servers=())
 
     def _entry(
         self,
@@ -284,14 +284,12 @@ class RouteTable:
         # Without a usable password, the route is closed to everybody.
         has_servers = not route.redirect and (digest or not route.password)
         servers = _servers(route, targets) if has_servers else ()
-        is_guarded = route.password or route.strips
         answers = self._answers.get(route.service.id, {})
         return RouteEntry(
             host=route.host,
             path=route.path,
             service=route.service.spec.name,
-            servers=() if is_guarded else servers,
-            guarded_servers=servers if is_guarded else (),
+            servers=servers,
             check=route.check,
             page_schemes=tuple(
                 scheme

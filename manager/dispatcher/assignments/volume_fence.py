@@ -1,7 +1,7 @@
 """Finds the tasks that must not start yet, because a stopping task on their node has their volume.
 
 Agents check this, too (`worker/agent/volume_fence.py`). But an agent hears of a stop only after the
-stop barrier, and agents of earlier releases do not check it. This module does no I/O.
+stop barrier. This module does no I/O.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,7 @@
 """Has each node try the overlay data path to a few others, and stores what is wrong.
 
-The leader chooses the peers, because it knows which nodes can answer: not those of older releases,
-nor those that are down or still joining. A node's work does not grow with the cluster.
+The leader chooses the peers, because it knows which nodes can answer: not those that are down or
+still joining. A node's work does not grow with the cluster.
 """
 
 import asyncio
@@ -20,7 +20,6 @@ from common.model.node import Node, NodeCheckResults, NodeState, UnreachablePeer
 from common.protocol import validate_agent_reports
 from common.protocol.overlay_probes import SAMPLES, PathCheck, PathReport
 from common.protocol.timeouts import ANSWER_S, WORK_S
-from common.release_versions import is_older
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -77,11 +76,9 @@ class ConnectivityChecks:
         self._clock = clock
         self._rng = rng
         self._sessions: dict[str, _Session] = {}
-        # These three are calculated once for all nodes, and again at the time `_stale_at`.
+        # These two are calculated once for all nodes, and again at the time `_stale_at`.
         self._ids: list[str] = []
         self._mtu = 0
-        # Nodes before release 0.3.0 keep their MTU, and their packets must still fit everywhere.
-        self._has_older_nodes = False
         self._stale_at = 0.0
 
     async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
@@ -144,8 +141,7 @@ class ConnectivityChecks:
     async def _request_report(self, session: _Session, peers: Iterable[int]) -> PathReport:
         session.number += 1
         session.answer = asyncio.get_running_loop().create_future()
-        mtu = 0 if self._has_older_nodes else self._mtu
-        session.send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
+        session.send(PathCheck(number=session.number, mtu=self._mtu, peers=tuple(peers)))
         async with asyncio.timeout(WORK_S):
             report = await session.answer
         validate_agent_reports.check_data_path_report(report)
@@ -209,7 +205,6 @@ class ConnectivityChecks:
             # Nodes that are down count, too: the MTU should not change with each reboot.
             checks = (node.checks for node in self._store.view().all(Node))
             self._mtu = min((one.mtu for one in checks if one and one.mtu), default=0)
-            self._has_older_nodes = any(map(_keeps_its_mtu, self._store.view().all(Node)))
 
     def _peers(self, node_id: str, again: list[str]) -> dict[int, tuple[str, _Session]]:
         """Return the nodes to probe, by index: those of `again` that can answer, and some more."""
@@ -220,11 +215,6 @@ class ConnectivityChecks:
             if node and peer and peer.last and peer.last.probes:
                 found[node.index] = id, peer
         return found
-
-
-def _keeps_its_mtu(node: Node) -> bool:
-    release = node.description.engine.engine_version
-    return node.status.state is not NodeState.DOWN and bool(release) and is_older(release, "0.3.0")
 
 
 def _missed(before: _MissedProbes | None, peer: _Session) -> _MissedProbes:

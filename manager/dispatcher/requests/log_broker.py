@@ -46,10 +46,9 @@ class _NodeLogs:
     archive_of: str = ""  # see `LogRequest`
     request_id: str = ""
     asked_ns: int = 0  # time of the first attempt to send the request
-    # Task id -> time just after its last line that arrived. After a reconnect, the logs of the
-    # task continue from there.
-    continue_ns: dict[str, int] = field(default_factory=dict)
-    after: dict[str, tuple[int, int]] = field(default_factory=dict)  # the same, but exact
+    # Task id -> mark of its last line that arrived. After a reconnect, the logs of the task
+    # continue from there.
+    after: dict[str, tuple[int, int]] = field(default_factory=dict)
 
 
 class _Subscription:
@@ -215,7 +214,6 @@ class LogRelay:
             archive_of=part.archive_of,
             tail=part.tail,
             credit=CREDIT,
-            continue_ns=part.continue_ns.copy(),
             after=reader.request.after | part.after,
             late_ns=reader.request.late_ns + max(now_ns - part.asked_ns, 0),
         )
@@ -244,14 +242,13 @@ class LogRelay:
         match reply:
             case LogChunk() if self._requests.spend_credit(part.request_id):
                 lines = tuple(line for line in reply.lines if line.task_id in part.tasks)
-                for id in {line.task_id for line in lines} - part.continue_ns.keys():
+                for id in {line.task_id for line in lines} - part.after.keys():
                     self._note_named(part.tasks[id])
                 archived = tuple(
                     msgspec.structs.replace(line, node_id=part.node_id)
                     for line in reply.lines
                     if part.archive_of and line.task_name and line.task_id not in reader.tasks
                 )
-                part.continue_ns.update({line.task_id: line.time_ns + 1 for line in lines})
                 part.after.update({line.task_id: line.mark for line in lines if line.mark})
                 reader.push(part.request_id, archived + lines)
             case LogChunk():

@@ -16,7 +16,7 @@ from common.waiting import at_most
 from manager.dispatcher.assignments.endpoint_entries import previous_ports
 from manager.routes import baselines
 from manager.routes.port_status import PortStatus
-from manager.store.node_version_checks import PORT_CHECKS, PORT_RESULTS
+from manager.store.node_version_checks import PORT_RESULTS
 from manager.store.store import Store, View
 
 CHECK_S = 5.0
@@ -58,7 +58,7 @@ class PortChecks:
             return []
         statuses = []
         for task in view.find(Task, service_id=service.id):
-            if not _has_release(view, task.node_id, PORT_RESULTS):
+            if not _reports_open_ports(view, task.node_id):
                 continue
             unknown = TriedPorts(task_id=task.id, is_open={})
             tried = self._tried.get(task.node_id, {}).get(task.id, unknown)
@@ -135,13 +135,12 @@ class PortChecks:
         return {
             id: PortCheck(targets=tuple((ports, tuple(ids)) for ports, ids in targets.items()))
             for id, targets in by_node.items()
-            if _has_release(view, id, PORT_CHECKS)
         }
 
 
-def _has_release(view: View, node_id: str, release: str) -> bool:
+def _reports_open_ports(view: View, node_id: str) -> bool:
     node = view.get(Node, node_id)
-    return node is not None and not is_older(node.description.engine.engine_version, release)
+    return node is not None and not is_older(node.description.engine.engine_version, PORT_RESULTS)
 
 
 def _is_checked(service: Service) -> bool:

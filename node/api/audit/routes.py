@@ -5,7 +5,7 @@ import datetime as dt
 from aiohttp import web
 
 from common.cpu_offload import run_cpu_bound
-from common.errors import Conflict, Invalid
+from common.errors import Invalid
 from common.model.audit import AuditPage
 from common.model.caller_context import acting_as, current_caller
 from node.api.cluster.services import leading_manager
@@ -27,7 +27,6 @@ class AuditRoutes:
     async def list_records(self, request: web.Request) -> web.StreamResponse:
         """List the newest matching records that the sender may see, oldest first."""
         # Imported on first use, because only managers need them.
-        from manager.audit import storage
         from manager.audit.search import AuditQuery, search_audit_log
 
         limit, given = params.number(request, "limit", LIMIT) or 0, request.query
@@ -47,11 +46,6 @@ class AuditRoutes:
         reader = current_caller()
         with acting_as(None):  # a page has the records of all stacks; `search` chooses among them
             view = leading_manager(self._daemon).store.view()
-        if not storage.is_enabled(view):
-            raise Conflict(
-                f"the audit log begins when the cluster works as release {storage.RELEASE}; see: "
-                "shoal swarm update --upgrade finish. Until then, each daemon logs its requests"
-            )
         steps = view.count(AuditPage) * _STEPS_A_PAGE
         return await json_list_response(
             await run_cpu_bound(steps, lambda: search_audit_log(view, query, reader)), list

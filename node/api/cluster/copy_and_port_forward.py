@@ -7,8 +7,7 @@ in the task may use them. The parameters `slot` and `node` select the task.
 from aiohttp import web
 
 from common.errors import Invalid
-from common.model.node import Node
-from common.protocol.exec import TRANSFERS_SINCE, Download, ExecRequest, Transfer, Tunnel, Upload
+from common.protocol.exec import Download, ExecRequest, Transfer, Tunnel, Upload
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.caller_permissions import check_exec_allowed
@@ -40,16 +39,11 @@ class CopyAndForwardRoutes:
         return self._create(request, Tunnel(port))
 
     def _create(self, request: web.Request, transfer: Transfer) -> web.StreamResponse:
-        # Imported on first use, because only managers need it.
-        from manager.store.node_version_checks import require_min_release
-
         here = leading_manager(self._daemon)
         task = here.api.tasks.find_running(
             request.match_info["id"], params.number(request, "slot"), request.query.get("node", "")
         )
         check_exec_allowed(self._daemon, task)
-        if node := here.store.view().get(Node, task.node_id):
-            require_min_release(node, TRANSFERS_SINCE)
         wanted = ExecRequest(request_id="", task_id=task.id, command=(), transfer=transfer)
         id = here.dispatcher.execs.create(task.node_id, wanted).request.request_id
         return json_response({"Id": id, "TaskID": task.id, "NodeID": task.node_id}, status=201)

@@ -8,8 +8,7 @@ message says what the message contains:
   to the leader       0: input; 1: end of the input
   from the leader     1: stdout; 2: stderr; 3: the end of a run (`stack_run.py`)
 
-With the parameter `paced`, which managers know from release 0.4.0 on, it is a
-`FlowControlledStream`.
+The WebSocket carries a `FlowControlledStream`.
 """
 
 import asyncio
@@ -20,10 +19,8 @@ from aiohttp import web
 
 from common.errors import Invalid, NotLeader, NotSupported
 from common.model.caller_context import non_admin_caller
-from common.model.cluster import Cluster
 from common.model.task import Task
 from common.protocol.exec import ExecRequest, Tunnel
-from common.release_versions import is_older
 from common.wire import rpc
 from common.wire.flow_control import with_flow_control
 from common.wire.message_stream import Stream, StreamClosed
@@ -44,7 +41,6 @@ if TYPE_CHECKING:
     from manager.manager import Manager
 
 _INPUT, _INPUT_END = b"\x00", b"\x01"
-_PACED = "0.4.0"
 
 
 class ServiceExecRoutes:
@@ -113,14 +109,11 @@ class ServiceExecRoutes:
                 return web.Response(status=200)
             return await attach_stream(request, entry, tty=options.tty)
         rows, columns = options.console_size or (0, 0)
-        clusters = found.store.view().all(Cluster)
-        is_paced = not any(is_older(cluster.release, _PACED) for cluster in clusters)
-        path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}&paced={int(is_paced)}"
+        # A leader of 0.5.0 uses flow control only with the parameter `paced`.
+        path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}&paced=1"
         stream = await self._daemon.stream_to_leader(path)
-        async with (
-            with_flow_control(stream) if is_paced else contextlib.nullcontext(stream) as stream
-        ):
-            return await attach_stream(request, _RelayedStdio(stream), tty=options.tty)
+        async with with_flow_control(stream) as paced:
+            return await attach_stream(request, _RelayedStdio(paced), tty=options.tty)
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Run the command, and connect its stdio to a WebSocket.
@@ -129,7 +122,8 @@ class ServiceExecRoutes:
         """
         self._leading()
         entry = self._find(request)
-        rows, columns = params.number(request, "h", 0) or 0, params.number(request, "w", 0) or 0
+        rows = params.number(request, "h", 0) or 0
+        columns = params.number(request, "w", 0) or 0
         self._start(entry)
         if rows > 0 and columns > 0:
             entry.resize(rows, columns)
@@ -137,8 +131,7 @@ class ServiceExecRoutes:
             stack.push_async_callback(entry.close)
             stream: Stream = await rpc.accept_stream(request)
             stack.push_async_callback(stream.close)
-            if params.number(request, "paced", 0):
-                stream = await stack.enter_async_context(with_flow_control(stream))
+            stream = await stack.enter_async_context(with_flow_control(stream))
             try:
                 async with asyncio.TaskGroup() as group:
                     reader = group.create_task(_take_input(stream, entry), name="exec input")

@@ -38,19 +38,17 @@ class SharedImageRoutes:
         `image` is an image of this node, or one for each platform. `name` is what follows
         `shoal.invalid/`. Without `name`, `image` is a shared name, whose copies are completed.
         """
-        # Imported here, because daemons outside a cluster do not load the manager's code.
-        from node.membership.peer_api.image_replication import check_nodes_support_sharing
-
-        images, manager = self._daemon.images, require_manager(self._daemon)
+        images = self._daemon.images
+        manager = require_manager(self._daemon)
         member = self._daemon.swarm.member
         if member is None:
             raise Unavailable("this manager is starting or stopping; try again")
-        given, path = request.query.getall("image", []), request.query.get("name", "")
+        given = request.query.getall("image", [])
+        path = request.query.get("name", "")
         if not given or not (path or (len(given) == 1 and is_shared_image(given[0]))):
             raise Invalid("give the parameters image and name, or a shared name as the only image")
         if not await sync_with_leader(manager):
             raise NoLeader
-        check_nodes_support_sharing(manager)
         name = parse(f"{SHARED_HOST}/{path}" if path else given[0])
         tag = f":{name.tag}" if name.tag and ":" in (path or given[0].partition("@")[0]) else ""
         if caller := non_admin_caller():

@@ -19,18 +19,12 @@ from common.protocol.dispatcher import RevokedNodes, SessionUpdate, Welcome
 def apply_revocations(
     known: RevokedNodes, update: SessionUpdate | Welcome, own_id: str
 ) -> RevokedNodes:
-    """Return the list that the node `own_id` uses after `update` from the leader.
-
-    A leader of an earlier release sends no list. Then `known` stays, without the present managers.
-    """
-    told, trusted = update.revoked, {own_id}
-    if told is None:
-        told = known
-        trusted.update(manager.node_id for manager in update.managers)
+    """Return the list that the node `own_id` uses after `update` from the leader."""
+    told = update.revoked or known
     return replace(
         told,
-        removed=tuple(id for id in told.removed if id not in trusted),
-        demoted=tuple(id for id in told.demoted if id not in trusted),
+        removed=tuple(id for id in told.removed if id != own_id),
+        demoted=tuple(id for id in told.demoted if id != own_id),
     )
 
 

@@ -31,7 +31,6 @@ from node.membership.credentials import revoked_certificates
 # certificate has expired or is not valid yet, the header also has the certificate's fingerprint.
 IDENTITY = "X-Shoal-Identity"
 # Header of a forwarded request, with the fingerprint of the original caller's certificate.
-# Release 0.1.0 does not send it.
 _CERTIFICATE = "X-Shoal-Certificate"
 _UNAUTHENTICATED = Identity("", "", "")
 

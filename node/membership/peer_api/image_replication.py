@@ -34,7 +34,6 @@ from manager.api.manager_status import list_managers
 from manager.deployments.history import old_release_images
 from manager.manager import Manager
 from manager.queries.needed_images import NeededImages
-from manager.store import node_version_checks
 from node.membership.peer_api.layer_transfer import request_layer
 from worker.images.image_service import ImageService
 from worker.images.shared_image_store import KEPT_ON_FULL_DISK_S, ExpendableImages, keep_all
@@ -439,17 +438,6 @@ class ImageReplicator:
 
     def _now(self) -> float:
         return self._clock.now().timestamp()
-
-
-def check_nodes_support_sharing(manager: Manager) -> None:
-    """Raise Conflict if a node's release would ask a registry for a shared image."""
-    view = manager.store.view()
-    node_version_checks.check_manager_releases(
-        view, node_version_checks.SHARED_IMAGES, "shared images"
-    )
-    for node in view.all(Node):
-        if node.status.state is NodeState.READY:
-            node_version_checks.require_min_release(node, node_version_checks.SHARED_IMAGES)
 
 
 async def _watch_services(manager: Manager, news: asyncio.Event) -> None:

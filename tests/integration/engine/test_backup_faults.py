@@ -16,6 +16,7 @@ from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, BackupVolume
+from manager.backups.repository import BackupTaskFailed
 from tests.support.backups.backup_node import FIRST_NIGHT, BackupNode, backup_node
 from tests.support.backups.restic_versions import each_restic
 from worker.backups import snapshot_extraction, staging_copy
@@ -34,7 +35,7 @@ async def node(tmp_path: Path, each_restic: None) -> AsyncIterator[BackupNode]:
 
 async def save(node: BackupNode, **more: object) -> BackupResult:
     more = {"volumes": (BackupVolume(name="db"),), "made_at": FIRST_NIGHT} | more
-    return await node.do(actions.SAVE, has_new_managers=True, **more)
+    return await node.do(actions.SAVE, **more)
 
 
 async def test_a_check_needs_the_data_of_a_database_and_no_room(node, monkeypatch):
@@ -76,12 +77,15 @@ async def test_no_version_is_made_of_damaged_data_until_the_repair(node):
     os.setxattr(table.parent, "user.kind", b"heap")
     await save(node)
     pack = damage(node)
-    checked = await node.do(actions.CHECK_REPOSITORY, data_subset="1/1", has_new_managers=True)
-    assert checked.failure == (await save(node, verify=True)).failure == actions.DAMAGED
+    with pytest.raises(BackupTaskFailed) as checked:
+        await node.do(actions.CHECK_REPOSITORY, data_subset="1/1")
+    with pytest.raises(BackupTaskFailed) as saved:
+        await save(node, verify=True)
+    assert checked.value.failure == saved.value.failure == actions.DAMAGED
 
     pack.unlink()  # as the guide says
     await node.plain("rebuild-index")
-    assert (await save(node, verify=True, made_at=FIRST_NIGHT.replace(day=2))).failure == ""
+    await save(node, verify=True, made_at=FIRST_NIGHT.replace(day=2))
     _, last = (await node.do(actions.LIST)).snapshots
     await node.restore(back=last)
     back = node.node.engine.volumes.path("back") / "table"
@@ -107,7 +111,7 @@ async def test_another_programs_lock_fails_no_backup_or_check(node, monkeypatch)
     try:
         while not any(node.directory.glob("locks/" + "?" * 64)):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        assert (await save(node)).failure == ""
+        await save(node)
         assert len((await node.do(actions.LIST)).snapshots) == 1
         await node.do(actions.CHECK_REPOSITORY)
     finally:

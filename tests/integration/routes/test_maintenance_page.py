@@ -128,5 +128,5 @@ def test_a_node_that_knows_no_maintenance_gets_no_servers(proxy: LocalProxy) -> 
     proxy.put(closed("a.test"))
     sent = msgspec.msgpack.encode(proxy.leader.snapshot.routes["web"])
     entries = msgspec.msgpack.decode(sent, type=list[RouteEntry])
-    served = [entry.host for entry in entries if entry.servers or entry.guarded_servers]
+    served = [entry.host for entry in entries if entry.servers]
     assert served == ["b.test", "*.c.test"]

@@ -13,7 +13,6 @@ from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
 from common.protocol.validate_agent_reports import HELLO_BYTES_MAX
-from manager.dispatcher.node_admission import NodeAdmission
 from manager.dispatcher.requests.exec_relay import RemoteExec
 from tests.support.simulation.agents_world import AgentsWorld
 from worker.agent.session import REQUEST_LIMITS
@@ -189,18 +188,6 @@ async def test_warnings_that_are_too_large_are_not_stored(world: AgentsWorld) ->
     async with world.running():
         await started(world, "sh")
         assert not (await warn(world, "x" * HELLO_BYTES_MAX)).description.warnings
-
-
-async def test_an_older_leader_gets_warnings_in_a_new_session(world: AgentsWorld) -> None:
-    welcome = NodeAdmission._welcome
-    with patch.object(
-        NodeAdmission, "_welcome", lambda *a: replace(welcome(*a), takes_warnings=False)
-    ):
-        async with world.running():
-            entry = await started(world, "sh")
-            assert not (await warn(world, "full")).description.warnings
-            await entry.close()
-            assert (await warn(world, "full")).description.warnings == ("full",)
 
 
 async def test_an_open_remote_exec_does_not_keep_a_node_at_a_replaced_manager(

@@ -18,6 +18,7 @@ from common.model.backups import Repository, Snapshot
 from common.model.image import ImageConfig
 from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask, BackupVolume
+from manager.backups.repository import BackupTaskFailed
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from worker.backups.restic_container import IMAGE, ResticRunner
 from worker.backups.scratch_dirs import scratch_root
@@ -38,8 +39,12 @@ class BackupNode:
         self.kept = self._tasks.kept
 
     async def do(self, action: str, **fields: Any) -> BackupResult:
+        """Run a task, and raise its failure as the leader does."""
         fields = {"repository": self.repository, "cluster_id": "c1", "plan_id": "p1", **fields}
-        return await self._tasks.run(BackupTask(action=action, **fields), self.copied.append)
+        result = await self._tasks.run(BackupTask(action=action, **fields), self.copied.append)
+        if result.failure:
+            raise BackupTaskFailed(result.failure, result.error)
+        return result
 
     async def volume(self, name: str, **files: bytes) -> Path:
         await self.node.engine.volumes.create(name)

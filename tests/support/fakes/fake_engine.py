@@ -203,8 +203,9 @@ class FakeEngine:
         if seen is None or seen.state == "created":
             return
         for number, data in enumerate(self.lines.get(task_id, ())):
-            if number >= request.since_ns:
-                yield LogLine(task_id=task_id, stream=1, time_ns=number, data=data)
+            mark = (number, 1)
+            if number >= request.since_ns and mark > request.after.get(task_id, (0, 0)):
+                yield LogLine(task_id=task_id, stream=1, time_ns=number, data=data, mark=mark)
         while request.follow and seen is not None and seen.is_live:
             await self.wait_changed(task_id, seen)
             seen = self.container_state(task_id)
@@ -354,8 +355,6 @@ class NoLocalVolumes:
     """Reports no volumes, and refuses all requests about them."""
 
     report_session = contextlib.nullcontext
-
-    def inventory(self) -> None: ...
 
     async def report_changes(self, *_: object) -> None: ...
 

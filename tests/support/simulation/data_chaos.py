@@ -7,6 +7,7 @@ and its node has the newest files of each. No user here asks for anything else.
 import asyncio
 import contextlib
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
@@ -14,10 +15,17 @@ from msgspec.structs import replace
 
 from common.model.cluster import Cluster
 from common.model.mounts import Mount
-from common.model.node import VolumeInventory
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskSpec
-from common.protocol.local_volumes import VolumesChanged
+from common.protocol.local_volumes import (
+    MARK,
+    ReportedVolume,
+    VolumeCopyMetadata,
+    VolumeReply,
+    VolumeReport,
+    VolumeRequest,
+    VolumesChanged,
+)
 from manager.control.loop import Loop
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from tests.support import build
@@ -37,20 +45,35 @@ class Disk:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._names: set[str] = set()
+        self._marks: dict[str, VolumeCopyMetadata] = {}
+        self._reported = VolumeReport()
         self.versions = Counter[str]()  # volume -> how many processes have written these files
 
-    def inventory(self) -> VolumeInventory:
+    def _report(self) -> VolumeReport:
         self._names = self._names.union(self.versions, *self._machine.engine.mounted.values())
-        return VolumeInventory(plain=tuple(sorted(self._names)))
+        volumes = (
+            ReportedVolume(name=name, mark=self._marks.get(name)) for name in sorted(self._names)
+        )
+        return VolumeReport(volumes=tuple(volumes))
 
-    def report_session(self) -> contextlib.nullcontext[None]:
-        return contextlib.nullcontext()
+    def report_session(self) -> contextlib.nullcontext[VolumeReport]:
+        self._reported = self._report()
+        return contextlib.nullcontext(self._reported)
 
-    async def report_changes(self, known: VolumeInventory | None, send, _) -> None:  # type: ignore[no-untyped-def]
+    async def report_changes(self, send: Callable[[VolumesChanged], Awaitable[None]]) -> None:
         while True:
             await asyncio.sleep(1)
-            if (now := self.inventory()) != known:
-                await send(VolumesChanged(inventory=(known := now)))
+            report = self._report()
+            if report != self._reported:
+                self._reported = report
+                await send(VolumesChanged(report=report))
+
+    async def serve(
+        self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]
+    ) -> None:
+        assert request.action == MARK
+        self._marks |= request.marks
+        await send(VolumeReply(request_id=request.request_id, is_done=True))
 
 
 class DataWorld(ClusterWorld):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from common.docker.image_reference import parse
 from common.errors import Forbidden
 from common.model.extension_labels import STACK
-from common.model.node import EngineDescription, Node, NodeDescription, Role
+from common.model.node import Node, NodeDescription
 from common.model.service import Service
 from common.model.task import TaskState
 from node.listeners.leader_proxy import CALLER_HEADER
@@ -276,15 +276,11 @@ async def test_a_backup_job_without_a_network_stays_off_the_bridge(api):
     assert ISOLATED in bridge.options
 
 
-@pytest.mark.parametrize(("release", "status"), [("0.3.0", 201), ("0.4.0", 404)])
-async def test_a_build_on_a_manager_that_cannot_confirm_its_name_is_deployed(api, release, status):
-    description = NodeDescription(engine=EngineDescription(engine_version=release))
-    manager = Node(id="other", role=Role.MANAGER, description=description)
-    await api.store.update(lambda tx: tx.put(manager))
+async def test_a_build_whose_name_no_manager_confirms_is_refused(api):
     built, theirs = (f"sha256:{digit * 64}" for digit in "12")
     await create(api, service("rival_x", "rival", Image=f"shoal.invalid/rival_x@{theirs}"))
     assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{theirs}")))[0] == 404
-    assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{built}")))[0] == status
+    assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{built}")))[0] == 404
 
 
 async def test_no_removal_hands_an_admins_volume_to_another_job(api):

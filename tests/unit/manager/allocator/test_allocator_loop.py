@@ -709,21 +709,12 @@ async def test_a_full_network_gets_more_subnets_from_the_pool(world: World) -> N
     assert world.network("network-again").allocation_error == ""
 
 
-async def test_a_full_network_grows_as_soon_as_nodes_and_pool_allow_it(world: World) -> None:
-    def node(release: str):
-        found = world.store.view().get(Node, build.node("m1").id) or build.node("m1")
-        engine = replace(found.description.engine, engine_version=release)
-        return replace(found, description=replace(found.description, engine=engine))
-
+async def test_a_full_network_grows_as_soon_as_the_pool_allows_it(world: World) -> None:
     web = build.service("web", networks=["a"], mode="dnsrr")
     await world.put(build.cluster(default_addr_pool=("10.7.0.0/28",), subnet_size=29))
-    await world.put(node("0.2.0"), build.network("a"), build.network("b"), web)
+    await world.put(build.node("m1"), build.network("a"), build.network("b"), web)
     await world.put(*tasks_of(web, range(1, 7)))
-    assert world.task("task-web-6").status.err == (
-        "no free address in network a: 6/6 in use, and it cannot grow: "
-        "install release 0.3.0 on m1 first"
-    )
-    await world.put(node("0.3.0"))
+    assert "6/6 in use, and it cannot grow" in world.task("task-web-6").status.err
     assert "has no free /29 subnet left" in world.task("task-web-6").status.err
     await world.delete(world.network("network-b"))
     assert address(world.task("task-web-6")) == "10.7.0.10/29"

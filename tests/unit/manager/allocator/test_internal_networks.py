@@ -10,15 +10,12 @@ from tests.support import build
 from tests.unit.manager.allocator.world import World
 
 
-@pytest.mark.parametrize(
-    ("internal", "release", "dirty"),
-    [("ab", "0.4.0", True), ("a", "0.4.0", False), ("ab", "0.3.0", False)],
-)
+@pytest.mark.parametrize(("internal", "dirty"), [("ab", True), ("a", False)])
 async def test_removing_the_last_port_replaces_tasks_with_only_internal_networks(
-    internal: str, release: str, dirty: bool
+    internal: str, dirty: bool
 ) -> None:
     world = World()
-    await world.put(build.cluster(release=release))
+    await world.put(build.cluster())
     for name in "ab":
         network = build.network(name, id=name)
         await world.put(replace(network, spec=replace(network.spec, internal=name in internal)))

@@ -110,8 +110,8 @@ async def test_a_node_with_an_older_release_cannot_become_a_manager(world: World
         engine = EngineDescription(engine_version=release)
         return replace(build.node(id), description=NodeDescription(engine=engine))
 
-    await world.put(build.cluster(release="0.2.0"), node("old", "0.1.0"), node("new", "0.2.0"))
-    with pytest.raises(Conflict, match=r"install release 0\.2\.0 there before you promote it"):
+    await world.put(build.cluster(release="0.6.0"), node("old", "0.5.0"), node("new", "0.6.0"))
+    with pytest.raises(Conflict, match=r"install release 0\.6\.0 there before you promote it"):
         await promote(world, "old")
     assert (await promote(world, "new")).spec.role is Role.MANAGER
 

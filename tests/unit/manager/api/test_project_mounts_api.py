@@ -6,8 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, Invalid
-from common.model.cluster import Cluster
+from common.errors import Invalid
 from common.model.mounts import Mount
 from common.model.node import NodeState
 from common.model.project_mounts import (
@@ -23,7 +22,6 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, SecretReference
 from common.protocol.local_volumes import VolumeReply
 from manager.access.spec_allow_list import service_violations
-from manager.scheduler import filters
 from manager.volume_operations import host_path_query
 from manager.volume_rules import missing_bind_sources
 from tests.support import build
@@ -78,15 +76,6 @@ def test_an_archive_has_only_plain_paths(paths):
         pack(ProjectFile(path, b"") for path in paths)
 
 
-async def test_earlier_releases_get_no_project_mounts(world):
-    [cluster] = world.store.view().find(Cluster)
-    await world.put(replace(cluster, release="0.4.0"))
-    with pytest.raises(Conflict, match=r"need release 0\.5\.0 on all managers"):
-        await world.api.stacks.deploy(stack())
-    check = filters._release(build.task(service())).check
-    assert [check(None, node("n", release)) for release in ("0.4.0", "0.5.0")] == [False, True]
-
-
 def test_the_role_deploy_may_send_files_but_creates_nothing_on_a_node():
     zone = Mount(type="bind", source="/etc/timezone", target="/zone", read_only=True)
     with_zone = service(ProjectMount(kind="host", target="/zone"), mounts=(zone,))
@@ -101,13 +90,12 @@ async def test_nodes_that_cannot_answer_are_named(monkeypatch):
         return VolumeReply(request_id="", paths={"/srv": "empty", "/unasked": "file"})
 
     monkeypatch.setattr(host_path_query, "ANSWER_S", 0.01)
-    nodes = node("a"), node("b", "0.4.0"), node("c", state=NodeState.DOWN), node("d")
+    nodes = node("a"), node("c", state=NodeState.DOWN), node("d")
     rows = await host_path_query.query_host_paths(
         SimpleNamespace(request=ask), nodes, ("/srv", "/opt")
     )
     assert [row.unknown or row.found for row in rows] == [
         {"/srv": "empty"},
-        "old",
         "absent",
         "silent",
     ]

@@ -47,12 +47,6 @@ def publishing(name: str, number: int, mode: str = "ingress") -> ServiceSpec:
     return build.service(name, ports=[port]).spec
 
 
-@pytest.fixture(autouse=True)
-async def _newest_release(world: World) -> None:
-    [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.4.0"))
-
-
 _PIECES = ["a", "B", "-", ".", "/", ":", ",", "80", " ", "\n", "\r", ";", "#", "%[", "$", '"', "é"]
 
 
@@ -195,21 +189,20 @@ async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> 
     assert hosts == ["a.test", "deeper.y.a.test", "www.a.test", "x.a.test"]
 
 
-@pytest.mark.parametrize(
-    "spec", [with_options("web", "a.test:80", timeout="1h"), routed("web", "*.a.test:80")]
-)
-async def test_newer_routes_wait_for_all_nodes(world: World, spec: ServiceSpec) -> None:
-    services, node = world.api.services, build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.3.0"))
+async def test_newer_routes_wait_for_all_nodes(world: World) -> None:
+    spec = with_options("web", "a.test:80", allow="10.0.0.0/8")
+    services = world.api.services
+    node = build.node("n1")
+    old = replace(node.description, engine=EngineDescription(engine_version="0.5.0"))
     web = await services.create(spec)
     await world.put(replace(node, description=old))
     web = await services.update("web", web.version.index, web.spec)
     web = await services.update("web", web.version.index, routed("web", "a.test:80"))
-    with pytest.raises(Conflict, match=r"install release 0\.4\.0 on n1"):
+    with pytest.raises(Conflict, match=r"install release 0\.6\.0 on n1"):
         await services.update("web", web.version.index, spec)
     [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.3.0"))
-    with pytest.raises(Conflict, match=r"need release 0\.4\.0 on all managers"):
+    await world.put(replace(cluster, release="0.5.0"))
+    with pytest.raises(Conflict, match=r"need release 0\.6\.0 on all managers"):
         await services.update("web", web.version.index, spec)
     await services.update("web", web.version.index, routed("web", "b.test:80"))
 
@@ -232,14 +225,9 @@ async def test_the_addresses_of_published_ports_do_not_pass_for_those_of_a_route
         await world.api.services.create(build.service("web", labels=labels).spec)
 
 
-async def test_a_taken_port_or_an_old_node_refuses_the_first_route(world: World) -> None:
+async def test_a_taken_port_refuses_the_first_route(world: World) -> None:
     await world.api.services.create(publishing("traefik", 443))
     with pytest.raises(Conflict, match="traefik publishes port 443"):
-        await world.api.services.create(routed("web", "a.test:80"))
-    node = build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.2.0"))
-    await world.put(replace(node, description=old))
-    with pytest.raises(Conflict, match=r"install release 0\.3\.0 on n1"):
         await world.api.services.create(routed("web", "a.test:80"))
     view = world.store.view()
     assert (view.count(Service), view.count(Network)) == (1, 0)

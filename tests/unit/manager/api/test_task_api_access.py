@@ -7,12 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from common.asyncio_tasks import race
-from common.errors import Conflict, Forbidden, Invalid, Unavailable
+from common.errors import Forbidden, Invalid, Unavailable
 from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.extension_labels import API, API_STACKS, BACKUP, STACK
 from common.model.mounts import Mount
-from common.model.node import EngineDescription
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from manager.backups.jobs.job_specs import backup_job_spec
@@ -89,18 +88,6 @@ async def test_a_mount_that_would_hide_the_socket_is_refused(world: World, targe
     wanted = replace(plain, task_template=replace(plain.task_template, container_spec=container))
     with pytest.raises(Invalid, match=f"the mount at {target} would hide"):
         await world.api.services.create(wanted)
-
-
-async def test_the_label_is_refused_while_a_node_or_the_cluster_is_too_old(world: World) -> None:
-    node = build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.2.0"))
-    await world.put(replace(node, description=old))
-    with pytest.raises(Conflict, match=r"on all nodes: install release 0\.3\.0 on n1"):
-        await world.api.services.create(spec("view"))
-    [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.2.0"))
-    with pytest.raises(Conflict, match=r"shoal\.api\) need release 0\.3\.0 on all managers"):
-        await world.api.services.create(spec("view"))
 
 
 async def test_only_adding_or_removing_the_label_replaces_tasks(world: World) -> None:

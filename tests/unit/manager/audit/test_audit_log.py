@@ -8,8 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.audit_context import AuditContext, use_audit_context
-from common.errors import Conflict
 from common.ids import IdGenerator
 from common.model.access_control import AccessRole, Caller
 from common.model.audit import AuditPage, AuditRecord
@@ -112,21 +110,6 @@ async def test_records_are_in_the_entry_of_their_changes_and_have_the_stack() ->
         reader = Caller(name="v", via="access", role=AccessRole.VIEW, stacks=stacks)
         assert [one.name for one in found(store, reader)] == names
     assert len(found(store)) == 5
-
-
-async def test_a_cluster_that_works_as_an_earlier_release_accepts_writes_and_stores_nothing() -> (
-    None
-):
-    store, api = await cluster(release="0.2.0")
-    trail = AuditContext()
-    with acting_as(ANN), use_audit_context(trail):
-        service = await api.services.create(web())
-        await api.services.update("web", service.version.index, web(image="web:2"))
-    assert [one.by for one, _ in api.services.history("web")] == ["", ""]
-    assert not trail.is_stored  # so the requests get into the daemon's log
-    with pytest.raises(Conflict, match=r"needs release 0\.3\.0"):
-        await store.update(lambda tx: storage.append_from_node(tx, "n1", [record()]))
-    assert store.view().count(AuditPage) == 0
 
 
 def record(second: int = 0, **fields: Any) -> AuditRecord:

@@ -8,7 +8,7 @@ from common.errors import Conflict, Invalid, NotFound
 from common.model import routes
 from common.model.extension_labels import RUN_OF, STACK
 from common.model.mounts import Mount
-from common.model.node import EngineDescription, NodeState, VolumeInventory
+from common.model.node import NodeState, VolumeInventory
 from common.model.service import Service
 from common.model.stack_run import RunConfig
 from common.model.task import ContainerSpec, NetworkAttachmentConfig, TaskState
@@ -27,10 +27,8 @@ from worker.network.dns.name_resolution import NetworkScope, lookup
 from worker.network.endpoint_table import EndpointTable
 
 
-def node(name, *volumes, release="0.4.0", **more):
-    made = build.node(name, **more)
-    description = replace(made.description, engine=EngineDescription(engine_version=release))
-    return replace(made, description=description, volumes=VolumeInventory(plain=volumes))
+def node(name, *volumes, **more):
+    return replace(build.node(name, **more), volumes=VolumeInventory(plain=volumes))
 
 
 def service(name="db", volume="data", replicas=1, read_only=False, **container):
@@ -47,10 +45,10 @@ def home(of, node_id, volume="data"):
     )
 
 
-async def stored(*objects, release="0.4.0"):
+async def stored(*objects):
     store = memory_store()
     await store.update(lambda tx: [tx.put(one) for one in objects])
-    await store.update(lambda tx: tx.put(build.cluster(release=release)))
+    await store.update(lambda tx: tx.put(build.cluster()))
     return store
 
 
@@ -123,7 +121,6 @@ async def test_a_run_finds_the_files_of_replicas():
     ("other", "at", "words"),
     [
         (node("b", "data", state=NodeState.DOWN), "b", "waits for b, which is down"),
-        (node("b", "data", release="0.3.0"), "b", "install release 0.4.0 on b"),
         (node("b", "data"), "", "needs a new home"),
     ],
 )
@@ -131,13 +128,6 @@ async def test_a_run_never_starts_with_an_empty_volume_elsewhere(other, at, word
     store = await stored(node("a"), other, service(), home(service(), at))
     with pytest.raises(Conflict, match=words):
         await run(store, "psql")
-
-
-async def test_earlier_releases_get_no_run():
-    objects = node("a", release="0.3.0"), node("b"), service(volume="")
-    assert where(await run(await stored(*objects), "ls")) == ("node.id in (b)",)
-    with pytest.raises(Conflict, match=r"need release 0\.4\.0 on all managers"):
-        await run(await stored(*objects, release="0.3.0"), "ls")
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,6 @@ async def cluster(port=HTTP, *, release="0.5.0", route="", is_job=False, **of_ta
         ({"ports": (replace(HTTP, target_port=81),)}, [{80}]),  # corrected since the task's start
         ({"ports": (replace(HTTP, target_port=81),), **OUTDATED}, [{81}]),
         ({"port": replace(HTTP, protocol="udp")}, []),
-        ({"release": "0.4.0"}, []),
         ({"is_job": True}, []),
         ({"state": TaskState.STARTING}, []),
         ({"desired": TaskState.SHUTDOWN}, []),

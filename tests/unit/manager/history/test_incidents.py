@@ -143,12 +143,6 @@ async def test_scaling_to_zero_is_no_incident(world: World):
     assert not world.lines()
 
 
-async def test_nothing_is_stored_that_an_older_manager_cannot_read(world: World):
-    await world.put(replace(CLUSTER, release="0.4.0"))
-    await world.lose(M2, 5)
-    assert not world.lines()
-
-
 @pytest.mark.parametrize(("stack", "names"), [("shop", {"m2", "shop_web"}), ("blog", {"m2"})])
 async def test_roles_see_nodes_and_their_own_stacks(world: World, stack: str, names: set[str]):
     await world.lose(M2, 5)

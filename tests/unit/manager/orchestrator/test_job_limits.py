@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, Invalid
+from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.extension_labels import SCHEDULE, TIME_LIMIT
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode
@@ -154,7 +154,3 @@ async def test_who_may_set_a_time_limit(world):
         await world.create(labels={TIME_LIMIT: "1m"})
     with pytest.raises(Invalid, match="is not a duration"):
         await job(world, {TIME_LIMIT: "soon"})
-    [cluster] = world.store.view().find(Cluster)
-    await world.put(replace(cluster, release="0.3.0"))
-    with pytest.raises(Conflict, match=r"time limits of jobs need release 0\.4\.0"):
-        await job(world, {TIME_LIMIT: "1m"})

@@ -334,20 +334,6 @@ async def test_the_resources_of_ended_tasks_are_free(world: World, leader_change
     assert world.where(web, 3 - winner) == "n1"
 
 
-async def test_a_shared_image_waits_until_a_node_is_upgraded(world: World) -> None:
-    def with_release(release: str):
-        node = build.node("n1")
-        engine = replace(node.description.engine, engine_version=release)
-        return replace(node, description=replace(node.description, engine=engine))
-
-    web = build.service("web", image=f"shoal.invalid/web@sha256:{'a' * 64}")
-    await world.put(with_release("0.2.0"))
-    await world.run(web)
-    assert "release too old for shared images on 1 node" in world.why(web)
-    await world.put(with_release("0.3.0"))
-    assert world.where(web) == "n1"
-
-
 async def test_a_task_on_an_encrypted_network_needs_a_node_with_wireguard(world: World) -> None:
     """A node may report later that it supports WireGuard."""
     web, able = build.service("web"), build.node("n2")

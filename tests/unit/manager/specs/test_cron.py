@@ -6,8 +6,7 @@ import random
 import pytest
 
 from common.errors import Invalid
-from common.model.extension_labels import LOSS_GRACE
-from manager.specs import cron, extensions
+from manager.specs import cron
 
 
 def after(text: str, moment: str, count: int = 1) -> list[str]:
@@ -103,17 +102,3 @@ def test_a_fixed_time_comes_once_on_the_days_when_the_clocks_change() -> None:
     autumn = ["2024-10-26 00:30", "2024-10-27 00:30", "2024-10-28 01:30"]
     assert after(nightly, "2024-10-26 00:00", 3) == autumn
     assert after(nightly, "2024-10-27 01:10") == autumn[2:]  # from the repeated hour
-
-
-@pytest.mark.parametrize(
-    ("labels", "is_newer"),
-    [
-        ({"shoal.schedule": "CRON_TZ=UTC @daily"}, True),
-        ({"shoal.backup": "cron_tz=UTC @daily"}, True),
-        ({"shoal.backup": "@daily", "other": "2d"}, False),
-        *(({LOSS_GRACE: text}, True) for text in ("2d", "1w", ".5s", "5.s", "9us")),
-        *(({LOSS_GRACE: text}, False) for text in ("0", "1.5h", "1m30s", "20ms")),
-    ],
-)
-def test_times_that_older_managers_cannot_read_are_told_apart(labels, is_newer) -> None:
-    assert extensions.uses_new_time_syntax(labels) == is_newer

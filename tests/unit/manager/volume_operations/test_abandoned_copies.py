@@ -47,7 +47,7 @@ async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> 
         stack.enter_context(node.report_session())
         running = [
             group.create_task(AbandonedCopies(store, requests).run()),
-            group.create_task(node.report_changes(node.inventory(), report)),
+            group.create_task(node.report_changes(report)),
         ]
         await node.serve(await asked.get(), answer)
         for task in running:

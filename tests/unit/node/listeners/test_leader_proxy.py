@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
 from common.errors import Conflict, ProposalUncertain, Unavailable
+from common.reason_codes import HEADER, Reason
 from common.wire.rpc import RequestAttempt
 from common.wire.transport_compat import abort
 from node.api.app import make_app
@@ -72,17 +73,17 @@ async def test_a_forwarded_answer_breaks_off_if_the_leaders_answer_does(
 
 
 @pytest.mark.parametrize(
-    ("text", "status", "shown"),
+    ("reason", "status", "shown"),
     [
-        ('{"message":"page not found"}', 409, "install this release there, too"),
-        ('{"message":"service a not found"}', 404, "service a not found"),
+        (Reason.UNKNOWN_ROUTE, 409, "install this release there, too"),
+        (Reason.OTHER, 404, "service a not found"),
     ],
 )
 async def test_the_error_about_a_missing_path_names_a_leader_with_an_old_release(
-    text: str, status: int, shown: str
+    reason: Reason, status: int, shown: str
 ) -> None:
     async def leader_says(_: web.Request) -> web.StreamResponse:
-        return web.Response(text=text, status=404)
+        return web.Response(text="service a not found", status=404, headers={HEADER: reason})
 
     leading = web.Application()
     leading.router.add_get("/forward/{rest}", leader_says)

@@ -23,19 +23,19 @@ class Executor:
         yield LogLine(task_id=task_id, stream=1, time_ns=1, data=text.encode())
 
 
-async def test_the_logs_of_each_task_continue_at_their_own_time() -> None:
+async def test_the_tail_does_not_apply_to_a_log_that_continues() -> None:
     sent: list[LogChunk | LogEnd] = []
 
     async def send(message: LogChunk | LogEnd) -> None:
         sent.append(message)
 
     request = LogRequest(
-        request_id="r", task_ids=("t1", "t2"), since_ns=7, tail=5, continue_ns={"t1": 901}
+        request_id="r", task_ids=("t1", "t2"), since_ns=7, tail=5, after={"t1": (901, 1)}
     )
     await LogSender(request, Executor(), None, send).run()
     *chunks, end = sent
     lines = {line.task_id: line.data.decode() for chunk in chunks for line in chunk.lines}
-    assert lines == {"t1": "since 901, tail -1", "t2": "since 7, tail 5"}
+    assert lines == {"t1": "since 7, tail -1", "t2": "since 7, tail 5"}
     assert end == LogEnd(request_id="r", error="")
 
 

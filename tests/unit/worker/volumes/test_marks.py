@@ -64,14 +64,13 @@ def marks(node: Node) -> dict[str, VolumeCopyMetadata | None]:
 
 @contextlib.asynccontextmanager
 async def connected(
-    node: Node, takes_reports: bool = True
+    node: Node,
 ) -> AsyncIterator[tuple[VolumeReport, asyncio.Queue[VolumesChanged]]]:
     sent = asyncio.Queue[VolumesChanged]()
     with node.handler.report_session() as hello:
-        known = node.handler.inventory()
         await node.volumes.create("before-the-welcome")
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            task = group.create_task(node.handler.report_changes(known, sent.put, takes_reports))
+            task = group.create_task(node.handler.report_changes(sent.put))
             yield hello, sent
             task.cancel()
 
@@ -248,15 +247,6 @@ async def test_a_copy_that_gets_its_name_back_keeps_its_labels_and_is_kept(node:
     await node.ask(SWAP, "rows", new_name="rows.moved-to-m2", old_name="rows.before-undo")
     assert node.volumes.get_record("rows").labels == {"team": "shop"}
     assert marks(node)["rows"] == KEPT
-
-
-async def test_an_older_leader_gets_whole_inventories_but_none_for_a_mark(node: Node) -> None:
-    async with connected(node, takes_reports=False) as (_, sent):
-        assert (await sent.get()).inventory.plain == ("before-the-welcome", "data")
-        await node.volumes.protect_from_prune("data")
-        await node.volumes.remove("before-the-welcome")
-        message = await sent.get()
-        assert (message.inventory.plain, message.report) == (("data",), None)
 
 
 async def test_many_changes_come_in_bounded_reports_or_in_a_new_hello(

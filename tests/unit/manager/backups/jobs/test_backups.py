@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
-from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON, NEAR, STACK
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Node
@@ -39,7 +38,6 @@ from tests.unit.manager.backups.jobs.job_cluster import (
     world,
 )
 from tests.unit.manager.orchestrator.conftest import World
-from tests.unit.manager.volume_operations.move_cluster import Moving
 
 __all__ = ["world"]
 
@@ -196,16 +194,6 @@ def test_invalid_backup_labels_are_refused(
     spec = backup_template(**labels) if is_job else build.service("db", labels=labels).spec
     with pytest.raises(Invalid, match=words):
         extensions.validate_labels(spec)
-
-
-async def test_backups_are_refused_until_all_managers_have_the_needed_release(
-    moving: Moving,
-) -> None:
-    """An older manager would ignore the labels."""
-    [cluster] = moving.world.store.view().find(Cluster)
-    await moving.world.put(replace(cluster, release="0.1.0"))
-    with pytest.raises(Conflict, match=r"backups of volumes need release 0\.2\.0 on all managers"):
-        await moving.world.create("db", **database_settings())
 
 
 @pytest.mark.parametrize("label", [DEPENDS_ON, NEAR])

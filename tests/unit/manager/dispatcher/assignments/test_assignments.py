@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.network import Network
-from common.model.node import EngineDescription, Node, NodeState, NodeStatus
+from common.model.node import Node, NodeState, NodeStatus
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import (
     NetworkAttachment,
@@ -243,11 +243,6 @@ def test_every_node_gets_the_backends_of_published_ports(assignments: Assignment
     assert not mirror.kinds(ServiceEntry)
 
 
-def of_release(number: int, release: str) -> Node:
-    made, engine = node(number), EngineDescription(engine_version=release)
-    return replace(made, description=replace(made.description, engine=engine))
-
-
 def updated(web: Service, version: int, image: str, target: int) -> Service:
     ports = (build.port(target, 30000),)
     new = build.service(image=image, ports=ports, spec_version=version)
@@ -281,25 +276,11 @@ def test_a_backend_has_the_last_target_port_that_was_set_for_its_program(
     assignments: Assignments, updates: list[tuple[str, int]], wanted: list[int]
 ) -> None:
     web = updated(service(), 2, "web:1", 80)
-    observe(assignments, *(of_release(n, "0.4.0") for n in (1, 2, 3)), web, backend_of(web, 1))
+    observe(assignments, *(node(n) for n in (1, 2, 3)), web, backend_of(web, 1))
     for version, update in enumerate(updates, 3):
         observe(assignments, web := updated(web, version, *update))
     observe(assignments, backend_of(web, 2))
     assert targets(assignments) == wanted
-
-
-def test_backends_have_ports_of_their_own_only_if_all_nodes_can_read_them(
-    assignments: Assignments,
-) -> None:
-    web = updated(service(), 2, "web:1", 80)
-    observe(assignments, *(of_release(n, "0.4.0") for n in (1, 2, 3)), web, backend_of(web, 1))
-    observe(assignments, updated(web, 3, "web:2", 8080))
-    for release, target in (("0.3.0", 8080), ("0.4.0", 80), ("0.3.0", 8080)):
-        observe(assignments, of_release(2, release))
-        assert targets(assignments) == [target]
-    assignments.observe(node(2), removed=True)
-    assignments.flush()
-    assert targets(assignments) == [80]
 
 
 def test_an_agents_own_status_report_is_not_sent_back(assignments: Assignments) -> None:
@@ -572,16 +553,13 @@ def test_a_plain_containers_endpoint_is_inactive_after_a_reboot_of_its_node() ->
     assert step() == []
 
 
-def test_peers_have_further_addresses_only_if_all_nodes_can_read_them(
-    assignments: Assignments,
-) -> None:
-    one = of_release(1, "0.4.0")
-    described = replace(one.description, addresses4=(one.status.addr, "203.0.113.1"))
-    observe(assignments, replace(one, description=described), of_release(3, "0.4.0"))
-    for release, wanted in (("0.3.0", []), ("0.4.0", [("203.0.113.1",)]), ("0.3.0", [])):
-        observe(assignments, of_release(2, release))
-        items = connect(assignments, 3).items.values()
-        assert [item.ipv4 for item in items if isinstance(item, Peer) and item.ipv4] == wanted
+def test_peers_have_their_further_addresses(assignments: Assignments) -> None:
+    first = node(1)
+    described = replace(first.description, addresses4=(first.status.addr, "203.0.113.1"))
+    observe(assignments, replace(first, description=described), node(2), node(3))
+    items = connect(assignments, 3).items.values()
+    addresses = [item.ipv4 for item in items if isinstance(item, Peer) and item.ipv4]
+    assert addresses == [("203.0.113.1",)]
 
 
 def test_a_container_on_a_silent_node_keeps_its_name_until_another_one_has_it() -> None:

@@ -99,7 +99,7 @@ def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: in
 
 
 @pytest.mark.parametrize("label", ["password=login", "strip=on"])
-def test_a_node_that_knows_no_options_gets_no_servers(label: str) -> None:
+def test_a_node_reads_the_guarded_servers_of_an_earlier_leader(label: str) -> None:
     name, value = label.split("=")
     web = service("web", "a.test/api:80")
     labels = {**web.spec.labels, f"shoal.route.{name}": value}
@@ -109,8 +109,9 @@ def test_a_node_that_knows_no_options_gets_no_servers(label: str) -> None:
     leader.observe(web, removed=False)
     sent = leader.pop_change()
     assert sent is not None
-    table.apply(sent)
-    assert sent.routes["web"][0].servers == ()  # all that release 0.3.0 reads
+    [entry] = sent.routes["web"]
+    guarded = replace(entry, servers=(), guarded_servers=entry.servers)
+    table.apply(replace(sent, routes={"web": (guarded,)}))
     assert table.desired_routes({}).routes[0].servers == ("10.0.0.1:80",)
 
 

@@ -7,9 +7,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
-from common.model.node import EngineDescription, Node, NodeCheckResults
+from common.model.node import Node, NodeCheckResults
 from common.protocol.overlay_probes import SAMPLES, PathCheck, PathReport
 from manager.dispatcher.requests import connectivity_checks
 from manager.dispatcher.requests.connectivity_checks import ConnectivityChecks, clock_offset
@@ -190,16 +189,3 @@ async def test_an_impossible_report_is_not_stored(world, said):
 def test_only_a_certain_difference_of_clocks_counts(began, ended, answered, known, offset):
     report = PathReport(number=1, began=began, ended=ended)
     assert clock_offset(100, report, answered, known) == offset
-
-
-async def test_the_mtu_is_shared_only_when_no_older_node_is_left(world):
-    world.says[2] = {"mtu": 1400}
-    await world.add(3, without_session=1)
-    node = world.store.view().get(Node, "n3")
-    said = replace(node.description, engine=EngineDescription(engine_version="0.2.0"))
-    await world.store.update(lambda tx: tx.put(replace(node, description=said)))
-    await asyncio.sleep(30)
-    assert world.asked[-1][1].mtu == 0
-    await world.store.update(lambda tx: tx.delete(Node, "n3"))
-    await asyncio.sleep(30)
-    assert world.asked[-1][1].mtu == 1400

@@ -73,7 +73,13 @@ class World:
     def send_lines(self, node: str, *texts: str, time_ns: int = 1) -> None:
         request = self.request(node)
         lines = tuple(
-            LogLine(task_id=request.task_ids[0], stream=1, time_ns=time_ns, data=text.encode())
+            LogLine(
+                task_id=request.task_ids[0],
+                stream=1,
+                time_ns=time_ns,
+                data=text.encode(),
+                mark=(time_ns, 1),
+            )
             for text in texts
         )
         self.table.on_reply(node, LogChunk(request_id=request.request_id, lines=lines))
@@ -141,7 +147,7 @@ async def test_followed_logs_continue_when_a_lost_node_returns() -> None:
     await world.read(tasks("a", "a", "a"), follow=True, tail=5)
     request = world.request("a")
     lines = tuple(
-        LogLine(task_id=task, stream=1, time_ns=time, data=b"line\n")
+        LogLine(task_id=task, stream=1, time_ns=time, data=b"line\n", mark=(time, 1))
         for task, time in [("t1", 900), ("t2", 41), ("t2", 42)]
     )
     world.table.on_reply("a", LogChunk(request_id=request.request_id, lines=lines))
@@ -149,7 +155,7 @@ async def test_followed_logs_continue_when_a_lost_node_returns() -> None:
     world.relay.on_node_connected("a")
     again = world.request("a")
     assert again.request_id != request.request_id
-    assert again.continue_ns == {"t1": 901, "t2": 43}
+    assert again.after == {"t1": (900, 1), "t2": (42, 1)}
     assert (again.since_ns, again.tail) == (0, 5), "t3 has sent nothing yet"
     world.send_lines("a", "next\n", time_ns=43)
     await asyncio.sleep(0.01)

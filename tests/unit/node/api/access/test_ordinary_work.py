@@ -31,7 +31,7 @@ async def test_docker_build_is_told_how_a_stack_builds(api):
 
 async def test_volume_rm_removes_only_unused_volumes_of_the_stack(api):
     node = api.store.view().find(Node)[0]
-    current = replace(node.description, engine=EngineDescription(engine_version="0.4.0"))
+    current = replace(node.description, engine=EngineDescription(engine_version="0.5.0"))
     await api.store.update(lambda tx: tx.put(replace(node, description=current)))
     api.daemon.swarm.node_id = node.id
     assert (await api.call("deploy", "DELETE", "/volumes/rival_data"))[0] == 404

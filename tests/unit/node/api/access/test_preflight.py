@@ -126,14 +126,6 @@ async def test_a_service_that_is_stuck_without_the_socket_is_told_the_flag(api):
     assert "--docker-socket" in str(found["Risks"])
 
 
-async def test_a_node_of_an_older_release_may_have_the_socket(api, monkeypatch):
-    async def ask(_, nodes, paths):
-        return [PathsFoundOnNode(node_id=one.id, hostname="", unknown="old") for one in nodes]
-
-    monkeypatch.setattr("node.api.cluster.stack_preflight.query_host_paths", ask)
-    assert not (await check(api, SOCKET))["Problems"]
-
-
 async def test_a_dropped_route_is_a_risk_unless_another_service_takes_it(api):
     routed = "deploy: {labels: {shoal.route: 'a.test:80'}}"
     await api.admin("POST", PATH, request(routed))

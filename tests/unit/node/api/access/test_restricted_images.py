@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
-from common.model.cluster import Cluster
 from common.model.service import Service
 from manager.queries.stacks import undeleted_objects
 from node.api.server.caller_permissions import needs_pull_authorization
@@ -65,13 +64,6 @@ async def test_deployments_and_their_rollbacks_keep_the_mark(api):
     assert (await api.deploy(service(Image="web:2")))[0] == 201
     assert is_marked(api, "shop_new")
     assert not await post("deploy", "rollback", {"To": 1})
-
-
-async def test_nothing_is_marked_until_the_upgrade_is_final(api):
-    [cluster] = api.store.view().all(Cluster)
-    await api.store.update(lambda tx: tx.put(replace(cluster, release="0.3.0")))
-    assert (await api.deploy(service(Image="web:2")))[0] == 201
-    assert not is_marked(api, "shop_new")
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,8 @@ import asyncio
 import json
 
 import pytest
-from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
-from common.model.node import EngineDescription
 from common.model.service import Service
 from common.model.stack_run import is_one_off_run
 from tests.support import build
@@ -18,10 +16,8 @@ RUN = {"Service": "tool", "Cmd": ["psql", PASSWORD]}
 
 @pytest.fixture(autouse=True)
 async def leader(api):
-    """Add a node of this release, follow runs, and give each of them a task there."""
-    node = build.node("new")
-    description = replace(node.description, engine=EngineDescription(engine_version="0.4.0"))
-    await api.store.update(lambda tx: tx.put(replace(node, description=description)))
+    """Add a node, follow runs, and give each of them a task there."""
+    await api.store.update(lambda tx: tx.put(build.node("new")))
 
     async def place():
         async for event in api.store.events(frozenset({Service})):
