@@ -42,6 +42,17 @@ def is_compatible(release: str) -> bool:
     return not is_older(release, FLOOR) and is_older(release, too_new)
 
 
+def describe_mismatch(node: str, managers: str) -> str:
+    """Return what to install on a node whose release is too far from that of the `managers`."""
+    advice = f"install release {managers} on it"
+    if is_older(managers, node):
+        advice = f"install release {next_release(managers)} on it, and then each release in turn"
+    return (
+        f"the node's release {node[:40]} does not work with the managers' release {managers[:40]}: "
+        + advice
+    )
+
+
 def engine_version(release: str) -> str:
     """Return the engine version for Docker's clients, such as 28.5.0+shoal.0-2-0.
 

@@ -7,6 +7,9 @@
 
 Before the switch, users can install the previous release again on any node. After the switch, a
 manager with an older release refuses to start. Only release 0.1.0 does not refuse.
+
+Data that is older than the release before goes to that release at once (`raise_to_floor`), before
+the leader does anything else. So no other code has to work like an older release.
 """
 
 import datetime as dt
@@ -18,15 +21,42 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node
-from common.release_versions import is_older
+from common.release_versions import FLOOR, is_older, next_release
+from common.version import VERSION
 from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, outdated_managers
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
+from manager.volume_rules import record_updates
 
 log = logging.getLogger(__name__)
 
 # Time in which the user can stop the upgrade, for example after a mistake.
 WAIT = dt.timedelta(minutes=10)
+
+
+def is_below_floor(view: View) -> bool:
+    return any(is_older(cluster.release, FLOOR) for cluster in view.all(Cluster))
+
+
+def floor_warnings(view: View) -> tuple[str, ...]:
+    """Return what to do about a manager of this release in a cluster that is below the floor."""
+    return tuple(
+        f"this manager has release {VERSION}, and cannot lead while the cluster works as "
+        f"{cluster.release}: install release {next_release(cluster.release)} on all managers, "
+        "finalize that upgrade, and continue one release at a time. Or install "
+        f"{VERSION} on all nodes now, which cannot be undone"
+        for cluster in view.all(Cluster)
+        if is_older(cluster.release, FLOOR)
+    )
+
+
+def raise_to_floor(tx: Tx) -> None:
+    """Switch a cluster that is below the floor to it. A large one needs several transactions."""
+    for cluster in tx.find(Cluster):
+        if is_older(cluster.release, FLOOR):
+            record_updates.store_inferred_records(tx)
+            if not tx.is_full:
+                tx.put(replace(cluster, release=FLOOR))
 
 
 def upgrade_due_at(cluster: Cluster, complete_since: dt.datetime | None) -> dt.datetime | None:

@@ -130,7 +130,7 @@ def _is_by_product(
         known = records.get(before, new.id)
         return (known.copies, known.generation) == (new.copies, new.generation)
     if isinstance(old, VolumeHome) and new is None:  # it has become a record, which is checked
-        return records.stores_full_records(before)
+        return True
     if not isinstance(new, Service):
         return False
     if old is None:

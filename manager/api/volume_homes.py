@@ -12,12 +12,10 @@ from manager.queries import nodes
 from manager.queries.nodes import hostname_or_id
 from manager.specs import constraint, local_volumes
 from manager.specs.outdated_tasks import constraints
-from manager.store.node_version_checks import VOLUME_HOMES, check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import (
     consumers,
     homes,
-    legacy_format,
     newer_copies,
     record_updates,
     records,
@@ -52,8 +50,7 @@ class VolumeHomes:
     def list(self) -> Sequence[VolumeHomeInfo]:
         """Return the home of each volume for each of its services, sorted by these."""
         view = self._store.view()
-        found = records.list_all(view) if legacy_format.is_supported(view) else ()
-        return [home for record in found for home in _describe_homes(view, record)]
+        return [home for record in records.list_all(view) for home in _describe_homes(view, record)]
 
     async def set(self, volume: str, node: str, source: str = "") -> None:
         """Let the services of `volume` use the files that `node` has. Their tasks go there.
@@ -142,7 +139,6 @@ def _concerned(
     view: View, volume: str, source: str, *, is_a_choice: bool = False
 ) -> tuple[str, list[Service]]:
     """Return the id of the node `source`, or "", and the services that a command changes."""
-    check_manager_releases(view, VOLUME_HOMES, "homes of volumes")
     moves = (service.volume_move for service in view.find(Service, moved_volume=volume))
     if any(move is not None and move.blocks_tasks for move in moves):
         raise Conflict(f"volume {volume} is being moved or restored; wait until that is done")

@@ -12,7 +12,7 @@ from common.model.remedy import Words, command, shell_command
 from common.model.service import Service
 from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
-from common.release_versions import parse_release
+from common.release_versions import is_compatible, parse_release
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id
 from manager.store.view import View
@@ -214,6 +214,8 @@ def _clocks(nodes: Sequence[Node]) -> Iterator[Problem]:
 
 def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
     releases = [(node, node.description.engine.engine_version[:40]) for node in nodes]
+    # Nodes with a distant release are refused, and reported as down.
+    releases = [(node, release) for node, release in releases if is_compatible(release)]
     newest = max((release for _, release in releases), key=parse_release, default="")
     if older := {
         node.id: f"{hostname_or_id(node)} has {release}"

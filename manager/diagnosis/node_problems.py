@@ -9,6 +9,8 @@ from common.model.remedy import OR, Words, command, join_remedies
 from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
+from common.release_versions import is_compatible
+from common.version import VERSION
 from manager.diagnosis import constraint_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -52,6 +54,18 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             reasons=tuple(slip.text for slip in found[:REASONS_MAX]),
             remedy=constraint_advice.fix_labels_command(view, node, found),
         )
+    release = node.description.engine.engine_version[:40]
+    install = ""
+    if release and not is_compatible(release):
+        install = f"install release {VERSION} on {name}, if it still has {release}"
+    if install and node.status.state is not NodeState.DOWN:
+        yield problem(
+            severity="error",
+            text=f"is not connected, and the managers refuse release {release}",
+            reasons=tuple(filter(None, [node.status.message])),
+            remedy=install,
+        )
+        return
     if node.status.state is NodeState.DOWN:
         kept = format_names(_only_files(view, node), REASONS_MAX)
         volumes = f"it has the only files of {kept}" if kept else ""
@@ -65,6 +79,9 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
                 remedy=_removal(view, node),
             )
             return
+        start = start_node_remedy(node)
+        if install:
+            start = f"{install}; " + start
         yield problem(
             severity="error",
             text="is down",
@@ -75,7 +92,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
             tried="its tasks move to other nodes, as soon as their services allow that",
-            remedy=start_node_remedy(node) + ". If it is permanently gone: " + _if_gone(view, node),
+            remedy=start + ". If it is permanently gone: " + _if_gone(view, node),
         )
         return
     if full:

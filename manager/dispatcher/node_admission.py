@@ -24,6 +24,8 @@ from common.protocol.dispatcher import (
 )
 from common.protocol.node_resources import ResourceReport
 from common.protocol.timeouts import ANSWER_S
+from common.release_versions import describe_mismatch, is_compatible
+from common.version import VERSION
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import node_removed_error
 from manager.dispatcher import duplicate_nodes, node_status
@@ -86,6 +88,9 @@ class NodeAdmission:
         rate = self._nodes.records[node_id].registrations
         if not rate.admit(event_loop_time(), self._nodes.liveness.period_s):
             return Refused(reason="too many registrations; slow down")
+        release = hello.description.engine.engine_version
+        if release and not is_compatible(release):
+            return await self._refuse_release(node_id, hello)
         # Before the node is stored as READY, which lets the scheduler use it
         self.on_resources(node_id, hello.resources)
         try:
@@ -104,6 +109,13 @@ class NodeAdmission:
         if node is None:
             return Refused(reason=str(node_removed_error(node_id)), removed=True)
         return self._welcome(node)
+
+    async def _refuse_release(self, node_id: str, hello: Hello) -> Refused:
+        """Refuse a node whose release is too old or too new, and tell users in its status."""
+        reason = describe_mismatch(hello.description.engine.engine_version, VERSION)
+        with contextlib.suppress(ShoalError):  # the node asks again
+            await self._store.update(lambda tx: node_status.set_refused(tx, node_id, hello, reason))
+        return Refused(reason=reason)
 
     def on_resources(self, node_id: str, report: ResourceReport | None) -> None:
         """Put a report into the leader's table. After an invalid one, the node has none."""
@@ -159,9 +171,7 @@ class NodeAdmission:
             return None
         self._nodes.registering.append(node_id)
         try:
-            await self._volume_reports.on_node_connected(
-                node_id, hello.volume_report or hello.volumes
-            )
+            await self._volume_reports.on_node_connected(node_id, hello.volume_report)
             self._heard(node_id)
             await self._store.update(lambda tx: node_status.set_ready(tx, node_id, hello))
             self._heard(node_id)
@@ -215,4 +225,5 @@ class NodeAdmission:
             takes_volume_reports=True,
             takes_warnings=True,
             takes_resources=True,
+            release=VERSION,
         )

@@ -72,6 +72,14 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             keep_unreplaced_tasks(tx, replace(told, status=node.status))
 
 
+def set_refused(tx: Tx, node_id: str, hello: Hello, reason: str) -> None:
+    """Store why a node gets no session. Its state changes like that of any silent node."""
+    node = tx.get(Node, node_id)
+    if node is not None:
+        status = replace(node.status, message=reason)
+        tx.put(replace(node, status=status, description=hello.description))
+
+
 def set_warnings(tx: Tx, node_id: str, warnings: tuple[str, ...]) -> None:
     node = tx.get(Node, node_id)
     if node is not None:

@@ -9,14 +9,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from common.errors import ShoalError, Unavailable
-from common.model.cluster import Cluster
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
-from common.model.volume import VolumeHome, VolumeRecord, original_volume_name
+from common.model.volume import VolumeRecord, original_volume_name
 from common.protocol.local_volumes import (
     MARK,
     MARKS_MAX,
-    ReportedVolume,
     VolumeCopyMetadata,
     VolumeReport,
     VolumeRequest,
@@ -36,10 +34,9 @@ PER_TX = 100  # volumes in one transaction, so that the event loop stays respons
 class _Disk:
     """The volumes of one connected node, as it has reported them."""
 
-    def __init__(self, hello: VolumeReport | VolumeInventory) -> None:
+    def __init__(self, hello: VolumeReport) -> None:
         self.hello = hello
-        self.volumes = {one.name: one for one in _volumes_of(hello)}
-        self.has_marks = isinstance(hello, VolumeReport)
+        self.volumes = {one.name: one for one in hello.volumes}
         self.unstored: dict[str, None] = {}  # names whose records do not have the last report yet
         self.storing: set[str] = set()  # names from `unstored` whose write is in progress
         self.unmarked: dict[str, None] = {}  # names whose marks have to be checked
@@ -57,19 +54,14 @@ class VolumeReports:
         self._to_mark: dict[str, None] = {}
         self._reported, self._changed = asyncio.Event(), asyncio.Event()
 
-    async def on_node_connected(
-        self, node_id: str, report: VolumeReport | VolumeInventory | None
-    ) -> None:
+    async def on_node_connected(self, node_id: str, report: VolumeReport | None) -> None:
         """Store the volumes in a node's hello. It must get no task before that.
 
-        Nodes of release 0.3.0 send an inventory, and older ones nothing. Raises the errors of the
-        store.
+        Raises the errors of the store.
         """
         self._disks.pop(node_id, None)
         view = self._store.view()
         if (node := view.get(Node, node_id)) is None or report is None:
-            if node is not None and node.volumes is not None:
-                await self._store.update(partial(_set_unreported, node_id))
             return
         disk = self._disks[node_id] = _Disk(report)
         known = {
@@ -80,39 +72,32 @@ class VolumeReports:
         )
         while some := list(itertools.islice(names, PER_TX)):
             # Usually nothing has changed, and a transaction would wait for the other managers.
-            view, is_stored = self._store.view(), records.stores_full_records(view)
-            if not is_stored or any(
+            view = self._store.view()
+            if any(
                 self._noted(view, node, disk, name, was_away=True) != view.get(VolumeRecord, name)
                 for name in some
             ):
                 await self._store.update(partial(self._note, node_id, disk, some, was_away=True))
             await asyncio.sleep(0)
-        if node.volumes != VolumeInventory() or (
-            disk.volumes and not records.stores_full_records(view)
-        ):
-            await self._store.update(partial(_set_reported, node_id, disk))
+        if node.volumes != VolumeInventory():
+            await self._store.update(partial(_set_reported, node_id))
         self._check_marks(node_id, disk.volumes)
 
-    def on_report(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
+    def on_report(self, node_id: str, report: VolumeReport | None) -> None:
         """Take note of a change that a connected node reports."""
         disk = self._disks.get(node_id)
         if disk is None or report is None:
             return
-        volumes = {one.name: one for one in _volumes_of(report)}
-        removed = (
-            report.removed if isinstance(report, VolumeReport) else disk.volumes.keys() - volumes
-        )
+        volumes = {one.name: one for one in report.volumes}
         changed = [name for name, one in volumes.items() if disk.volumes.get(name) != one]
-        disk.unstored |= dict.fromkeys((*changed, *sorted(removed)))
-        for name in list(removed):
+        disk.unstored |= dict.fromkeys((*changed, *sorted(report.removed)))
+        for name in report.removed:
             disk.volumes.pop(name, None)
         disk.volumes |= volumes
         self._to_store[node_id] = None
         self._reported.set()
 
-    def on_node_disconnected(
-        self, node_id: str, hello: VolumeReport | VolumeInventory | None = None
-    ) -> None:
+    def on_node_disconnected(self, node_id: str, hello: VolumeReport | None = None) -> None:
         """Forget what a node has reported. Its next hello has all that is not stored yet.
 
         `hello` is what `on_node_connected` got, in case the node has begun another session since.
@@ -165,17 +150,8 @@ class VolumeReports:
             node_reports.store_record(
                 tx, node, self._noted(tx, node, disk, name, was_away=was_away)
             )
-        if records.stores_full_records(tx):
-            if node.volumes is not None:  # what is left there has not been migrated yet
-                tx.put(
-                    replace(node, volumes=legacy_format.without_volumes(node.volumes, set(names)))
-                )
-        elif not was_away:
-            change = VolumeReport(
-                volumes=tuple(disk.volumes[name] for name in names if name in disk.volumes),
-                removed=tuple(names),
-            )
-            legacy_format.update_inventory(tx, node_id, change, is_complete=False)
+        if node.volumes is not None:  # what is left there has not been migrated yet
+            tx.put(replace(node, volumes=legacy_format.without_volumes(node.volumes, set(names))))
 
     def _noted(
         self, view: View, node: Node, disk: _Disk, name: str, *, was_away: bool
@@ -186,12 +162,11 @@ class VolumeReports:
             name,
             disk.volumes.get(name),
             was_away=was_away,
-            has_marks=disk.has_marks,
             connected=self._disks,
         )
 
     async def _watch(self) -> None:
-        kinds: Kinds = frozenset({Cluster, Service, VolumeHome, VolumeRecord})
+        kinds: Kinds = frozenset({Service, VolumeRecord})
         with self._store.watch(kinds=kinds) as watcher:
             while True:
                 try:
@@ -205,8 +180,6 @@ class VolumeReports:
             case VolumeRecord() as record, _:
                 for copy in record.copies:
                     self._check_marks(copy.node_id, (record.id,))
-            case VolumeHome() as home, _:
-                self._check_names((home.volume,))
             case Service() as new, Service() as old if (
                 old.spec == new.spec and not new.pending_delete
             ):
@@ -220,12 +193,6 @@ class VolumeReports:
                     self._check_names(sources)
                     if starts := tuple(s.partition("{{")[0] for s in sources if "{{" in s):
                         self._check_all(starts)
-            case Cluster() as cluster, Cluster() as old if cluster.release != old.release:
-                # Until now, the store had no place for marks, or for very many names.
-                for node_id, disk in self._disks.items():
-                    disk.unstored |= dict.fromkeys(disk.volumes)
-                    self._to_store[node_id] = None
-                self._reported.set()
 
     def _check_names(self, names: Sequence[str]) -> None:
         for node_id in self._disks if names else ():
@@ -237,7 +204,7 @@ class VolumeReports:
 
     def _check_marks(self, node_id: str, names: Iterable[str]) -> None:
         disk = self._disks.get(node_id)
-        if disk is not None and disk.has_marks:
+        if disk is not None:
             disk.unmarked |= {name: None for name in names if name in disk.volumes}
             if disk.unmarked:
                 self._to_mark[node_id] = None
@@ -286,25 +253,11 @@ def _take(names: dict[str, None], most: int) -> list[str]:
     return some
 
 
-def _volumes_of(report: VolumeReport | VolumeInventory) -> Iterable[ReportedVolume]:
-    if isinstance(report, VolumeReport):
-        return report.volumes
-    return [
-        ReportedVolume(name=name, is_plain=is_plain, stack=report.stacks.get(name, ""))
-        for names, is_plain in ((report.plain, True), (report.mounted, False))
-        for name in names
-    ]
-
-
 def _is_used(tx: Tx, name: str, node_id: str) -> bool:
     return any(copy.node_id == node_id for copy in records.copies_in_use(tx, records.get(tx, name)))
 
 
-def _set_reported(node_id: str, disk: _Disk, tx: Tx) -> None:
-    volumes = () if records.stores_full_records(tx) else tuple(disk.volumes.values())
-    legacy_format.update_inventory(tx, node_id, VolumeReport(volumes=volumes), is_complete=True)
-
-
-def _set_unreported(node_id: str, tx: Tx) -> None:
+def _set_reported(node_id: str, tx: Tx) -> None:
+    """Note that the records have all volumes of a node."""
     if (node := tx.get(Node, node_id)) is not None:
-        tx.put(replace(node, volumes=None))
+        tx.put(replace(node, volumes=VolumeInventory()))

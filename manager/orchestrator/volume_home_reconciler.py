@@ -11,7 +11,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -21,7 +20,7 @@ from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_rules import consumers, legacy_format, record_updates, records
+from manager.volume_rules import consumers, legacy_format, record_updates
 
 PER_PASS = 50
 
@@ -29,7 +28,7 @@ PER_PASS = 50
 class VolumeHomeReconciler:
     """Loop of the leader that adds, corrects and deletes the records of volumes."""
 
-    kinds: Kinds = frozenset({Cluster, Node, Service, Task, VolumeRecord})
+    kinds: Kinds = frozenset({Node, Service, Task, VolumeRecord})
 
     def __init__(self) -> None:
         self._services: dict[str, None] = {}  # ids of services whose tasks have to be noted
@@ -77,8 +76,6 @@ class VolumeHomeReconciler:
                     old
                 ):
                     self._nodes[node.id] = None
-            case Cluster() as cluster, Cluster() as old:
-                self._is_new |= cluster.release != old.release
 
     @property
     def is_dirty(self) -> bool:
@@ -91,14 +88,13 @@ class VolumeHomeReconciler:
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         if self._is_new:
-            self._is_new, self._migrates = False, records.stores_full_records(tx)
+            self._is_new = False
+            self._migrates = True
             found = (
                 s for s in tx.find(Service) if local_volumes.has_local_data(s.spec.task_template)
             )
             self._services |= {service.id: None for service in found}
-            self._names |= dict.fromkeys(
-                sorted(legacy_format.volume_names(tx)) if self._migrates else ()
-            )
+            self._names |= dict.fromkeys(sorted(legacy_format.volume_names(tx)))
         for id in _some(tx, self._nodes):
             node = tx.get(Node, id)
             for record in tx.find(VolumeRecord, node_id=id):

@@ -12,12 +12,8 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, ShoalError
-from common.model.access_control import Access, AccessRoot
-from common.model.alert import Alert, Incident
-from common.model.audit import AuditPage
-from common.model.backups import BackupPlan, BackupStatus
+from common.model.alert import Incident
 from common.model.base import Object
-from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
@@ -25,8 +21,7 @@ from common.model.node import Node, Role
 from common.model.service import RouteMaintenance, Service, ServiceBaseline, ServiceSize
 from common.model.stack import Stack
 from common.model.task import Task
-from common.model.volume import VolumeHome, VolumeRecord
-from common.model.volume_move_result import VolumeOutcome
+from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from common.version import VERSION
 
@@ -38,7 +33,7 @@ AUTO, HOLD, FINISH = "auto", "hold", "finish"
 
 
 class NewField(msgspec.Struct, frozen=True):
-    """A stored field that the first release does not have, such as `volume_move` of a service.
+    """A stored field that the release before does not have, such as `hostname` of a service.
 
     If the field is not used, its value is empty, 0 or None. `purpose` describes the use of the
     field for error messages, in the plural.
@@ -49,49 +44,24 @@ class NewField(msgspec.Struct, frozen=True):
     purpose: str
 
 
-_TMPFS = "container_spec.mounts.tmpfs_options.options"
-_API, _API_SOCKETS = "container_spec.api_socket", "sockets of the API (label shoal.api)"
-_IMAGE, _RIGHTS_TO_IMAGES = "container_spec.restricted_image", "rights to images"
 _SHORTAGES = "incidents of memory and disk space"
 _COMPARISONS = "comparisons of releases (--no-compare)"
-_OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
-    Cluster: (
-        NewField("backup_key", "0.2.0", "backups"),
-        NewField("waits_for_homes", "0.3.0", "homes of volumes"),
-        NewField("backup_lineage", "0.5.0", "origins of backups"),
-    ),
-    VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
     VolumeRecord: (
-        NewField("id", "0.4.0", "records of volumes"),
         NewField("databases", "0.6.0", "versions of databases in volumes"),
         NewField("copies.newer_writes", "0.6.0", "times of writes that a restore lacks"),
     ),
-    Access: (NewField("id", "0.3.0", "access rights"),),
-    AccessRoot: (NewField("id", "0.3.0", "access rights"),),
-    AuditPage: (NewField("id", "0.3.0", "audit records"),),
-    AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
-    Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
-    Alert: (NewField("id", "0.4.0", "alerts"),),
     Incident: (
-        NewField("id", "0.5.0", "incidents"),
         NewField("shortage", "0.6.0", _SHORTAGES),
         NewField("node_id", "0.6.0", _SHORTAGES),
         NewField("node_name", "0.6.0", _SHORTAGES),
     ),
-    BackupPlan: (
-        NewField("id", "0.4.0", "backups in a repository"),
-        NewField("recovery.is_drill", "0.5.0", "drills"),
-    ),
-    BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
     Deployment: (
-        NewField("id", "0.4.0", "deployments of stacks"),
         NewField("failed_at", "0.6.0", "failures after a release"),
         NewField("no_compare", "0.6.0", _COMPARISONS),
     ),
     Stack: (
-        NewField("inputs", "0.5.0", "variables of stacks"),
         NewField("inputs.options", "0.6.0", "remembered options of stacks"),
         NewField("inputs.files.sources", "0.6.0", "origins of variables"),
         NewField("inputs.files.variables.source", "0.6.0", "origins of variables"),
@@ -99,24 +69,9 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("file_origins", "0.6.0", "origins of project files"),
         NewField("expiry", "0.6.0", "stacks that expire"),
     ),
-    VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (
         NewField("hostname", "0.6.0", "lasting host names"),
         NewField("image_env", "0.6.0", "data directories of images"),
-        NewField("run_skipped", "0.4.0", "rollbacks of stacks"),
-        NewField("volume_move", "0.2.0", "moves of volumes"),
-        NewField("volume_move.swaps.path", "0.5.0", "restores of single paths"),
-        NewField("volume_move.more", "0.3.0", "moves of several volumes"),
-        NewField("volume_move.is_of_one_slot", "0.3.0", "moves of one replica's volumes"),
-        NewField("revision.by", "0.3.0", "names in revisions"),
-        NewField("revisions.by", "0.3.0", "names in revisions"),
-        NewField("prepared_run", "0.2.0", "backups of volumes"),
-        NewField(f"spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
-        NewField(f"previous_spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
-        NewField(f"spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
-        NewField(f"previous_spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
-        NewField(f"spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
-        NewField(f"previous_spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
     ServiceBaseline: (NewField("id", "0.6.0", _COMPARISONS),),
     RouteMaintenance: (NewField("id", "0.6.0", "maintenance pages"),),
@@ -124,12 +79,6 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Task: (
         NewField("stops_first", "0.6.0", "updates without room for two copies"),
         NewField("health_rule", "0.6.0", "health checks as in Compose"),
-        NewField("new_directories", "0.5.0", "paths of projects"),
-        NewField("status.kept_files", "0.5.0", "paths of projects"),
-        NewField("networks_attachments.internal", "0.4.0", "marks of internal networks"),
-        NewField(f"spec.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
-        NewField(f"spec.{_API}", "0.3.0", _API_SOCKETS),
-        NewField(f"spec.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
 }
 

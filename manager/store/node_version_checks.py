@@ -7,15 +7,9 @@ from common.release_versions import is_older
 from manager.store.new_fields import upgrade_blocker
 from manager.store.view import View
 
-LOCAL_VOLUMES = "0.2.0"  # first release whose nodes answer requests about local volumes
-VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
-VOLUME_RECORDS = (
-    "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
-)
 MAINTENANCE_PAGES = "0.6.0"  # first release whose proxies serve them
 ROUTE_SETTINGS = "0.6.0"  # first release that knows shoal.route.allow and so on
 TASK_NAMES = "0.6.0"  # first release whose digest covers `OverlayEndpoint.hostname` and so on
-EARLY_PULLS = "0.5.0"  # first release whose nodes pull images before a volume moves to them
 STATEFUL_SERVICES = "0.6.0"  # first release that knows shoal.stateful and shoal.data_version
 REPLICATION_GROUPS = "0.6.0"  # first release that knows the label shoal.replicated
 PORT_RESULTS = "0.6.0"  # first release whose nodes report open ports, not only closed ones

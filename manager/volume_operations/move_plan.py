@@ -30,7 +30,7 @@ from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import Tx, View
 from manager.volume_operations.backup_restore_jobs import is_backup_job
 from manager.volume_operations.change_types import Change
-from manager.volume_rules import consumers, homes, legacy_format, record_updates, records, sharing
+from manager.volume_rules import consumers, homes, record_updates, records, sharing
 from manager.volume_rules.sharing import SharingMode
 
 # A paused rollback is no obstacle: it has no way back, and may be failing because of the files.
@@ -274,7 +274,7 @@ def spec_after_move(
     )
     if not used or not could_run or source.id == destination.id:
         return spec
-    has_home = legacy_format.is_supported(view) and any(
+    has_home = any(
         sharing.sharing_mode(view, service, records.get(view, name)) is SharingMode.ONE
         for name in used
     )

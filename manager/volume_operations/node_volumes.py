@@ -8,7 +8,6 @@ from common.model.service import Service
 from common.model.task import Task
 from common.protocol.local_volumes import LIST, VolumeReply, VolumeRequest
 from manager.specs.local_volumes import task_volumes
-from manager.store.node_version_checks import LOCAL_VOLUMES, require_min_release
 from manager.store.view import View
 from manager.volume_operations.move_plan import services_using
 
@@ -35,7 +34,6 @@ class NodeVolume(Model, frozen=True, kw_only=True):
 
 async def list_node_volumes(view: View, asks: VolumeRequester, node: Node) -> list[NodeVolume]:
     """Return the local volumes of `node`. Raises Conflict and Unavailable."""
-    require_min_release(node, LOCAL_VOLUMES)
     reply = await asks.request(node.id, VolumeRequest(request_id="", action=LIST))
     return [
         NodeVolume(

@@ -2,21 +2,16 @@
 
 from collections.abc import Iterable
 
-from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.volume_move_result import VolumeOutcome
-from common.release_versions import is_older
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, records
 
-RELEASE = "0.4.0"  # the first one that stores outcomes
 KEPT_MAX = 100
 
 
 def record(tx: Tx, outcome: VolumeOutcome) -> None:
-    """Store `outcome`, unless a manager may be too old to read it."""
-    if any(is_older(cluster.release, RELEASE) for cluster in tx.all(Cluster)):
-        return
+    """Store `outcome`, and delete old ones."""
     earlier = sorted(
         tx.all(VolumeOutcome), key=lambda one: (is_unreported_failure(one), one.created_at)
     )

@@ -15,11 +15,6 @@ from common.waiting import at_most
 from manager.access.stack_ownership import admin_only_error
 from manager.api.nodes import find_node
 from manager.queries.nodes import node_removal_commands
-from manager.store.node_version_checks import (
-    VOLUME_RECORDS,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import Store, Tx, View
 from manager.volume_operations import copy_listing, sizes
 from manager.volume_operations.copy_listing import VolumeCopyInfo
@@ -51,7 +46,6 @@ def select_copies_to_remove(
     With `stack`, only those that this stack owns. `view` is the whole store, and `caller` is None
     for an admin. Raises Conflict, Forbidden, Invalid and NotFound.
     """
-    check_manager_releases(view, VOLUME_RECORDS, "removals of volumes on other nodes")
     group = [records.get(view, name), *(() if node else records.list_retained_copies(view, name))]
     every = [
         c
@@ -133,7 +127,6 @@ def _check_node(view: View, copy: VolumeCopyInfo) -> None:
             f"volume {copy.name} is on {copy.node}, which is {_away(copy)}, so nothing was "
             f"removed. Start {copy.node}; or, if it is gone for good: {node_removal_commands(node)}"
         )
-    require_min_release(node, VOLUME_RECORDS)
     for task in view.find(Task, node_id=node.id):
         service = view.get(Service, task.service_id) if task.status.state.on_node else None
         if service is not None and consumers.task_mounts_volume(service, task, copy.name):

@@ -14,12 +14,6 @@ from common.model.service import Service, VolumeSwap
 from common.protocol.local_volumes import LIST
 from manager.api.nodes import find_node
 from manager.queries.nodes import hostname_or_id, is_ready
-from manager.store.node_version_checks import (
-    LOCAL_VOLUMES,
-    VOLUME_HOMES,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import Store, View
 from manager.volume_operations import change_state, move_checks, move_plan
 from manager.volume_operations.change_types import Revert, placeholder_name
@@ -58,7 +52,6 @@ class VolumeReverts:
         if not copies and not _may_undo(view, volume, new):
             return None
         move_plan.check_node_usable(new, is_new=False)
-        require_min_release(new, LOCAL_VOLUMES)
         # The node is asked, because its report of the last move may not be stored yet.
         there = RetainedCopies(
             hostname_or_id(new), (await self._moves.disks.request(new.id, LIST, "")).volumes
@@ -82,7 +75,6 @@ class VolumeReverts:
         copies: Sequence[str],
         command: str,
     ) -> PreparedChange:
-        check_manager_releases(view, VOLUME_HOMES, "homes of volumes")
         old = _present_home(view, volume, source, new)
         load = move_plan.find_move_group(view, volume, old)
         others = (other.name for other in load.volumes if move_plan.is_movable(other))

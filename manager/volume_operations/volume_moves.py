@@ -22,19 +22,12 @@ from common.model.node import Node, NodeState
 from common.model.service import CompanionVolume, Service
 from common.model.volume import is_bind_record_name
 from common.protocol.local_volumes import FETCH, LIST, OFFER, ImagePull, LocalVolume, VolumeReply
-from common.release_versions import is_older
 from manager.api.nodes import find_node
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
 from manager.queries import pull_credentials
 from manager.queries.nodes import hostname_or_id
 from manager.store import new_fields
-from manager.store.node_version_checks import (
-    EARLY_PULLS,
-    LOCAL_VOLUMES,
-    check_manager_releases,
-    require_min_release,
-)
 from manager.store.store import Store, View
 from manager.verdicts.rollout_evaluator import RouteChecker
 from manager.volume_operations import change_state, move_checks, move_plan
@@ -134,8 +127,6 @@ class VolumeMoves:
                 f"run: {shlex.join(('shoal', 'volume', 'set-home', volume, destination))}"
             )
         move_plan.check_node_usable(new, is_new=True)
-        require_min_release(new, LOCAL_VOLUMES)
-        check_manager_releases(view, LOCAL_VOLUMES, "moves of volumes")
         old, found = await self._find(view, volume, new, source or _home(view, volume, new))
         load = move_plan.find_move_group(view, volume, old)
         move_plan.check_name_not_per_node(load.services, volume, old)
@@ -194,7 +185,6 @@ class VolumeMoves:
         if source:
             nodes = [find_node(view, source)]
             move_plan.check_node_usable(nodes[0], is_new=False)
-            require_min_release(nodes[0], LOCAL_VOLUMES)
         else:
             nodes = [n for n in view.find(Node) if n.status.state is NodeState.READY]
         if source and nodes[0].id == new.id:
@@ -205,7 +195,6 @@ class VolumeMoves:
 
         async def look(node: Node) -> LocalVolume | None:
             async with places:
-                require_min_release(node, LOCAL_VOLUMES)
                 return await self.disks.inspect_volume(node.id, volume)
 
         answers = await asyncio.gather(*map(look, nodes), return_exceptions=True)
@@ -300,8 +289,6 @@ class VolumeMoves:
 
 def _images(prepared: PreparedChange) -> dict[str, ImagePull]:
     """Return what the new node should pull before anything stops, by the name of the service."""
-    if is_older(prepared.destination.description.engine.engine_version, EARLY_PULLS):
-        return {}
     return {
         service.spec.name: ImagePull(
             name=container.image,

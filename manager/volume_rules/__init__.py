@@ -5,7 +5,7 @@ cluster keeps one record for each name (`common.model.volume.VolumeRecord`), and
 starts without acknowledged files, or beside another writer, only if a command said so beforehand,
 or the user chose it. While files are split, stale or lost, `shoal why` says so.
 
-  records          reads and writes the records; `legacy_format` does that for release 0.3.0
+  records          reads and writes the records; `legacy_format` reads what 0.3.0 has stored
   consumers        which services mount a volume, and which of them would be a second writer
   sharing          which tasks have to run where the files are
   homes            where that is, and why a task waits

@@ -19,7 +19,6 @@ from manager.volume_rules import consumers, homes, newer_copies, records, sharin
 from manager.volume_rules.consumers import WriterConflict
 from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.remedies import (
-    FINISH_UPGRADE,
     SHOWN_MAX,
     can_be_home,
     can_restore,
@@ -162,10 +161,6 @@ def _split_problem(
     ways: list[Words] = []
     if can_meet and allowed:
         choose = set_home_commands(view, record.id, allowed[0].node_id)
-        if not records.stores_full_records(view) and FINISH_UPGRADE.parts[0] not in choose.parts:
-            choose = (
-                FINISH_UPGRADE + "; " + choose
-            )  # homes cannot hold the choice for several replicas
         ways.append("copy what you need to one node, and use only its files: " + choose)
     ways.append("if each node may have its own files: " + set_policy_remedy(service, PER_NODE))
     text = (

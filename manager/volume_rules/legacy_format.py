@@ -1,8 +1,7 @@
-"""Reads and writes the record of a volume in the form that release 0.3.0 stores.
+"""Reads the record of a volume from what releases before 0.4.0 have stored.
 
-That is a home for each pair of volume and service, and a list of names for each node. A cluster
-keeps this form until it works as 0.4.0, so that an older manager can lead. Then `read` is the
-migration. Release 0.2.0 stores neither, so its tasks show where the files are.
+Release 0.3.0 has a home for each pair of volume and service, and a list of names for each node.
+Earlier ones have neither, so their tasks show where the files are.
 """
 
 from collections.abc import Iterator
@@ -14,20 +13,15 @@ from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord
-from common.protocol.local_volumes import VolumeReport, fits_size_limit
 from common.release_versions import is_older
 from manager.queries import nodes
 from manager.specs import extensions, local_volumes
-from manager.store.node_version_checks import VOLUME_HOMES, VOLUME_RECORDS
-from manager.store.view import Tx, View
+from manager.store.view import View
 from manager.volume_rules import consumers
 
 MOVED = ".moved-to-"  # a move renames the old copy to NAME.moved-to-NODE
-
-
-def is_supported(view: View) -> bool:
-    """Whether the cluster stores at least homes."""
-    return all(not is_older(cluster.release, VOLUME_HOMES) for cluster in view.all(Cluster))
+_HOMES_RELEASE = "0.3.0"
+_RECORDS_RELEASE = "0.4.0"
 
 
 def volume_names(view: View, node_id: str = "") -> set[str]:
@@ -102,6 +96,11 @@ def read(view: View, name: str) -> VolumeRecord:
     )
 
 
+def _is_data_older(view: View, release: str) -> bool:
+    """Whether the data is older than `release`. That ends with `cluster_upgrade.raise_to_floor`."""
+    return any(is_older(cluster.release, release) for cluster in view.all(Cluster))
+
+
 def _knows_nothing(view: View, node_id: str) -> bool:
     node = view.get(Node, node_id)
     return node is None or node.volumes is None
@@ -111,7 +110,7 @@ def _tasks(
     view: View, name: str, services: list[Service], stored: set[str], holders: set[str]
 ) -> Iterator[tuple[Service, Task, Node, bool]]:
     """Yield the tasks that show a copy, and whether each is the last one of its slot."""
-    has_homes = is_supported(view)
+    has_homes = not _is_data_older(view, _HOMES_RELEASE)
     for service in services:
         is_at_home = consumers.consumer_name(service) in stored and (
             local_volumes.max_concurrent_tasks(service) <= 1
@@ -141,7 +140,7 @@ def _together(view: View, name: str, copies: list[VolumeCopy]) -> tuple[str, ...
         if consumers.is_always_on(s) and consumers.duplicate_services(name, s, services)
     ]
     by_node: dict[str, list[Service]] = {}
-    is_earlier = any(is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
+    is_earlier = _is_data_older(view, _RECORDS_RELEASE)
     for service in twins:
         ids = {copy.node_id for copy in copies if consumers.consumer_name(service) in copy.users}
         own = consumers.volume_record_name(service, name)
@@ -157,63 +156,6 @@ def _together(view: View, name: str, copies: list[VolumeCopy]) -> tuple[str, ...
         if consumers.duplicate_services(name, s, there)
     )
     return tuple(sorted(set(map(consumers.consumer_name, found))))
-
-
-def write(tx: Tx, record: VolumeRecord) -> None:
-    """Store as much of `record` as homes can hold."""
-    if record.is_bind_mount or not is_supported(tx):
-        return
-    old = {home.id: home for home in tx.find(VolumeHome, volume=record.id)}
-    new: dict[str, VolumeHome] = {}
-
-    def add(user: str, copy: VolumeCopy) -> None:
-        id = f"{user}/{record.id}"
-        home = old.get(id) or VolumeHome(
-            id=id, volume=record.id, service=user, service_id="", node_id=""
-        )
-        service = next(iter(tx.find(Service, name=user)), None)
-        new[id] = replace(
-            home,
-            service_id=service.id if service is not None else home.service_id,
-            node_id=copy.node_id,
-            hostname=copy.hostname,
-            is_new=copy.is_missing and not copy.is_lost,
-            is_lost=copy.is_lost,
-            left={left.node_id: left.hostname for left in record.copies_in_state(CopyState.LEFT)},
-        )
-
-    used = sorted(
-        record.copies_in_state(CopyState.USED), key=lambda copy: copy.node_id == record.home
-    )
-    for copy in used:  # a service with several copies gets the last one
-        for user in copy.users or ("",):
-            add(user, copy)
-    if not used and record.copies_in_state(CopyState.OLD, CopyState.AWAY, CopyState.LEFT):
-        known = (
-            *(h.service for h in old.values()),
-            *map(consumers.consumer_name, consumers.services_mounting(tx, record.id)),
-        )
-        for user in known or ("",):
-            add(user, VolumeCopy(node_id="", state=CopyState.OLD))
-    for id in sorted(old.keys() - new.keys()):
-        tx.delete(VolumeHome, id)
-    for home in new.values():
-        tx.put(home)
-
-
-def update_inventory(tx: Tx, node_id: str, report: VolumeReport, *, is_complete: bool) -> None:
-    """Bring the list of a node's volumes up to date. It is None if it would be too long."""
-    node = tx.get(Node, node_id)
-    if node is None or (node.volumes is None and not is_complete):
-        return
-    old = VolumeInventory() if is_complete or node.volumes is None else node.volumes
-    stay = without_volumes(old, {*report.removed, *(one.name for one in report.volumes)})
-    found = VolumeInventory(
-        plain=tuple(sorted((*stay.plain, *(v.name for v in report.volumes if v.is_plain)))),
-        mounted=tuple(sorted((*stay.mounted, *(v.name for v in report.volumes if not v.is_plain)))),
-        stacks=stay.stacks | {one.name: one.stack for one in report.volumes if one.stack},
-    )
-    tx.put(replace(node, volumes=found if fits_size_limit(found) else None))
 
 
 def without_volumes(inventory: VolumeInventory, names: set[str]) -> VolumeInventory:

@@ -25,18 +25,16 @@ def apply_report(
     reported: ReportedVolume | None,
     *,
     was_away: bool,
-    has_marks: bool,
     connected: Container[str],
 ) -> VolumeRecord:
     """Return the record of the volume `name`, now that `node` has it as `reported`, or lacks it.
 
     `was_away`: this is from the node's hello, so its disk may be another one. Otherwise, a user has
-    deleted what is missing. `has_marks`: the node's release stores marks. `connected` has the ids
-    of the nodes that have a session.
+    deleted what is missing. `connected` has the ids of the nodes that have a session.
     """
     record = records.get(view, name)
     mark = reported.mark if reported is not None and reported.mark else VolumeCopyMetadata()
-    has_marks &= not mark.is_unreadable  # a damaged file is no reason to stop a database
+    has_marks = not mark.is_unreadable  # a damaged file is no reason to stop a database
     # After the backup of a restored cluster, the volume may have been removed and created again.
     is_later = mark.node_id == node.id and mark.generation > record.generation
     if mark.volume != name or not (record.key in ("", mark.key) or is_later):
@@ -187,8 +185,6 @@ def desired_copy_metadata(view: View, node: Node, reported: ReportedVolume) -> V
     is_kept = copy is not None and is_copy_needed(view, record, copy)
     is_kept |= _is_chosen(view, record.id, node)
     if copy is None or copy.state in (FOUND, MOUNTED) or copy.is_lost or record.is_outdated:
-        return replace(mark, is_kept=is_kept)
-    if not records.stores_full_records(view):
         return replace(mark, is_kept=is_kept)
     return VolumeCopyMetadata(
         is_kept=is_kept,

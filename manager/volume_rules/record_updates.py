@@ -257,6 +257,19 @@ def stop_misplaced_tasks(tx: Tx, volume: str, *, is_chosen: bool) -> None:
                 tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
 
 
+def store_inferred_records(tx: Tx) -> None:
+    """Store the records of the services' volumes that have none, as many as `tx` has room for.
+
+    What old tasks say about a volume depends on the cluster's release, so this precedes its change.
+    """
+    for service in tx.find(Service):
+        for record in records.list_for_service(tx, service):
+            if tx.is_full:
+                return
+            if not record.is_bind_mount and tx.get(VolumeRecord, record.id) is None:
+                prune_record(tx, record.id)
+
+
 def prune_record(tx: Tx, volume: str) -> None:
     """Store the record of `volume` without what means nothing any more."""
     record = records.get(tx, volume)

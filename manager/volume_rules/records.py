@@ -1,8 +1,7 @@
-"""Reads and writes the records of local volumes, in whichever form the cluster stores them."""
+"""Reads and writes the records of local volumes."""
 
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
@@ -13,17 +12,10 @@ from common.model.volume import (
     VolumeRecord,
     original_volume_name,
 )
-from common.release_versions import is_older
 from manager.queries import nodes
 from manager.specs import local_volumes
-from manager.store.node_version_checks import VOLUME_RECORDS
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, legacy_format
-
-
-def stores_full_records(view: View) -> bool:
-    """Whether records are stored whole. Until then, generations and bind mounts are left out."""
-    return all(not is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
 
 
 def get(view: View, name: str) -> VolumeRecord:
@@ -33,9 +25,6 @@ def get(view: View, name: str) -> VolumeRecord:
 
 def put(tx: Tx, record: VolumeRecord) -> None:
     """Store `record`, or delete it if it says nothing. Writes nothing if nothing changes."""
-    if not stores_full_records(tx):
-        legacy_format.write(tx, record)
-        return
     for home in tx.find(VolumeHome, volume=record.id):
         tx.delete(VolumeHome, home.id)
     # Without a record, `get` would conclude from tasks that are still stopping.

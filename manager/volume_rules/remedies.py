@@ -15,12 +15,11 @@ from manager.queries import nodes
 from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
-from manager.volume_rules import consumers, homes, legacy_format, newer_copies, records, sharing
+from manager.volume_rules import consumers, homes, newer_copies, records, sharing
 from manager.volume_rules.sharing import SharingMode
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
 _PIN = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
-FINISH_UPGRADE = command("swarm", "update", "--upgrade", "finish")
 
 
 def set_policy_remedy(service: Service, value: str) -> Words:
@@ -133,10 +132,8 @@ def can_be_home(view: View, volume: str, node_id: str) -> bool:
 
 def set_home_commands(view: View, volume: str, node_id: str, *copies: str) -> Remedy:
     """Return the commands that give `volume` the files on a node, or its `copies` there."""
-    steps, record = (
-        [] if legacy_format.is_supported(view) else [FINISH_UPGRADE],
-        records.get(view, volume),
-    )
+    steps: list[Remedy] = []
+    record = records.get(view, volume)
     node = view.get(Node, node_id)
     for service in consumers.services_mounting(view, volume):
         unmet = (

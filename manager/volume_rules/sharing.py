@@ -210,7 +210,5 @@ def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
     services = (Service(id="", spec=spec) for spec in specs)
     volumes = (volume for service in services for volume in local_volumes.task_volumes(service, 1))
     counts = Counter(v.name for v in volumes if v.is_plain and v.scope is VolumeScope.SERVICE)
-    for name in sorted(
-        name for name in counts if counts[name] > 1 and records.stores_full_records(tx)
-    ):
+    for name in sorted(name for name in counts if counts[name] > 1):
         records.put(tx, replace(records.get(tx, name), is_shared=True))

@@ -146,6 +146,7 @@ class ClusterMembership:
         self.ingress = INGRESS  # name of the network for published ports; "": the cluster has none
         self.welcomed = asyncio.Event()
         self.twin_reason = ""  # see `on_duplicate_node`
+        self._release_mismatch = ""
         self._role_wanted = self.trust.role
         self._role_news = asyncio.Event()
         self._agent_may_start = asyncio.Event()
@@ -196,6 +197,7 @@ class ClusterMembership:
         paused = [self.paused_manager.warning] if self.paused_manager else []
         copies = self.copies.warnings if self.copies else ()
         return (
+            *filter(None, [self._release_mismatch]),
             *self.follower.warnings,
             *self.trust.warnings,
             *self.raft.warnings,
@@ -541,6 +543,12 @@ class ClusterMembership:
         if reason != self.twin_reason:
             log.error("cannot take part in the cluster", extra={"reason": reason})
         self.twin_reason = reason
+
+    def set_release_mismatch(self, reason: str) -> None:
+        """Remember why this node does not work with the leader's release. "": it does."""
+        if reason and reason != self._release_mismatch:
+            log.error("cannot take part in the cluster", extra={"reason": reason})
+        self._release_mismatch = reason
 
     @property
     def blocker(self) -> str:

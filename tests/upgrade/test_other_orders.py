@@ -65,11 +65,17 @@ def test_a_cluster_of_the_first_release_gets_each_release_in_turn(old_cluster: U
 
 
 @pytest.mark.parametrize("first_release", COMMITS)
-def test_all_managers_lose_power_and_start_with_the_new_release(old_cluster: Upgrade) -> None:
+def test_all_managers_lose_power_and_start_with_the_new_release(
+    old_cluster: Upgrade, first_release: str
+) -> None:
     managers = old_cluster.managers()
     write(managers[0], "before")
     written = stored(managers[0])
     old_cluster.cluster.each(Machine.kill, managers)
+    if first_release != LAST:  # the managers would refuse it
+        worker = old_cluster.cluster.machine("m4")
+        worker.stop_daemon()
+        old_cluster.start(worker, PRESENT)
     old_cluster.cluster.each(lambda machine: old_cluster.start(machine, PRESENT), managers)
     check(old_cluster, written)
     old_cluster.wait_running(3)

@@ -1,4 +1,4 @@
-"""Checks that failed tasks get the same advice, whichever releases their node and leader have."""
+"""Checks that failed tasks get the same advice, whichever release has stored them."""
 
 import pytest
 
@@ -27,8 +27,8 @@ def test_advice_is_the_same_with_and_without_codes(upgrade: Upgrade) -> None:
     def tasks(name: str) -> list[dict]:
         return leader.api.get("/tasks", filters={"service": [name]})
 
-    def cause_faults(prefix: str, node: str) -> None:
-        flags = f"-d --no-resolve-image --restart-condition none --constraint node.hostname=={node}"
+    def cause_faults(prefix: str) -> None:
+        flags = "-d --no-resolve-image --restart-condition none"
         for code, (rest, _) in FAULTS.items():
             upgrade.shoal(leader, *f"service create --name {prefix}{code} {flags} {rest}".split())
         wait_until(
@@ -46,18 +46,11 @@ def test_advice_is_the_same_with_and_without_codes(upgrade: Upgrade) -> None:
             assert (task_reason_code(task), "ReasonCode" in task["Status"]) == (code, has_codes)
             assert remedy in " ".join(upgrade.shoal(leader, "why", prefix + code).split())
 
-    upgrade.up(OLD, machines=3, managers=1)
+    upgrade.up(OLD, machines=1, managers=1)
     upgrade.cluster.load(images.busybox(upgrade.cluster.directory / "busybox.tar"))
-    leader, new, old = upgrade.cluster.machines
-    upgrade.change(new, PRESENT)
-    cause_faults("dropped-", new.name)
-    check("dropped-", has_codes=False)
-
+    [leader] = upgrade.cluster.machines
+    cause_faults("old-")
     upgrade.change(leader, PRESENT)
-    upgrade.wait_back(new)
-    upgrade.wait_back(old)
-    cause_faults("old-", old.name)
-    cause_faults("new-", new.name)
-    check("dropped-", has_codes=False)
+    cause_faults("new-")
     check("old-", has_codes=False)
     check("new-", has_codes=True)

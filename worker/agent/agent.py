@@ -51,7 +51,7 @@ from worker.agent.log_publisher import LogSender
 from worker.agent.manager_picker import ManagerPicker
 from worker.agent.node_tasks import NodeTasks
 from worker.agent.polling import POLL_MAX_S
-from worker.agent.session import ManagerUnresponsive, Session, SessionEnded
+from worker.agent.session import IncompatibleLeader, ManagerUnresponsive, Session, SessionEnded
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_manager import Evictions
 from worker.agent.task_secrets import TaskSecrets
@@ -132,6 +132,8 @@ class Membership(Protocol):
     async def connect(self, address: str) -> Stream: ...
     def on_role(self, update: SessionUpdate | Welcome) -> None: ...
     def on_duplicate_node(self, reason: str) -> None: ...
+
+    def set_release_mismatch(self, reason: str) -> None: ...
 
 
 class AgentEnvironment(msgspec.Struct, frozen=True, kw_only=True):
@@ -373,6 +375,8 @@ class Agent:
             await run_as_task(session.run(hello))
         except _NewSessionNeeded:
             self._backoff.reset()
+        except IncompatibleLeader as error:
+            self._membership.set_release_mismatch(str(error))
         except SessionEnded as end:
             log.info("manager %s ended the session: %s", address, end.answer)
             return end.answer
@@ -393,6 +397,7 @@ class Agent:
 
     async def on_welcome(self, welcome: Welcome) -> None:
         self._remotes.record_success(self._manager)
+        self._membership.set_release_mismatch("")
         self._has_session, self._hints = True, []
         try:
             await self._networks.join(

@@ -30,7 +30,7 @@ from cli.output.views.tasks import show_tasks, task_list_options
 from cli.waiting.drain import wait_drained
 from common.node_label_typos import find_label_typos
 from common.reason_codes import Reason
-from common.release_versions import release_in_engine_version
+from common.release_versions import is_compatible, release_in_engine_version
 
 if TYPE_CHECKING:
     from cli.client.api_types import ListedNode, Node
@@ -72,6 +72,16 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
         for item in nodes:
             if node_reason_code(item) in (Reason.DISK_FULL, Reason.MANAGER_PAUSED):
                 click.echo(f"Warning: {_hostname(item)} has a full disk; see: shoal why", err=True)
+            _warn_if_refused(item)
+
+
+def _warn_if_refused(item: Node) -> None:
+    """Print the status of a node that is not ready, and whose last known release is too distant."""
+    engine = (item.get("Description") or {}).get("Engine") or {}
+    release = release_in_engine_version(engine.get("EngineVersion", ""))
+    message = item["Status"].get("Message")
+    if item["Status"]["State"] != "ready" and message and release and not is_compatible(release):
+        click.echo(f"Warning: {_hostname(item)}: {message}", err=True)
 
 
 @node.command()

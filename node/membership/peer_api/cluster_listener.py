@@ -30,6 +30,7 @@ from common.protocol.ca import (
 from common.protocol.layer_peers import OFFER_PATH, ImageOfferRequest
 from common.protocol.manager_addresses import ManagerListNotice, ManagerListReply
 from common.protocol.usage_history import RouteTraffic, UsageSeries
+from common.version import VERSION
 from common.waiting import at_most
 from common.wire import rpc, socket_relay
 from common.wire.frames import receive_frames
@@ -334,8 +335,8 @@ class ClusterListener:
     # --- requests that every manager answers
 
     async def _ping(self, request: web.Request, caller: Identity) -> web.StreamResponse:
-        """Answer another manager that checks whether this one runs and can be reached."""
-        return web.Response(text="OK")
+        """Tell another manager that this one runs, and its release. Up to 0.5.0, that was "OK"."""
+        return web.Response(text=VERSION)
 
     async def _read_index(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         return _json(await self._guard.running_manager().read_index())

@@ -28,6 +28,7 @@ from common.protocol.dispatcher import (
     encode,
 )
 from common.wire.message_stream import StreamClosed
+from manager.dispatcher.node_admission import NodeAdmission
 from manager.store.store import Store, Tx
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
@@ -179,6 +180,23 @@ async def test_a_node_with_an_invalid_description_is_refused(
         assert isinstance(refused, Refused)
         assert why in refused.reason
         world.machines[0].start()
+
+
+async def test_an_agent_takes_no_orders_from_a_leader_of_0_3_0(world: AgentsWorld) -> None:
+    welcome = NodeAdmission._welcome
+    machine = world.machines[0]
+    with pytest.MonkeyPatch.context() as old:
+        old.setattr(
+            NodeAdmission,
+            "_welcome",
+            lambda *args: replace(welcome(*args), release="", takes_warnings=False),
+        )
+        async with world.running():
+            await world.until(lambda: "install release 0.4.0 on it" in machine.release_mismatch)
+            assert not machine.roles
+            old.undo()
+            await world.until(lambda: not machine.release_mismatch)
+            assert machine.roles
 
 
 async def test_messages_of_a_later_release_are_ignored_by_both_ends(world: AgentsWorld) -> None:

@@ -54,6 +54,7 @@ class Machine:
         self.number = number
         self.listener = f"192.0.2.{number}:2377"
         self._running: asyncio.Task[None] | None = None
+        self.release_mismatch = ""
         self.roles: list[object] = []
 
     def start(self) -> None:
@@ -131,6 +132,9 @@ class Machine:
         self.roles.append(update)
 
     def on_duplicate_node(self, reason: str) -> None: ...
+
+    def set_release_mismatch(self, reason: str) -> None:
+        self.release_mismatch = reason
 
     async def connect(self, address: str) -> Stream:
         task = asyncio.current_task()

@@ -12,8 +12,9 @@ from common.errors import Conflict
 from common.model.base import docker_field_name
 from common.model.cluster import Cluster, ClusterSpec
 from common.model.node import EngineDescription, Node, NodeDescription, Role
-from common.release_versions import FIRST
-from manager.cluster_upgrade import WAIT, ClusterUpgrader
+from common.model.service import Service
+from common.release_versions import FIRST, FLOOR
+from manager.cluster_upgrade import WAIT, ClusterUpgrader, floor_warnings, raise_to_floor
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put
 from manager.store.new_fields import NEW_FIELDS, NEWEST, ClusterTooNew, newer_fields
@@ -34,7 +35,7 @@ def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
     return replace(build.node(name), role=role, description=described)
 
 
-async def store_with(choice: str = "auto", *, release: str = FIRST, **managers: str) -> Store:
+async def store_with(choice: str = "auto", *, release: str = FLOOR, **managers: str) -> Store:
     store = memory_store()
     labels = {} if choice == "auto" else {"shoal.upgrade": choice}
 
@@ -42,7 +43,7 @@ async def store_with(choice: str = "auto", *, release: str = FIRST, **managers: 
         tx.put(build.cluster(release=release, spec=ClusterSpec(name="default", labels=labels)))
         for name, version in managers.items():
             tx.put(manager(name, version))
-        tx.put(manager("worker", FIRST, Role.WORKER))
+        tx.put(manager("worker", FLOOR, Role.WORKER))
 
     await store.update(write)
     return store
@@ -57,11 +58,11 @@ async def release_after(store: Store, loop: ClusterUpgrader, passed: dt.timedelt
 @pytest.mark.parametrize(
     ("choice", "m3", "releases"),
     [
-        ("auto", NEWEST, [FIRST, FIRST, NEWEST]),
+        ("auto", NEWEST, [FLOOR, FLOOR, NEWEST]),
         ("finish", NEWEST, [NEWEST, NEWEST, NEWEST]),
-        ("hold", NEWEST, [FIRST, FIRST, FIRST]),
-        ("auto", FIRST, [FIRST, FIRST, FIRST]),
-        ("finish", FIRST, [FIRST, FIRST, FIRST]),
+        ("hold", NEWEST, [FLOOR, FLOOR, FLOOR]),
+        ("auto", FLOOR, [FLOOR, FLOOR, FLOOR]),
+        ("finish", FLOOR, [FLOOR, FLOOR, FLOOR]),
     ],
 )
 async def test_the_cluster_is_upgraded_after_all_its_managers(
@@ -74,20 +75,20 @@ async def test_the_cluster_is_upgraded_after_all_its_managers(
 
 async def test_the_wait_for_the_upgrade_restarts_if_a_manager_is_downgraded() -> None:
     store, loop = await store_with(m1=NEWEST, m2=NEWEST), ClusterUpgrader()
-    assert await release_after(store, loop, 0 * MINUTE) == FIRST
+    assert await release_after(store, loop, 0 * MINUTE) == FLOOR
     assert loop.wake_at == NOW + WAIT
-    await store.update(lambda tx: tx.put(manager("m2", FIRST)))
-    assert await release_after(store, loop, MINUTE) == FIRST
+    await store.update(lambda tx: tx.put(manager("m2", FLOOR)))
+    assert await release_after(store, loop, MINUTE) == FLOOR
     assert loop.wake_at is None
     await store.update(lambda tx: tx.put(manager("m2", NEWEST)))
-    assert await release_after(store, loop, 2 * MINUTE) == FIRST
+    assert await release_after(store, loop, 2 * MINUTE) == FLOOR
     assert loop.wake_at == NOW + 2 * MINUTE + WAIT
 
 
 @pytest.mark.parametrize(
     ("choice", "m2", "advice"),
     [
-        ("auto", FIRST, f"install release {NEWEST} on m2"),
+        ("auto", FLOOR, f"install release {NEWEST} on m2"),
         ("auto", NEWEST, "upgraded soon"),
         ("hold", NEWEST, "swarm update --upgrade finish"),
     ],
@@ -96,18 +97,25 @@ async def test_new_fields_are_refused_before_the_cluster_is_upgraded(
     choice: str, m2: str, advice: str
 ) -> None:
     store = await store_with(choice, m1=NEWEST, m2=m2)
-    [cluster] = store.view().find(Cluster)
     with pytest.raises(Conflict, match=advice):
-        await store.update(lambda tx: tx.put(replace(cluster, backup_key="key")))
-    [after] = store.view().find(Cluster)
-    assert after == cluster
+        await store.update(lambda tx: tx.put(replace(build.service("db"), hostname="db")))
+    assert not store.view().find(Service)
 
 
 async def test_new_fields_are_stored_after_the_cluster_is_upgraded() -> None:
     store = await store_with(release=NEWEST, m1=NEWEST)
-    [cluster] = store.view().find(Cluster)
-    await store.update(lambda tx: tx.put(replace(cluster, backup_key="key")))
-    assert store.view().find(Cluster)[0].backup_key == "key"
+    await store.update(lambda tx: tx.put(replace(build.service("db"), hostname="db")))
+    assert store.view().find(Service)[0].hostname == "db"
+
+
+@pytest.mark.parametrize(("before", "after"), [(FIRST, FLOOR), (FLOOR, FLOOR), (NEWEST, NEWEST)])
+async def test_old_data_goes_to_the_floor_whatever_is_stored_about_nodes(before, after) -> None:
+    store = await store_with("hold", release=before, m1=FIRST, m2=FIRST)
+    warnings = " ".join(floor_warnings(store.view()))
+    assert ("install release 0.2.0" in warnings) == (before == FIRST)
+    await store.update(raise_to_floor)
+    assert store.view().find(Cluster)[0].release == after
+    assert not floor_warnings(store.view())
 
 
 async def test_a_daemon_refuses_a_cluster_of_a_later_release() -> None:
@@ -128,31 +136,18 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
     assert KINDS[0].type is Cluster
 
 
-# These fields are missing only for a moment. A node's next session writes `ClusterListener`,
-# `Volumes`, `Checks` and `Description` again. The cluster's next change to a new release
-# writes `Release` again. An agent reports `ImageVolumes` again when it gets its task without them.
-# `AwaitedUntil` and `ReachedBy` describe one absence of a node, which an older leader treats in its
-# own way. A missing reason code is decoded from its message.
+# These fields are missing only for a moment, or do no harm if they are.
 WRITTEN_AGAIN = {
-    ("cluster", "Release"),
-    ("node", "Listener"),
-    ("node", "Volumes"),
-    ("node", "Checks"),
-    ("node", "Status.AwaitedUntil"),
-    ("node", "Status.ReachedBy"),
-    ("node", "Description.Addresses4"),
-    ("task", "Status.ImageVolumes"),
-    ("task", "Status.ImageEnv"),  # like `ImageVolumes`
+    ("task", "Status.ImageEnv"),  # an agent reports it again when it gets its task without it
     ("task", "Status.RanS"),  # without it, a deployment is judged as by the last release
-    ("task", "Status.ReasonCode"),
-    ("task", "Status.ReasonSubject"),
-    ("node", "Status.ReasonCode"),
-    ("service", "UpdateStatus.ReasonCode"),
+    ("deployment", "Steps.WasCrashing"),  # like `RanS`
+    ("backup status", "CopySize"),  # the next backup measures it again
+    ("backup plan", "Recovery.Snapshot.IsInterim"),  # the repository has it as a tag
 }
 
 
-def test_every_field_that_the_first_release_lacks_is_in_new_fields() -> None:
-    released = msgspec.json.decode((RELEASES / f"{FIRST}.json").read_bytes())
+def test_every_field_that_the_release_before_lacks_is_in_new_fields() -> None:
+    released = msgspec.json.decode((RELEASES / f"{FLOOR}.json").read_bytes())
     present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
     new, listed = set(), set()
     for kind in KINDS:
@@ -208,4 +203,4 @@ def test_new_fields_of_nested_structs_are_found() -> None:
 
 
 def test_unused_new_fields_need_no_upgrade() -> None:
-    assert not list(newer_fields(build.service("web"), FIRST))
+    assert not list(newer_fields(build.service("web"), FLOOR))

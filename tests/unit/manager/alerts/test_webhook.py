@@ -120,11 +120,6 @@ async def test_alerts_are_shown_without_their_secrets():
     assert shown == [("alert-1", "chat.test:8443"), ("alert-2", "chat.test:8443")]
 
 
-async def test_alerts_wait_for_the_end_of_an_upgrade():
-    with pytest.raises(Conflict, match=r"alerts need release 0\.4\.0"):
-        await (await alerts_in(release="0.3.0")).add(AlertCreate(url="https://chat.test/"))
-
-
 @pytest.mark.parametrize(
     ("value", "seconds"),
     [("120", 120), ("9" * 500, 3600), ("soon", 0), ("1+Jan+2030+00:01:00+GMT", 60)],

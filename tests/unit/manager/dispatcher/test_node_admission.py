@@ -3,9 +3,14 @@
 import asyncio
 import random
 
+import pytest
+from msgspec.structs import replace
+
 from common.ids import IdGenerator
-from common.model.node import Node, NodeDescription, NodeState
+from common.model.node import EngineDescription, Node, NodeDescription, NodeState, VolumeInventory
 from common.protocol.dispatcher import Hello, Refused, Welcome
+from common.release_versions import FLOOR, next_release
+from common.version import VERSION
 from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.liveness.liveness import Liveness
@@ -48,6 +53,33 @@ async def test_a_new_node_gets_a_subnet_and_then_tasks() -> None:
     node = store.view().get(Node, "new")
     assert node is not None
     assert node.status.state is NodeState.READY
+
+
+def _hello_of(release: str) -> Hello:
+    engine = EngineDescription(engine_version=release)
+    return replace(HELLO, description=replace(HELLO.description, engine=engine))
+
+
+@pytest.mark.parametrize(
+    ("release", "to_install"),
+    [("0.3.0", VERSION), (next_release(next_release(VERSION)), next_release(VERSION))],
+)
+async def test_a_distant_release_is_refused_until_the_node_has_another(release, to_install) -> None:
+    store = memory_store()
+    known = Node(id="known", index=1, volumes=VolumeInventory(plain=("data",)))
+    await store.update(lambda tx: [tx.put(each) for each in (build.cluster(), known)])
+    admission = _admission(store)
+    answer = await admission.admit("known", _hello_of(release))
+    assert isinstance(answer, Refused)
+    assert not answer.removed  # the node would remove its containers
+    assert f"install release {to_install} on it" in answer.reason
+    refused = store.view().get(Node, "known")
+    assert refused.status == replace(known.status, message=answer.reason)
+    assert refused.description.engine.engine_version == release
+    assert refused.volumes == known.volumes
+
+    assert isinstance(await admission.admit("known", _hello_of(FLOOR)), Welcome)
+    assert store.view().get(Node, "known").status.message == ""
 
 
 async def test_a_node_without_a_subnet_gets_no_tasks() -> None:

@@ -66,6 +66,7 @@ class Disks:
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
         self._deposed = asyncio.Event()
+        self._restarted = asyncio.Event()
         ids, store = IdGenerator(random.Random(9)), world.store
         asks: Any = self
         planner = Planner(store, LoopClock())
@@ -87,9 +88,7 @@ class Disks:
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._lead())
-            group.create_task(
-                leader_loops.run_leader_loops(self.world.store, self._loops, LoopClock())
-            )
+            group.create_task(self._run_loops())
             group.create_task(self.reports.run())
             group.create_task(self._report())
             async for event in self.world.store.events(frozenset({Task})):
@@ -97,6 +96,15 @@ class Disks:
                 if task.status.state is TaskState.RUNNING and task.id not in self._started:
                     self._started.add(task.id)
                     self._start(task)
+
+    async def _run_loops(self) -> None:
+        while True:
+            self._restarted.clear()
+            loops = leader_loops.run_leader_loops(self.world.store, self._loops, LoopClock())
+            async with race(loops, self._restarted.wait()) as (running, _):
+                pass
+            if not running.cancelled():
+                running.result()
 
     async def _lead(self) -> None:
         while True:
@@ -109,6 +117,14 @@ class Disks:
     async def change_leader(self) -> None:
         """End all work on moves and restores at once, and start it from what is stored."""
         self._deposed.set()
+        await self.rest()
+
+    async def start_again(self) -> None:
+        """Let the loops read the store anew, and the nodes that are up connect again."""
+        self._restarted.set()
+        for node in self.world.store.view().find(Node):
+            if node.status.state is not NodeState.DOWN:
+                await self.connect(node.id)
         await self.rest()
 
     def _start(self, task: Task) -> None:

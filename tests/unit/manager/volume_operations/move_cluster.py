@@ -26,6 +26,7 @@ from common.protocol.local_volumes import (
     VolumeReply,
     VolumeRequest,
 )
+from common.release_versions import FLOOR
 from manager.dry_run.planner import Planner
 from manager.store.store import View
 from manager.volume_operations.volume_moves import VolumeMoves
@@ -33,7 +34,7 @@ from tests.support.fakes.fake_agents import until
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
 
-CURRENT = EngineDescription(engine_version="0.2.0")
+CURRENT = EngineDescription(engine_version=FLOOR)
 
 
 class Volumes:

@@ -115,9 +115,9 @@ async def test_services_that_use_a_volume_of_a_node_are_found() -> None:
 
 
 def test_a_node_with_an_old_release_is_refused_with_the_needed_release() -> None:
-    engine = EngineDescription(engine_version="0.1.0")
+    engine = EngineDescription(engine_version="0.5.0")
     node = build.node("n1")
     node = type(node)(id="n1", description=NodeDescription(hostname="m1", engine=engine))
-    with pytest.raises(Conflict, match=r"install release 0\.2\.0 on m1 first"):
-        require_min_release(node, "0.2.0")
-    require_min_release(node, "0.1.0")
+    with pytest.raises(Conflict, match=r"install release 0\.6\.0 on m1 first"):
+        require_min_release(node, "0.6.0")
+    require_min_release(node, "0.5.0")

@@ -20,13 +20,12 @@ from tests.unit.manager.volume_operations.scenarios import (
     CERTS,
     DIRECTORY,
     SHOP,
-    as_earlier_release,
+    data_of_release,
     reasons,
     start,
     start_with,
     warnings,
     with_backups,
-    work_as,
 )
 
 
@@ -59,16 +58,12 @@ async def test_servers_with_their_own_files_may_share_a_directory(disks: Disks, 
         assert ["add :ro" in text for text in said] == [True] * (kind == "volume")
 
 
-@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 @pytest.mark.parametrize("more", [{"mount": CERTS}, {"global_": True}], ids=["bind", "global"])
-async def test_twins_of_an_earlier_release_go_on(disks: Disks, more, is_finished) -> None:
-    await as_earlier_release(disks)
+async def test_twins_of_an_earlier_release_go_on(disks: Disks, more, release) -> None:
     more = more | {"labels": SHOP, "constraints": ["node.hostname==n2"]}
-    with pytest.MonkeyPatch.context() as earlier:  # release 0.3.0 holds no second writer back
-        earlier.setattr("manager.volume_rules.homes.writer_conflicts", lambda *_: {})
+    async with data_of_release(disks, release):
         both = [await start(disks, name, **more) for name in ("mails", "reports")]
-    if is_finished:
-        await work_as(disks)
     for service in both:
         await disks.update(service, image="postgres:16.1")
         assert disks.world.images(service) == ["postgres:16.1"]

@@ -11,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound, ShoalError
-from common.model.cluster import Cluster
 from common.model.extension_labels import DEPENDS_ON
 from common.model.mounts import Mount
 from common.model.node import Availability, EngineDescription, Node
@@ -383,23 +382,13 @@ async def test_a_move_to_a_drained_or_outdated_node_is_refused(moving: Moving) -
     moving.volumes.add("n1")
     await moving.world.node("n3", availability=Availability.DRAIN)
     assert "shoal node update --availability active n3" in await refusal(moving)
-    await moving.world.node("n3", availability=Availability.ACTIVE)
-    node = moving.world.store.view().get(Node, "n3")
-    assert node is not None
-    old = replace(node.description, engine=EngineDescription(engine_version="0.1.0"))
-    await moving.world.put(replace(node, description=old))
-    assert await refusal(moving) == "install release 0.2.0 on n3 first"
 
 
 async def test_a_refused_move_names_the_nodes_that_could_not_be_searched(moving: Moving) -> None:
-    node = moving.world.store.view().get(Node, "n1")
-    assert node is not None
-    old = replace(node.description, engine=EngineDescription(engine_version="0.1.0"))
-    await moving.world.put(replace(node, description=old))
     moving.volumes.fails[LIST] = "the disk is broken"
     assert await refusal(moving) == (
         "no ready node has a local volume data; these nodes could not be searched: "
-        "n1: install release 0.2.0 on n1 first; n2: the disk is broken; n3: the disk is broken"
+        "n1: the disk is broken; n2: the disk is broken; n3: the disk is broken"
     )
 
 
@@ -418,14 +407,6 @@ async def test_a_move_is_refused_if_a_service_cannot_move_with_the_volume(moving
     paused = moving.world.services.get(large.id)
     await moving.world.put(replace(paused, update_status=UpdateStatus(state="paused")))
     assert "the update of service db is paused" in await refusal(moving, "n2")
-
-
-async def test_a_move_is_refused_until_all_managers_have_the_needed_release(moving: Moving) -> None:
-    """An older manager would forget the move."""
-    moving.volumes.add("n1")
-    [cluster] = moving.world.store.view().find(Cluster)
-    await moving.world.put(replace(cluster, release="0.1.0"))
-    assert "moves of volumes need release 0.2.0 on all managers" in await refusal(moving)
 
 
 async def test_a_service_can_return_to_the_old_copy_if_the_new_node_is_gone(moving: Moving) -> None:
@@ -502,15 +483,6 @@ async def test_why_shows_the_move_of_an_unused_volume_and_its_failure(moving: Mo
     assert why() == ["the move of volume data to n3 has failed"]
     await moving.moves.runner.cancel("data")
     assert why() == []
-
-
-async def test_no_outcome_is_stored_while_a_manager_may_not_know_it(moving: Moving) -> None:
-    [cluster] = moving.world.store.view().find(Cluster)
-    await moving.world.put(replace(cluster, release="0.3.0"))
-    moving.volumes.add("n1")
-    assert (await moving.move())[-2].endswith("data.moved-to-n3")
-    with pytest.raises(NotFound):
-        moving.moves.runner.follow_progress("data")
 
 
 async def test_the_move_of_one_replica_names_the_shared_volume_that_stays(disks: Disks) -> None:

@@ -22,6 +22,7 @@ from common.model.task import (
 )
 from common.model.volume import VolumeRecord
 from common.protocol.local_volumes import SWAP
+from common.release_versions import FLOOR
 from manager.api.rebalance import RebalanceApi
 from manager.dry_run.planner import Planner
 from manager.history.timeline import Timeline
@@ -40,8 +41,9 @@ DOWN, READY = NodeState.DOWN, NodeState.READY
 BY_SLOT = "d-{{.Task.Slot}}"
 
 
-async def upgraded(disks: Disks, release: str = "0.3.0") -> None:
-    await disks.world.put(build.cluster(release=release))
+async def upgraded(disks: Disks) -> None:
+    """Give the cluster the policy `anywhere`, which those from before 0.3.0 have."""
+    await disks.world.put(build.cluster(release=FLOOR))
     await disks.rest()
 
 
@@ -60,11 +62,11 @@ def ends_a_deployment(disks: Disks, service: Service) -> bool:
     return [failure is not None for failure in looks] == [False, True]
 
 
-@pytest.mark.parametrize("cluster", ["new", "0.3.0", "0.2.0"])
+@pytest.mark.parametrize("cluster", ["new", "upgraded"])
 @pytest.mark.parametrize("more", [{}, {"cpus": 3}], ids=["small", "fills its node"])
 async def test_updates_and_a_new_deployment_keep_the_node(disks: Disks, cluster, more) -> None:
     if cluster != "new":
-        await upgraded(disks, cluster)
+        await upgraded(disks)
     db = await disks.create(**more)
     home = disks.where(db)
     for _ in range(3):
@@ -131,33 +133,6 @@ async def test_a_task_that_may_leave_its_home_says_where_the_files_are(disks: Di
     await disks.homes.set("data", home)
     await disks.rest()
     assert (disks.where(db), disks.why(db)) == ([home], "")
-
-
-async def test_running_services_get_their_homes_with_the_upgrade(disks: Disks) -> None:
-    await upgraded(disks, "0.2.0")
-    one = await disks.create("one", constraints=["node.id==n1"])
-    two = await disks.create("two", constraints=["node.id==n2"])
-    await disks.update(two, constraints=[])
-    assert not disks.homes.list()
-    with pytest.raises(Conflict, match=r"homes of volumes need release 0\.3\.0"):
-        await disks.update(one, labels={"shoal.volumes": "home"})
-    await upgraded(disks)
-    assert [(h.service, h.node, h.copies) for h in disks.homes.list()] == [
-        ("one", "n1", ("n2",)),
-        ("two", "n2", ("n1",)),
-    ]
-    await disks.update(two)
-    assert disks.where(two) == ["n2"]
-
-
-async def test_a_cluster_that_cannot_store_homes_yet_says_where_the_files_are(disks: Disks) -> None:
-    await upgraded(disks, "0.2.0")
-    db = await disks.create()
-    [home] = disks.where(db)
-    await disks.node(home, state=DOWN)
-    assert f"files of its volume data are on {home}" in disks.why(db)
-    await upgraded(disks)
-    assert f"files of its volume data are on {home}" in disks.why(db)
 
 
 async def test_a_first_task_goes_to_the_node_that_has_its_volume(disks: Disks) -> None:
@@ -416,17 +391,17 @@ async def test_all_volumes_move_together(disks: Disks, report_s, is_upgraded) ->
     assert not constraints(disks.world.services.get("db").spec.task_template)
     await disks.node(home, availability=Availability.ACTIVE)
     if is_upgraded:  # a late report must not let the tasks leave either
-        await upgraded(disks, "0.4.0")
+        await upgraded(disks)
     await disks.move("old", home)
     assert (disks.where(db), disks.stale) == ([home], [])
 
 
-@pytest.mark.parametrize("cluster", ["new", "0.3.0", "0.2.0"])
+@pytest.mark.parametrize("cluster", ["new", "upgraded"])
 async def test_the_constraint_from_before_a_move_never_starts_it_empty(
     disks: Disks, cluster
 ) -> None:
     if cluster != "new":
-        await upgraded(disks, cluster)
+        await upgraded(disks)
     db = await disks.create(constraints=["node.hostname==n1"])
     await disks.move("data", "n2")
     with pytest.raises(Conflict, match="its volume data is on n2"):

@@ -10,7 +10,7 @@ from common.model.service import Service
 from common.model.task import ContainerSpec
 from tests.unit.manager.api.stack_specs import ON_A_SERVER
 from tests.unit.manager.volume_operations.disks import Disks
-from tests.unit.manager.volume_operations.scenarios import as_earlier_release, warnings, work_as
+from tests.unit.manager.volume_operations.scenarios import data_of_release, warnings
 
 PG = "/var/lib/postgresql/data"
 SAME, TWO, NONE = ("shop", "shop"), ("shop", "blog"), ("", "")
@@ -124,14 +124,10 @@ async def test_one_path_on_two_nodes_is_two_directories(disks: Disks, case) -> N
 
 
 @each(WAITING)
-@pytest.mark.parametrize("is_finished", [False, True])
-async def test_servers_that_ran_side_by_side_go_on_with_a_warning(disks, case, is_finished) -> None:
-    await as_earlier_release(disks)
-    with pytest.MonkeyPatch.context() as earlier:  # release 0.3.0 holds no second writer back
-        earlier.setattr("manager.volume_rules.homes.writer_conflicts", lambda *_: {})
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+async def test_servers_that_ran_side_by_side_go_on_with_a_warning(disks, case, release) -> None:
+    async with data_of_release(disks, release):
         old, new, _ = await start(disks, case)
-    if is_finished:
-        await work_as(disks)
     await disks.node("n2", availability=Availability.DRAIN)
     await disks.node("n2", availability=Availability.ACTIVE)
     assert disks.where(old) == disks.where(new) == ["n2"]
