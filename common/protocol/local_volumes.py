@@ -19,7 +19,6 @@ from common.model.node import VolumeInventory
 from common.protocol.backups import BackupResult, BackupTask
 
 PROGRESS_S = 1.0  # seconds between two replies of a node that copies a volume
-INVENTORY_BYTES_MAX = 64 * 1024  # of the inventory that leaders of release 0.3.0 store with a node
 MARKS_MAX = 200  # number of marks in one request
 
 # Describe the volume `name`, or all volumes with files only on this node, except anonymous volumes
@@ -135,18 +134,9 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
 
 
 class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-changed"):
-    """A change of the node's volumes since its hello, or since its last such message.
+    """A change of the node's volumes since its hello, or since its last such message."""
 
-    It has `report` if the welcome had `takes_volume_reports`, and otherwise the whole `inventory`.
-    """
-
-    inventory: VolumeInventory | None = None
+    inventory: VolumeInventory | None = None  # not used
     report: VolumeReport | None = None
     # At the start of a session: the `move_id` of each copy that has not got its place yet
     copies: tuple[str, ...] = ()
-
-
-def fits_size_limit(inventory: VolumeInventory) -> bool:
-    """Whether `inventory` is small enough to be stored with its node."""
-    names = (*inventory.plain, *inventory.mounted)
-    return sum(len(name) + 2 for name in names) <= INVENTORY_BYTES_MAX
