@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -103,3 +104,19 @@ def test_all_machines_get_the_new_release_at_once(upgrade: Upgrade) -> None:
     assert cluster_release(upgrade.manager) == FLOOR
     assert [containers(machine) for machine in machines] == running
     database.update()
+
+
+def test_an_old_backup_is_restored_at_the_floor(upgrade: Upgrade, tmp_path: Path) -> None:
+    upgrade.up("0.2.0", machines=1, managers=1)
+    [old] = upgrade.cluster.machines
+    key = tmp_path / "key"
+    backup = tmp_path / "backup"
+    upgrade.shoal(old, "network", "create", "--driver", "overlay", "kept")
+    upgrade.finish()
+    key.write_text(upgrade.shoal(old, "swarm", "backup-key", "--quiet"))
+    upgrade.shoal(old, "swarm", "backup", "--output", str(backup))
+    old.kill()
+    new = upgrade.cluster.add_machine()
+    upgrade.shoal(new, "swarm", "restore", "--key-file", str(key), str(backup))
+    assert cluster_release(new) == FLOOR
+    assert new.api.get("/networks/kept")["Name"] == "kept"
