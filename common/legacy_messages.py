@@ -1,8 +1,8 @@
-"""Decodes the messages of earlier releases, which lack reason codes.
+"""Decodes the messages that lack reason codes.
 
-This is the only module that may match Shoal's own English. The patterns describe released texts, so
-they do not change when a message is reworded. But a manager of such a release also drops the codes
-of newer nodes, and matches their texts itself: see "Reword a message" in CONTRIBUTING.md.
+These are statuses that a release before 0.5.0 has stored, the warnings of nodes, the errors of
+shims, and the answers of Docker's daemon. This is the only module that may match Shoal's own
+English. The patterns describe released texts: see "Reword a message" in CONTRIBUTING.md.
 """
 
 import functools

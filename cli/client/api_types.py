@@ -171,7 +171,7 @@ class DeployedService(TypedDict):
     IsHeld: bool
     IsOneTime: bool
     IsReady: bool
-    IsLive: NotRequired[bool]  # from release 0.5.0 on
+    IsLive: NotRequired[bool]
     IsRolledBack: NotRequired[bool]  # from release 0.6.0 on
     HasCause: NotRequired[bool]  # the same
 
@@ -216,7 +216,6 @@ class DeploymentStarted(TypedDict):
 
 
 class DeploymentHistory(TypedDict):
-    Enabled: bool
     Deployments: list[Deployment]
     Changes: list[StackObjectChange]
     TakesProjectFiles: NotRequired[bool]

@@ -14,8 +14,17 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.client.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
-from cli.client.errors import ApiError, CliError, ConnectionLost, MalformedResponse, NoResponse
+from cli.client.errors import (
+    ApiError,
+    CliError,
+    ConnectionLost,
+    MalformedResponse,
+    NoResponse,
+    too_old,
+)
 from common import reason_codes
+from common.reason_codes import Reason
+from common.release_versions import release_in_engine_version
 from common.whole_numbers import is_whole_number
 
 if TYPE_CHECKING:
@@ -88,6 +97,15 @@ class Client:
             self._refusal = self._why_not_shoal()
         if self._refusal:
             raise CliError(self._refusal)
+
+    def release_refusal(self) -> str:
+        """Ask for the daemon's release. Return why it is too old for this command, or "".
+
+        Raises the errors of `require_shoal_daemon`.
+        """
+        self.require_shoal_daemon()
+        release = release_in_engine_version(self.get("/version")["Version"])
+        return too_old(f"the daemon at {self.host}", release)
 
     def get(self, path: str, **query: object) -> Any:
         """Return the JSON or text at `path`.
@@ -190,8 +208,7 @@ class Client:
         except (OSError, MalformedResponse) as error:
             raise NoResponse(self._no_answer(connection, error, method)) from error
         if response.status >= 400:
-            code = response.headers.get(reason_codes.HEADER.lower(), "")
-            raise ApiError(response.status, _message(response), code)
+            raise self._api_error(response, path)
         if self._refusal is None and response.headers.get("server") == "Shoal":
             self._refusal = ""  # spares the round trip of `require_shoal_daemon`
         stale = response.headers.get("shoal-stale")
@@ -267,6 +284,17 @@ class Client:
     def _check_change(self, path: str) -> None:
         """Raise CliError if no request that changes something may be sent to `path`."""
         self.require_shoal_daemon()
+
+    def _api_error(self, response: Response, path: str) -> ApiError:
+        """Return the error in `response`. If the daemon is too old for the route, say that."""
+        code = response.headers.get(reason_codes.HEADER.lower(), "")
+        error = ApiError(response.status, _message(response), code)
+        is_shoal = response.headers.get("server") == "Shoal"
+        if is_shoal and error.reason is Reason.UNKNOWN_ROUTE and not code and path != "/version":
+            with contextlib.suppress(ApiError):
+                if refusal := self.release_refusal():
+                    return ApiError(error.status, refusal, Reason.UNKNOWN_ROUTE)
+        return error
 
     def _no_answer(self, connection: Connection, error: Exception, method: str) -> str:
         """Return the message for a request that has ended with `error` instead of a response."""

@@ -28,10 +28,9 @@ def fetch_deployed_stack(
     Read its `history` first: a deployment that is made meanwhile then refuses this one.
     """
     cluster = DeployedStack()
-    if history is not None and history.get("Enabled"):
+    if history is not None:
         cluster = DeployedStack(
             history=history,
-            takes_project_files=history.get("TakesProjectFiles", False),
             checks_losses=history.get("ChecksLosses", False),
             release=history.get("Release", ""),
         )

@@ -6,6 +6,7 @@ from typing import TypeVar
 from common import legacy_messages, reason_codes
 from common.readiness_verdict import EXIT_CODES, VerdictState
 from common.reason_codes import Reason
+from common.release_versions import FLOOR, is_older, next_release
 
 T = TypeVar("T")
 
@@ -44,6 +45,11 @@ class ApiError(CliError):
             self.status, str(self)
         )
 
+    @property
+    def is_not_found(self) -> bool:
+        """Whether an object is missing. A route that the daemon lacks has the same status."""
+        return self.status == 404 and self.reason is not Reason.UNKNOWN_ROUTE
+
 
 class NoResponse(CliError):
     """A request has got no response."""
@@ -66,6 +72,16 @@ def ignore_not_found(ask: Callable[[], T]) -> T | None:
     try:
         return ask()
     except ApiError as error:
-        if error.status != 404:
+        if not error.is_not_found:
             raise
         return None
+
+
+def too_old(subject: str, release: str) -> str:
+    """Return why `subject`, which has `release`, is too old for this command, or ""."""
+    if not is_older(release, FLOOR):
+        return ""
+    return (
+        f"{subject} has Shoal {release}, but this command needs {FLOOR} or later; install "
+        f"{next_release(release)} on all nodes first, and then each later release in turn"
+    )

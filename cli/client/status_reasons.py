@@ -1,4 +1,7 @@
-"""Reads the reason codes of the statuses in the API's answers, also from earlier releases."""
+"""Reads the reason codes of the statuses in the API's answers.
+
+Docker's daemon sends no codes, and statuses that were stored before release 0.5.0 have none.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,11 +14,6 @@ def task_reason_code(task: Mapping[str, Any]) -> Reason:
     status = task["Status"]
     texts = status.get("Message", ""), status.get("Err", "")
     return _code(status) or legacy_messages.task_reason(*texts)
-
-
-def rollout_reason_code(service: Mapping[str, Any]) -> Reason:
-    status = service.get("UpdateStatus") or {}
-    return _code(status) or legacy_messages.update_reason(status.get("Message", ""))
 
 
 def node_reason_code(node: Mapping[str, Any]) -> Reason:

@@ -11,7 +11,7 @@ import click
 from aiohttp import web
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import CliError
 from cli.console.daemon_client import DaemonClient
 from cli.console.server import PAGE, ConsoleServer
 from cli.console.socket_proxy import proxy_daemon_socket
@@ -44,8 +44,9 @@ def console(client: Client, port: int, open_it: bool) -> None:
 
     shoal -H ssh://USER@MANAGER console
     """
+    if refusal := client.release_refusal():
+        raise CliError(refusal)
     _check_role(client)
-    client.require_shoal_daemon()
     if not (PAGE / "index.html").is_file():
         raise CliError(
             "the console's page is not part of this installation: install npm, and then Shoal "
@@ -57,13 +58,8 @@ def console(client: Client, port: int, open_it: bool) -> None:
 
 def _check_role(client: Client) -> None:
     """Raise CliError if the daemon refuses the user's certificate, or its role is too low."""
-    try:
-        caller = client.get("/shoal/whoami")
-    except ApiError as error:
-        if error.status == 404:  # no Shoal, or one before release 0.3.0, which has no roles
-            return
-        raise
-    if isinstance(caller, dict) and caller.get("Role") == "discover":
+    caller = client.get("/shoal/whoami")
+    if caller["Role"] == "discover":
         raise CliError(f"the console needs the role view, but {caller['Name']} has only discover")
 
 

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 
 from cli.client.client import Client
 from cli.client.deployed_stack import fetch_deployed_stack, stack_path
-from cli.client.errors import CliError, MalformedResponse, ignore_not_found
+from cli.client.errors import CliError, MalformedResponse
 from cli.deploy import pipeline
 from cli.deploy.stack_images import pin_stack_images
 from cli.deploy.stored_project import load_stored_project
+from cli.waiting.deployment import fetch_history_to_deploy, last_deployment_number
 from common.asyncio_tasks import read_in_thread
 from common.compose.swarm_ignored_keys import DeployedStack
 from common.errors import Invalid
@@ -21,16 +22,12 @@ from common.model.stack_inputs import StackInputs
 async def plan(client: Client, name: str, source: str) -> dict[str, Any]:
     """Return what `deploy` would change and lose, with notes about the file. Raises CliError.
 
-    `After` in the answer is the number of the stack's last deployment, or None if the cluster
-    stores no deployments yet.
+    `After` in the answer is the number of the stack's last deployment.
     """
 
     def work() -> dict[str, Any]:
         deployed = _fetch(client, name)
-        after = None
-        if deployed.history is not None:
-            numbers = (past["Number"] for past in deployed.history.get("Deployments") or ())
-            after = max(numbers, default=0)
+        after = last_deployment_number(deployed.history)
         answer = _send(client, name, source, deployed, {"After": after}, dryRun=True)
         return {"Losses": []} | answer | {"After": after}
 
@@ -68,9 +65,7 @@ async def _in_thread(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 
 def _fetch(client: Client, name: str) -> DeployedStack:
-    # Releases before 0.4.0 do not know the route.
-    history = ignore_not_found(lambda: client.get(f"{stack_path(name)}/deployments"))
-    return fetch_deployed_stack(client, name, history)
+    return fetch_deployed_stack(client, name, fetch_history_to_deploy(client, name))
 
 
 def _send(
@@ -84,11 +79,8 @@ def _send(
     stack, notes = compose_to_stack(name, source, deployed, client)
     images = pin_stack_images(client, stack.pulled, deployed, "auto", stack.pull_policies)
     notes += [*images.notes, *images.warnings]
-    if options["After"] is None:
-        answer: dict[str, Any] = client.post(stack_path(name), stack.spec, **query)
-    else:
-        body = options | {"Stack": stack.spec, "Prune": True, "RequestID": token_hex(16)}
-        answer = client.post(f"{stack_path(name)}/deployments", body, **query)
+    body = options | {"Stack": stack.spec, "Prune": True, "RequestID": token_hex(16)}
+    answer: dict[str, Any] = client.post(f"{stack_path(name)}/deployments", body, **query)
     if problems := answer.get("Problems"):
         raise CliError("\n".join(problems))
     return answer | {"Notes": [*notes, *(answer.get("Warnings") or ())]}
@@ -112,8 +104,7 @@ def compose_to_stack(
 def _inputs(deployed: DeployedStack) -> StackInputs | None:
     stored = deployed.inputs
     if stored is None:
-        is_new = deployed.takes_project_files and not deployed.services
-        return StackInputs(template="") if is_new else None
+        return None if deployed.services else StackInputs(template="")
     # A user of the console has seen the text, but not the values from the author's shell.
     unseen = stored.shell if stored.limited_to is not None else {}
     untrusted = tuple(sorted({*stored.untrusted, *unseen}))

@@ -15,7 +15,7 @@ from cli.client.deployed_stack import fetch_deployed_stack
 from cli.client.errors import CliError
 from cli.deploy import copied_variables, remembered_options
 from cli.deploy.remembered_options import GivenOptions
-from cli.waiting.deployment import fetch_history
+from cli.waiting.deployment import fetch_history_to_deploy
 from common.compose import stack_spec
 from common.compose.decode_text import FILE_BYTES_MAX, ReadFile
 from common.compose.project import LoadOptions, Project, find_project_name, load_project
@@ -112,7 +112,7 @@ def _fetch_stack(
         raise click.UsageError(_NO_NAME)
     try:
         # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
-        return fetch_deployed_stack(client, name, fetch_history(client, name)), name
+        return fetch_deployed_stack(client, name, fetch_history_to_deploy(client, name)), name
     except CliError as error:
         try:
             project = _load(request, read)

@@ -58,7 +58,7 @@ def stack_with_deployed_files(
     for kind in ("secrets", "configs"):
         sent = {file["Name"] for file in spec[kind.capitalize()]}
         names = [name for name in _kept_names(tree, kind, project.name) if name in sent]
-        if names:  # older managers reject this unknown field, even if it is empty
+        if names:
             spec[f"Kept{kind.capitalize()}"] = names
     return spec, builds, notes
 

@@ -82,7 +82,7 @@ def prepare_stack(
     else:
         spec, builds, lines = deployed_files.stack_with_deployed_files(project, deployed)
     spec["Source"] = stored_source(project, profiles)
-    if _stores_variables(project, deployed):
+    if _stores_variables(project):
         spec["Inputs"] = _inputs(project, profiles, builds, deployed, choices)
     translate_compose_keys(spec, project, deployed, choices.docker_socket)
     deployed, renames = apply_volume_renames(
@@ -119,9 +119,9 @@ def _check_untrusted_variables(project: Project) -> None:
         )
 
 
-def _stores_variables(project: Project, deployed: DeployedStack) -> bool:
+def _stores_variables(project: Project) -> bool:
     if project.is_on_disk:
-        return deployed.takes_project_files
+        return True
     stored = project.env_store.inputs
     return stored is not None and stored.template is not None
 

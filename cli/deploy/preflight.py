@@ -19,8 +19,6 @@ from common.model.stack_inputs import StackInputs, changed_variable_names
 def is_needed(stack: dict[str, Any], built: Collection[str], deployed: DeployedStack) -> bool:
     """Whether more than new code can make `stack` differ from a deployment that has succeeded."""
     history = deployed.history
-    if history is None:
-        return False
     sent = msgspec.convert(stack.get("Inputs", {}), StackInputs)
     return (
         stack["Source"] != deployed.source
@@ -60,7 +58,7 @@ def check(client: Client, request: dict[str, Any], *, may_wait: bool) -> list[Lo
     try:
         answer = _request_dry_run(client, request)
     except ApiError as error:
-        # The deployment itself waits for a leader. One of 0.4.0 asks for images that are not built.
+        # The deployment itself waits for a leader, and may bring the login that a role lacks.
         if error.status in (403, 503):
             return []
         raise

@@ -74,7 +74,7 @@ def fetch_source(client: Client, name: str, target: str) -> SourceStack:
             f"--images-from {name}: {error}. If it exists, your role has to hold for both stacks: "
             f"--stack {name} --stack {target}"
         ) from error
-    history: Mapping[str, Any] = fetch_history(client, name) or {"Deployments": []}
+    history = fetch_history(client, name)
     if reason := refusal_reason(name, history["Deployments"]):
         raise CliError(f"--images-from {name}: {reason}")
     deployed = fetch_deployed_stack(client, name, history)
@@ -85,7 +85,7 @@ def fetch_source(client: Client, name: str, target: str) -> SourceStack:
                 f"completed; see: shoal why {name}"
             )
     number = last_deployment_number(history)
-    if last_deployment_number(fetch_history(client, name) or {"Deployments": []}) != number:
+    if last_deployment_number(fetch_history(client, name)) != number:
         raise CliError(f"--images-from {name}: a deployment of it has just begun; wait for its end")
     return SourceStack(name, deployed, number, history["Deployments"][0]["Message"])
 

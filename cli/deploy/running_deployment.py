@@ -11,7 +11,7 @@ from common.compose.swarm_ignored_keys import DeployedStack
 
 def offer_to_wait(client: Client, stack: str, deployed: DeployedStack, *, quiet: bool) -> bool:
     """Return True after a wait, which leaves `deployed` out of date. Raises CliError."""
-    deployments = deployed.history["Deployments"] if deployed.history else []
+    deployments = deployed.history["Deployments"]
     if quiet or not deployments or deployments[0]["State"] != "running":
         return False
     running = deployments[0]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cli.client.errors import CliError
-from common.release_versions import is_older
+from common.release_versions import FLOOR, is_older
 from common.version import VERSION
 
 _CODE = Path(__file__).resolve().parents[2]
@@ -47,8 +47,8 @@ def parse(data: bytes) -> DebianPackage:
         raise ValueError("it is damaged, or was not built by `make package`") from error
     if fields["Package"] != "shoal":
         raise ValueError(f"it is the package {fields['Package']}, not shoal")
-    if is_older(str(fields["Version"]), "0.3.0"):
-        raise ValueError(f"it is release {fields['Version']}, but 0.3.0 or newer is needed")
+    if is_older(str(fields["Version"]), FLOOR):
+        raise ValueError(f"it is release {fields['Version']}, but {FLOOR} or newer is needed")
     return DebianPackage(str(fields["Version"]), str(fields["Architecture"]), data)
 
 

@@ -4,9 +4,10 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from cli.client.errors import too_old
 from cli.machines.machine_facts import MachineFacts
 from common.host.supported_platforms import GLIBC, PYTHONS
-from common.release_versions import is_older, release_in_engine_version
+from common.release_versions import release_in_engine_version
 
 ARCHITECTURES = ("amd64", "arm64")
 _BY_HAND = "install Shoal there with pip, start shoald, and repeat this command"
@@ -74,12 +75,8 @@ def cluster_blockers(
         (one["Hostname"], release_in_engine_version(one["Engine"]["EngineVersion"]))
         for one in ready
     )
-    return [
-        f"the node {name} has Shoal {release}, which cannot test the network; upgrade it, or join "
-        "machines with `shoal swarm join`"
-        for name, release in releases
-        if is_older(release, "0.3.0")
-    ]
+    refusals = (too_old(f"the node {name}", release) for name, release in releases)
+    return [refusal for refusal in refusals if refusal]
 
 
 def restore_blockers(surveys: Sequence[MachineFacts], node_ids: Collection[str]) -> list[str]:

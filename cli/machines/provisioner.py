@@ -26,7 +26,7 @@ from cli.machines.network_probe import SshNetworkProbe
 from cli.machines.setup_advice import next_steps
 from cli.machines.ssh_session import SshSession
 from cli.output.views.backup_lists import try_fetch_overview
-from common.release_versions import is_older, release_in_engine_version
+from common.release_versions import release_in_engine_version
 from common.version import VERSION
 
 S = TypeVar("S")
@@ -35,7 +35,6 @@ T = TypeVar("T")
 _AT_ONCE = 8
 _MANAGERS = 3
 _DATA_PORT = 4789
-_DRILLS = "0.5.0"  # earlier releases ignore the parameter
 
 
 class NodeAddOptions(NamedTuple):
@@ -109,12 +108,6 @@ class NodeProvisioner:
         ]
         releases += (one.release for one in self._packages.values())
         release = releases[0] if releases else VERSION
-        restoring = self._options.restoring
-        if restoring is not None and restoring.is_drill and is_older(release, _DRILLS):
-            raise CliError(
-                f"--drill needs release {_DRILLS} or later: with {release}, the copy would make "
-                "backups and send alerts. Give a newer --package; it reads older backups, too"
-            )
         reasons = cluster_blockers(surveys, own, is_new=self._options.new_cluster)
         reasons = (
             reasons
@@ -274,7 +267,7 @@ class NodeProvisioner:
         machines = zip(ids, self._machines, strict=True)
         added = {id: one.login.name for id, one in machines if not one.survey.node_id}
         hosts: set[str] = set()
-        with contextlib.suppress(CliError):  # releases before 0.3.0 have no routes
+        with contextlib.suppress(CliError):  # the machines are added, even without advice
             hosts = {route["Host"] for route in self._manager.get("/shoal/routes")}
         for line in next_steps(cluster_join.fetch_nodes(self._manager), added, hosts):
             self._say(line)

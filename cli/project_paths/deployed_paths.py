@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, ignore_not_found
+from cli.client.errors import ApiError
 from cli.project_paths import mount_planner
 from cli.project_paths.mount_planner import DeployedPaths
 from cli.project_paths.relative_mounts import RelativeMount, bind_mounts
@@ -20,15 +20,12 @@ def fetch_deployed_paths(
     client: Client, stack: Spec, uses: Mapping[str, Sequence[RelativeMount]], running: DeployedStack
 ) -> DeployedPaths:
     """Add what the nodes and volumes have to what `running` says. Raises CliError and Invalid."""
-    homes = ignore_not_found(lambda: client.get("/shoal/volume-homes")) or ()
+    homes = client.get("/shoal/volume-homes")
     deployed = DeployedPaths(
         decisions=decode_mount_decisions(running.labels),
         services=list(running.services.values()),
         homes={home["Volume"] for home in homes},
-        is_old=not running.takes_project_files,
     )
-    if deployed.is_old:
-        return deployed
     binds = (mount for service in stack["Services"] for mount in bind_mounts(service))
     sources = {mount["Source"] for mount in binds if looks_like_data_directory(mount)}
     for path, (use, *_) in uses.items():

@@ -45,7 +45,6 @@ class DeployedPaths(NamedTuple):
     homes: Collection[str] = ()  # names of volumes, and STACK:PATH for bind mounts
     nodes: Sequence[PathsFoundOnNode] = ()  # empty if they cannot be asked
     asked: Collection[str] = ()  # the paths that the nodes were asked for
-    is_old: bool = False  # the cluster's release takes no project files
 
     def nodes_with_path(self, source: str) -> list[str]:
         return [node.hostname for node in self.nodes if source in node.found]
@@ -140,7 +139,7 @@ class MountPlanner:
             if path not in uses and one.kind != "copy"
         }
 
-    def plan_bind_mount(self, path: str, choice: str, *, is_forced: bool) -> MountDecision | None:
+    def plan_bind_mount(self, path: str, choice: str) -> MountDecision | None:
         """Return the decision for `path` if it belongs to the node. Raises Invalid."""
         uses, deployed = self._uses[path], self._deployed
         before, own = deployed.decisions.get(path), uses[0].mount["Source"]
@@ -168,12 +167,7 @@ class MountPlanner:
             return MountDecision(kind="bind", source=sources[0])
         if above is not None and above.kind == "bind":
             return replace(above, source=above.source + path.removeprefix(parent))
-        if (
-            choice
-            or is_forced
-            or "{{" in path
-            or (not has_volume and any(map(_requests_bind, uses)))
-        ):
+        if choice or "{{" in path or (not has_volume and any(map(_requests_bind, uses))):
             return MountDecision(kind="bind", source=own)
         if not has_volume and (holders := deployed.nodes_with_path(own)):
             is_alone = len(holders) == 1 < len(deployed.nodes)

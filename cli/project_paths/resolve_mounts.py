@@ -45,7 +45,7 @@ from common.compose.swarm_ignored_keys import DeployedStack
 from common.errors import Invalid, suppressing_contextmanager
 from common.model import project_mounts
 from common.model.base import to_builtins
-from common.model.project_mounts import EXTENDED_RELEASE, FILES_MAX, RELEASE
+from common.model.project_mounts import EXTENDED_RELEASE, FILES_MAX
 from common.release_versions import is_older
 
 _LISTED_NAMES_MAX = 3
@@ -279,18 +279,14 @@ class _Paths:
     def _decide(self, path: str) -> MountDecision:
         if not path.isprintable():
             raise Invalid("it has a control character; remove that")
-        choice, is_old = self._choices.get(path, ""), self._deployed.is_old
-        bind = self._decider.plan_bind_mount(path, choice, is_forced=is_old)
+        choice = self._choices.get(path, "")
+        bind = self._decider.plan_bind_mount(path, choice)
         if bind is not None and bind.source.startswith("/"):
             return bind
         if not self._project.is_on_disk and path not in self._deployed.decisions:
             raise Invalid(
                 "this compose file has no directory; use an absolute path on the nodes, a named "
                 "volume, or: shoal stack deploy"
-            )
-        if is_old:
-            raise Invalid(
-                f"only bind mounts are possible until all managers have release {RELEASE}"
             )
         local = self._local_kind(path)
         is_new = not choice and path not in self._deployed.decisions
@@ -447,10 +443,7 @@ class _Paths:
             contents = f"{count} {'file' if count == 1 else 'files'} of the project"
         if decision.kind == "bind":
             place = decision.node or "the nodes"
-            text = f"bind mount of {decision.source} on {place}; nothing is sent"
-            if self._deployed.is_old:
-                text += f" until all managers have release {RELEASE}"
-            return text
+            return f"bind mount of {decision.source} on {place}; nothing is sent"
         if decision.kind == "volume":
             text = f"volume {decision.source}"
             if decision.subpath:

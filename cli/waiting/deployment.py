@@ -33,6 +33,7 @@ from cli.waiting.stack_progress import DeployTimeout, ProgressDisplay, ProgressL
 from common import legacy_messages
 from common.model.extension_labels import ROUTE, SOURCES, STACK
 from common.readiness_verdict import VerdictState
+from common.release_versions import FLOOR
 
 if TYPE_CHECKING:
     from cli.client.api_types import (
@@ -49,12 +50,38 @@ _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 
-def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHistory | None:
-    """Return the deployments of a stack, or None if the daemon's release knows none."""
+def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHistory:
+    """Return the deployments of a stack, which may be new. Raises CliError.
+
+    A stack outside of the user's role is not found.
+    """
     path = f"/shoal/stacks/{stack}/deployments"
-    return ignore_not_found(
-        lambda: ask_leader(client, lambda: client.get(path, **query), has_answered=False)
-    )
+    try:
+        history: DeploymentHistory = ask_leader(
+            client, lambda: client.get(path, **query), has_answered=False
+        )
+    except ApiError as error:
+        if error.status == HTTPStatus.NOT_FOUND:
+            client.require_shoal_daemon()
+        raise
+    # An older leader has this route, too, and so has one whose upgrade is not finalized.
+    if not history.get("TakesProjectFiles"):
+        raise CliError(
+            client.release_refusal()
+            or f"the cluster still works as a release before {FLOOR}; install {FLOOR} on all "
+            "nodes first, and run: shoal swarm update --upgrade finish"
+        )
+    return history
+
+
+def fetch_history_to_deploy(client: Client, stack: str) -> DeploymentHistory:
+    """Like `fetch_history`, but the error says so if the user's role may not deploy the stack."""
+    try:
+        return fetch_history(client, stack)
+    except ApiError as error:
+        if error.is_not_found:
+            check_role(client, stack)
+        raise
 
 
 def check_role(client: Client, stack: str) -> None:
@@ -252,8 +279,8 @@ def _has_ever_succeeded(client: Client, stack: str) -> bool:
     with contextlib.suppress(
         CliError, OSError, MalformedResponse
     ):  # must not hide the deployment's error
-        if history := fetch_history(client, stack):
-            return any(one["State"] == "succeeded" for one in history["Deployments"])
+        deployments = fetch_history(client, stack)["Deployments"]
+        return any(deployment["State"] == "succeeded" for deployment in deployments)
     return False
 
 
@@ -288,7 +315,7 @@ def show_object_changes(
         texts, what = part.get("Changed") or [], f"{part['Kind']} {part['Name']}"
         if title := part.get("Title"):
             texts, what = [], f"files {title}"
-        elif not verbose:  # leaders before 0.5.0 send no keys
+        elif not verbose:  # not every change has keys of a compose file
             texts = part.get("Keys") or [_short(t) for t in texts if not t.startswith(SOURCES)]
         changed = f" ({'; '.join(texts)})" if texts else ""
         shown[f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"] = None

@@ -20,7 +20,6 @@ from cli.client.errors import (
 from cli.output import format as fmt
 from cli.output.read_only_advice import read_only_remedy
 from cli.output.service_logs import tail_task_log
-from cli.waiting import legacy_polling
 from cli.waiting.manager_retry import INTERRUPTIONS, follow_leader
 from cli.waiting.status_line import StatusLine
 from common.readiness_verdict import VerdictState
@@ -73,15 +72,7 @@ def stream_progress(
 
 def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Iterator[VerdictReport]:
     body = json.dumps({"Services": ids}).encode()
-    try:
-        response = client.open("POST", "/shoal/verdict", query={**flags}, body=body)
-    except ApiError as error:
-        # A role is refused the routes that a daemon lacks.
-        if error.status not in (403, 404) and error.reason is not Reason.UNKNOWN_ROUTE:
-            raise
-        yield from legacy_polling.poll_progress(client, ids, **flags)
-    else:
-        yield from read_reports(response)
+    return read_reports(client.open("POST", "/shoal/verdict", query={**flags}, body=body))
 
 
 def read_reports(response: Response) -> Iterator[Any]:
@@ -120,7 +111,12 @@ def explain_interruption(what: str, command: str = "shoal why") -> Iterator[None
         click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
         raise
     except INTERRUPTIONS as error:
-        if isinstance(error, ApiError) and error.status != 503:
+        # A leader that is too old for a verdict has still made the change.
+        if (
+            isinstance(error, ApiError)
+            and error.status != 503
+            and error.reason is not Reason.UNKNOWN_ROUTE
+        ):
             raise
         raise OutcomeUnknown(
             f"{error}\nThe cluster has accepted the change, but its result is not known; to see "

@@ -33,7 +33,7 @@ class VolumeMoveWatcher:
         self._operation = operation  # a noun, for the last line
         self._name = name
         self._title = title or name  # for the last line, too
-        self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
+        self._id = ""  # empty until the first report
 
     def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         """Ask for the change, and print its steps. Ctrl-C cancels it.
@@ -108,8 +108,8 @@ class VolumeMoveWatcher:
                 f"again, or to see the result: shoal volume wait {self._name}"
             )
         return (
-            "the connection to the leader is lost. If the volume was not copied yet, its service "
-            "starts again where it was; repeat the command to see, or to continue"
+            "the connection to the leader was lost before its first report; to see whether the "
+            f"change has begun: shoal volume wait {self._name}"
         )
 
     def _cancel(self) -> str:

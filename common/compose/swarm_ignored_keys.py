@@ -34,8 +34,7 @@ class DeployedStack(NamedTuple):
     source: str = ""
     inputs: StackInputs | None = None
     pending: Mapping[str, Spec] = {}  # the specs of the last deployment, unless it has succeeded
-    history: Mapping[str, Any] | None = None  # None: not all managers can store deployments
-    takes_project_files: bool = False  # and variables, and authors
+    history: Mapping[str, Any] = {"Deployments": (), "Changes": ()}
     checks_losses: bool = False  # the leader knows the fields that requests have since 0.6.0
     release: str = ""  # as which the cluster works; "": before 0.6.0
     image_env: Mapping[str, Sequence[str]] = {}  # `Service.image_env`, by the services' names

@@ -75,17 +75,13 @@ async function loadConnection(): Promise<void> {
   set({ connection: { cluster: swarm.Cluster?.Spec.Name ?? "", node, nodeId: swarm.NodeID } });
 }
 
-// Daemons before release 0.3.0 name nobody, and serve only clients with all rights.
-const UNNAMED: Caller = { Name: "", Role: "admin", Stacks: ["*"] };
-
 export function followCluster(): void {
   async function loadCaller(): Promise<void> {
     try {
       set({ caller: await get<Caller>("/shoal/whoami") });
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      if (error.status === 404) set({ caller: UNNAMED });
-      else if (error.status === 403) {
+      if (error.status === 403) {
         stop(); // a certificate never counts again, and each try would be a refusal in the audit log
         set({ refused: error.message });
       } else if (cluster.caller === undefined) setTimeout(() => void loadCaller(), RETRY_MS);

@@ -4,13 +4,13 @@ import contextlib
 import os
 import random
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import CliError, ignore_not_found
 from cli.commands.volumes.volume_moves import (
     allow_empty_option,
     detach_option,
@@ -28,7 +28,6 @@ from cli.output.views.backup_lists import (
     show_snapshots,
     try_fetch_overview,
 )
-from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.volume_move import VolumeMoveWatcher, run_with_progress
 
 if TYPE_CHECKING:
@@ -161,13 +160,8 @@ def _kit_of_cluster(client: Client) -> "RecoveryKit | None":
     from common.model.backups import RecoveryKit
 
     client.require_shoal_daemon()
-    try:
-        with _needs_release():
-            return msgspec.convert(client.get(f"{_PATH}/kit"), RecoveryKit)
-    except ApiError as error:
-        if error.status != 404:
-            raise
-        return None
+    kit = ignore_not_found(lambda: client.get(f"{_PATH}/kit"))
+    return msgspec.convert(kit, RecoveryKit | None)
 
 
 @backup.command()
@@ -178,8 +172,7 @@ def disable(client: Client) -> None:
     The repository keeps all versions, and the kit still opens them. The cluster forgets the keys,
     so keep the kit.
     """
-    with _needs_release():
-        client.delete(_PATH)
+    client.delete(_PATH)
     click.echo("Backups are disabled. The repository is unchanged; keep the kit that opens it.")
 
 
@@ -193,12 +186,11 @@ def list_backups(client: Client, output: str, names: tuple[str, ...]) -> None:
     Without a name, shows the last good backup and check of the cluster and of each volume, and what
     backups do not cover. NAME is a volume, a service, a stack, or /cluster.
     """
-    with _needs_release():
-        if names:
-            found = client.call("GET", f"{_PATH}/versions", query=_query(names), patient=True)
-            show_snapshots(found, output)
-        else:
-            show_overview(client.get(_PATH), output)
+    if names:
+        found = client.call("GET", f"{_PATH}/versions", query=_query(names), patient=True)
+        show_snapshots(found, output)
+    else:
+        show_overview(client.get(_PATH), output)
 
 
 @backup.command()
@@ -216,8 +208,7 @@ def run(client: Client, allow_empty: tuple[str, ...], names: tuple[str, ...]) ->
     NAME is a volume, a service, a stack, or /cluster (default: everything). Containers that write
     to a volume are paused for a moment. Ctrl-C stops the backup.
     """
-    with _needs_release():
-        run_with_progress(client, f"{_PATH}/run", _query(names) | {"allowEmpty": list(allow_empty)})
+    run_with_progress(client, f"{_PATH}/run", _query(names) | {"allowEmpty": list(allow_empty)})
 
 
 @backup.command()
@@ -230,8 +221,7 @@ def check(client: Client, names: tuple[str, ...]) -> None:
     waits for the health check. The running service does not notice. NAME is a volume, a service, a
     stack, or /cluster (default: everything). The cluster does this each week by itself.
     """
-    with _needs_release():
-        run_with_progress(client, f"{_PATH}/check", _query(names))
+    run_with_progress(client, f"{_PATH}/check", _query(names))
 
 
 @backup.command()
@@ -285,10 +275,9 @@ def restore(
     query |= {"path": path} if path else {}
     query["stopped"] = stop_silent_homes(client, query, old_host, is_off=is_off)
     route = "restore-path" if path else "restore"
-    with _needs_release("0.5.0" if path else "0.4.0"):
-        VolumeMoveWatcher(client, name, "restore").start(
-            "POST", f"{_PATH}/{route}", query, detach=detach
-        )
+    VolumeMoveWatcher(client, name, "restore").start(
+        "POST", f"{_PATH}/{route}", query, detach=detach
+    )
 
 
 @backup.command("cp")
@@ -310,8 +299,7 @@ def copy(client: Client, version: str, source: str, target: str) -> None:
         raise click.UsageError("give NAME:PATH and a target, as in: web:/data/logo.png .")
     check_destination(target)
     query = _query([name]) | {"version": version, "path": path}
-    with _needs_release("0.5.0"):
-        found = client.call("POST", f"{_PATH}/copy-from", query=query, patient=True)
+    found = client.call("POST", f"{_PATH}/copy-from", query=query, patient=True)
     click.echo(f"reading version {found['Version']}", err=True)
     with contextlib.closing(ExecStream(client, found["Id"])) as stream:
         save_archive(stream, path, target)
@@ -321,13 +309,3 @@ def _query(names: Sequence[str]) -> dict[str, object]:
     if not all(names):  # such as from an unset variable; it must not mean "everything"
         raise CliError("a name is empty; give the name of a volume or of a service")
     return {"name": list(names)}
-
-
-@contextlib.contextmanager
-def _needs_release(release: str = "0.4.0") -> Iterator[None]:
-    try:
-        yield
-    except ApiError as error:
-        if is_unknown_api_path(error):
-            raise CliError(f"shoal backup needs release {release} of Shoal on all nodes") from error
-        raise

@@ -21,7 +21,7 @@ _KINDS = {
     "Containers": "ContainerUsage",
     "Volumes": "VolumeUsage",
     "Build cache": "BuildCacheUsage",
-    "Logs": "LogUsage",  # daemons before 0.4.0 do not measure them
+    "Logs": "LogUsage",  # Docker's daemon does not measure them
     "Shared images": "SharedImageUsage",
 }
 _AT_ONCE = 16  # number of containers whose resource use is requested at the same time

@@ -141,7 +141,7 @@ def system(
     for kind in kinds:
         own = {"dangling": ["false"]} if kind == "images" and everything else {}
         found.append(_prune(client, kind, {**chosen, **own} or None))
-    # Build cache has no labels. Daemons of earlier releases refuse this filter for it.
+    # Build cache has no labels.
     if "label" not in chosen:
         found.append(_prune_build_cache(client, {"filters": chosen or None, "all": everything}))
     _print_removed(found)

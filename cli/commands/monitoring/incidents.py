@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import CliError
 from cli.commands.monitoring.diagnosis_target import find_diagnosis_target
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
@@ -55,16 +55,8 @@ def incidents(client: Client, since: str, output: str, name: str | None) -> None
 
 
 def fetch_recent_incidents(client: Client) -> list[dict[str, Any]]:
-    """Return the incidents of the last 24 hours. Clusters before release 0.5.0 have none."""
-    try:
-        found: list[dict[str, Any]] = client.get(
-            "/shoal/incidents", since=int(time.time()) - _DAY_S
-        )
-    except ApiError as error:
-        if error.status not in (403, 404, 409):
-            raise
-        return []
-    return found
+    """Return the incidents of the last 24 hours."""
+    return list(client.get("/shoal/incidents", since=int(time.time()) - _DAY_S))
 
 
 def format_incident(incident: dict[str, Any]) -> str:

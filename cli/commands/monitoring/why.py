@@ -139,9 +139,6 @@ def format_problem(problem: Problem) -> list[str]:
             rows[-1][1].append(part)
     for title, parts in rows:
         lines += _row(title, parts)
-    # Before release 0.4.0, a daemon does not say where the commands are, and a break may hit one.
-    if problem["Remedy"] and "RemedyParts" not in problem:
-        lines.append(f"  do:    {fmt.replace_control_chars(problem['Remedy'])}")
     return lines + _row("also", [{"Text": problem.get("Also", "")}])
 
 

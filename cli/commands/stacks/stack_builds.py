@@ -242,9 +242,7 @@ def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> s
     """Build from the context that the node keeps. Return "" if it needs a plain tar."""
     if not group.scan.is_worth_keeping or group.build.no_cache:
         return ""
-    kept = ignore_not_found(lambda: client.get("/shoal/build-context", keptAs=group.kept_as))
-    if kept is None:  # before release 0.5.0
-        return ""
+    kept = client.get("/shoal/build-context", keptAs=group.kept_as)
     with contextlib.ExitStack() as stack:
         try:
             spool = stack.enter_context(tempfile.TemporaryFile())

@@ -12,14 +12,13 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import CliError
 from cli.client.exec_stream import ExecStream
 from cli.commands.containers.container_files import parse_container_path
 from cli.commands.services import service_exec
 from cli.commands.stacks.stack_exec import resolve_service
 from cli.output.command_helpers import pass_client
 from cli.waiting.download import CHUNK, save_archive, show_copy_progress
-from common.reason_codes import Reason
 
 
 @click.command()
@@ -56,12 +55,7 @@ def cp(client: Client, stack: str, source: str, target: str) -> None:
 def create_transfer(client: Client, ref: str, kind: str, **query: object) -> str:
     """Return the id of a new transfer with SERVICE[.SLOT|.NODE]. Raises CliError."""
     service, task = service_exec.parse_task_ref(ref)
-    try:
-        return str(client.call("POST", f"/services/{service}/{kind}", query=task | query)["Id"])
-    except ApiError as error:
-        if error.status == 404 and error.reason is Reason.UNKNOWN_ROUTE:
-            raise CliError("this command needs release 0.5.0 of Shoal on all managers") from error
-        raise
+    return str(client.call("POST", f"/services/{service}/{kind}", query=task | query)["Id"])
 
 
 def _copy_in(client: Client, source: str, ref: str, path: str) -> None:

@@ -9,7 +9,6 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.commands.stacks import compose_options
 from cli.commands.stacks.stack_deployments import (
-    NOT_STORED,
     WaitOptions,
     follow_deployment,
     git_commit_summary,
@@ -22,24 +21,16 @@ from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 from cli.output.views.dry_run_plan import show_plan
-from cli.output.views.volume_homes import show_volume_homes
 from cli.project_paths.conflict_choices import conflict_option
 from cli.project_paths.volume_renames import rename_option
-from cli.waiting.certificates import report_certificates
 from cli.waiting.deployment import (
-    check_role,
     last_deployment_number,
     show_object_changes,
     start_deployment,
 )
-from cli.waiting.route_status import fetch_route_statuses, show_routes
-from cli.waiting.service_progress import raise_unless_ready
-from cli.waiting.stack_progress import wait_deployed
-from common.model import extension_labels
 from common.reason_codes import Reason
 
 if TYPE_CHECKING:
-    from cli.client.api_types import StackObjectChange
     from cli.commands.stacks.stack_project import LoadedStack
 
 # The fields of `ProjectOptions`
@@ -126,14 +117,8 @@ def deploy(
     )
     spec = loaded.stack.spec
     deployed = loaded.checkout.deployed
-    if deployed.history is None and (
-        loaded.stack.builds or rollback_on_failure or message or expires
-    ):
-        check_role(client, spec["Name"])
     if expires is not None:
         loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
-    if deployed.history is None and (rollback_on_failure or message is not None):
-        raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
     losses = []
     if expires or preflight.is_needed(spec, loaded.stack.builds, deployed):
         losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
@@ -146,21 +131,17 @@ def deploy(
             message = f"from {loaded.source.title}"
     if with_registry_auth:
         spec["Credentials"] = _logins(loaded.stack.pulled)
-    if deployed.history is None:
-        _deploy_at_once(client, spec, waiting, prune=loaded.request["Prune"])
-        return
     directory = loaded.checkout.project.root
     request = loaded.request | consent.acceptance(losses)
     request |= {
         "Message": git_commit_summary(directory) if message is None else message,
+        "Author": git_user_name(directory),
         "After": last_deployment_number(deployed.history),
         "RollbackOnFailure": rollback_on_failure,
         "Notes": loaded.note_digests,
     }
     if no_compare:
         request["NoCompare"] = True
-    if deployed.takes_project_files:
-        request["Author"] = git_user_name(directory)
     started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
     if expires and expires.lower() != NEVER and not waiting.is_quiet:
         click.echo(f"Note: {spec['Name']} and its volumes will be removed in {expires}", err=True)
@@ -194,39 +175,6 @@ def _build(
         quiet=how.is_quiet,
         verbose=how.verbose,
     )
-
-
-def _deploy_at_once(client: Client, spec: dict[str, Any], how: WaitOptions, *, prune: bool) -> None:
-    """Deploy to a cluster that still works as release 0.3.0, whose leader decides no outcome."""
-    leave = {} if prune else {"prune": False}
-    deployed = client.post(f"/shoal/stacks/{spec['Name']}", spec, **leave)
-    fmt.show_warnings(deployed)
-    parts, quiet = deployed["Parts"], how.is_quiet
-    if not quiet:
-        show_object_changes(parts, "Nothing differs")
-    services = {part["ID"]: part["Name"] for part in parts if _stays(part)}
-    answer = {"Name": spec["Name"], "Parts": parts, "Services": {}, "Error": ""}
-    error: CliError | None = None
-    if not how.detach:
-        try:
-            timeout_s = how.timeout / fmt.SECOND_NS
-            found = wait_deployed(client, list(services), timeout_s=timeout_s, quiet=quiet)
-            answer["Services"] = {one["Name"]: one["Status"] for one in found["Services"]}
-            raise_unless_ready(client, found)
-            if not quiet and any(map(_has_mounts, spec["Services"])):
-                show_volume_homes(client, services.values(), news=services.values())
-            if any(map(_has_routes, spec["Services"])):
-                routes = fetch_route_statuses(client, spec["Name"])
-                if not quiet:
-                    show_routes(
-                        routes, report_certificates(client, spec["Name"], services.values())
-                    )
-        except CliError as caught:
-            error = caught
-    if how.as_json:
-        click.echo(json.dumps(answer | {"Error": str(error or "")}))
-    if error is not None:
-        raise error
 
 
 @click.command()
@@ -279,11 +227,8 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
 
 
 def _planned(client: Client, loaded: "LoadedStack") -> Any:
-    path = f"/shoal/stacks/{loaded.stack.spec['Name']}"
-    if loaded.checkout.deployed.history is not None:
-        return client.post(f"{path}/deployments", loaded.request, dryRun=True)
-    leave = {} if loaded.request["Prune"] else {"prune": False}
-    return client.post(path, loaded.stack.spec, dryRun=True, **leave)
+    path = f"/shoal/stacks/{loaded.stack.spec['Name']}/deployments"
+    return client.post(path, loaded.request, dryRun=True)
 
 
 def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
@@ -292,15 +237,3 @@ def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
 
     images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}
     return {name: login for name, image in images.items() if (login := stored_login(image))}
-
-
-def _has_routes(service: dict[str, Any]) -> bool:
-    return extension_labels.ROUTE in (service.get("Labels") or ())
-
-
-def _has_mounts(service: dict[str, Any]) -> bool:
-    return bool(service["TaskTemplate"]["ContainerSpec"].get("Mounts"))
-
-
-def _stays(part: "StackObjectChange") -> bool:
-    return part["Kind"] == "service" and part["Action"] != "remove"

@@ -37,10 +37,6 @@ if TYPE_CHECKING:
     )
 
 TIMEOUT_NS = 600 * fmt.SECOND_NS
-NOT_STORED = (
-    "deployments are stored from release 0.4.0 on; install it on all managers, and run: "
-    "shoal swarm update --upgrade finish"
-)
 _GIT_S = 5.0
 _DATA = "Data is not rolled back: volumes stay as they are, and no one-time service runs."
 
@@ -224,7 +220,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
     With NUMBER, show what that deployment has changed, and how it has ended. The last ten
     deployments are kept, and the last one that succeeded.
     """
-    found = _history(client, name, checkImages=number is None)
+    found = output.fetch_history(client, name, checkImages=number is None)
     if number is not None:
         one = client.get(f"/shoal/stacks/{name}/deployments/{number}")
         _show_one(one) if style == "table" else fmt.show_object(one, style)
@@ -254,15 +250,6 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
     if found["Changes"] and style == "table":
         click.echo(f"\nChanged since deployment {output.last_deployment_number(found)}:")
         show_object_changes(found["Changes"], verbose=False)
-
-
-def _history(client: Client, stack: str, **query: object) -> DeploymentHistory:
-    found = output.fetch_history(client, stack, **query)
-    client.require_shoal_daemon()  # after Shoal's answer, it needs no request
-    if found is None or not found["Enabled"]:
-        client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
-        raise CliError(NOT_STORED)
-    return found
 
 
 def _changed(stack: str, deployment: Deployment) -> str:
@@ -334,10 +321,13 @@ def rollback(
 
     waiting = WaitOptions(**how)
     path = f"/shoal/stacks/{name}/rollback"
-    earlier = _history(client, name)
-    request = {"To": to or 0, "Message": message, "After": output.last_deployment_number(earlier)}
-    if earlier.get("TakesProjectFiles"):
-        request["Author"] = git_user_name(Path())
+    earlier = output.fetch_history(client, name)
+    request = {
+        "To": to or 0,
+        "Message": message,
+        "Author": git_user_name(Path()),
+        "After": output.last_deployment_number(earlier),
+    }
     if keep_env:
         request |= _with_todays_variables(client, name, earlier, to or 0)
     if not dry_run:

@@ -214,10 +214,7 @@ def _read(
 
 
 def _needs_checkout(stack: str, why: str) -> CliError:
-    return CliError(
-        f"stack {stack} {why}; with release 0.5.0 or later here and on all managers, run this in "
-        f"its checkout: shoal stack deploy {stack}"
-    )
+    return CliError(f"stack {stack} {why}; run this in its checkout: shoal stack deploy {stack}")
 
 
 def _unknown(stack: str, name: str, file: str | None) -> CliError:
@@ -241,7 +238,7 @@ def _deploy(
     waiting = WaitOptions(**how)
     history = fetch_history(client, stack)
     deployed, old = _read(client, stack, history)
-    if history is None or old.template is None:
+    if old.template is None:
         raise _needs_checkout(stack, "was last deployed by an older or another client")
     try:
         new, warnings = _changed_inputs(stack, deployed.template, old, changes, file)

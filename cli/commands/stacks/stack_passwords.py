@@ -5,7 +5,6 @@ The scripts run in the database's container and read its variables, so no passwo
 
 import itertools
 import shlex
-import time
 from typing import TYPE_CHECKING
 
 import click
@@ -17,15 +16,12 @@ from cli.commands.services.service_create_update import scale
 from cli.commands.services.service_exec import exec_in_service
 from cli.commands.stacks.stack_exec import resolve_service
 from cli.commands.stacks.stack_run import run_in_stack
-from common.model.task import ContainerSpec, TaskState
+from common.model.task import ContainerSpec
 from common.volumes import db_detection
 from common.volumes.database_table import MYSQL, POSTGRESQL
 
 if TYPE_CHECKING:
     from cli.client.api_types import Service
-
-_STOP_S = 300.0
-_POLL_S = 0.3
 
 # Like the images' entrypoints, `value` takes the first of its variables, or the file in NAME_FILE.
 _FUNCTIONS = r"""
@@ -136,9 +132,8 @@ def _reset_mysql(
         raise CliError(f"{name} has no named volume, so a stop would delete its data")
     words = (*container.command, *container.args)
     options = itertools.dropwhile(lambda word: word == "--" or not word.startswith("--"), words)
-    ctx.invoke(scale, targets=(f"{name}=0",), detach=True)
     try:
-        _wait_until_stopped(ctx.obj, name)
+        ctx.invoke(scale, targets=(f"{name}=0",), quiet=True, detach=False)
         # By the name "mysqld", the leader knows that no other server may have these files.
         code = ctx.invoke(
             run_in_stack,
@@ -154,13 +149,3 @@ def _reset_mysql(
         raise
     ctx.invoke(scale, targets=(f"{name}={replicas}",), quiet=True, detach=bool(code))
     return int(code)
-
-
-def _wait_until_stopped(client: Client, service: str) -> None:
-    deadline_s = time.monotonic() + _STOP_S
-    while time.monotonic() < deadline_s:
-        tasks = client.get("/tasks", filters={"service": [service]})
-        if all(TaskState(task["Status"]["State"]).has_ended for task in tasks):
-            return
-        time.sleep(_POLL_S)
-    raise CliError(f"{service} has not stopped; see: shoal why {service}")

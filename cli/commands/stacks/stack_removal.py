@@ -23,13 +23,15 @@ Copies = list[dict[str, Any]]
 Removal = Callable[[Client, str], None]
 
 
+class _StackNotFound(ApiError):
+    """The daemon has no such stack, or none that the user's role may see."""
+
+
 def remove_if_present(remove: Removal, client: Client, stack: str) -> None:
     """Call `remove`, and accept that the stack is gone, as after its expiry. Raises ApiError."""
     try:
         remove(client, stack)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
+    except _StackNotFound as error:
         check_role(client, stack)
         click.echo(f"Note: {error}", err=True)
 
@@ -38,15 +40,15 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     """Remove the stack, and name the volumes that stay. Raises ApiError."""
     copies: Copies = []
     with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
-        copies = fetch_volume_copies(client, stack=stack) or []
+        copies = fetch_volume_copies(client, stack=stack)
     own = [copy for copy in copies if copy["Stack"] == stack]
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
     try:
-        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
-    except ApiError as error:
-        if error.status == HTTPStatus.NOT_FOUND and own:
+        _remove_objects(client, stack)
+    except _StackNotFound as error:
+        if own:
             text = f"stack {stack} not found, but its volumes: {_places(own)}. {remedy}"
-            raise ApiError(error.status, text) from None
+            raise _StackNotFound(error.status, text) from None
         raise
     if own:
         click.echo(f"Note: these volumes stay: {_places(own)}. {remedy}", err=True)
@@ -55,14 +57,12 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
 
 def remove_with_volumes(client: Client, stack: str) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
-    # First, so that nothing is removed if the managers' release allows only a part.
-    if (before := fetch_volume_copies(client, stack=stack)) is None:
-        raise ApiError(HTTPStatus.CONFLICT, volume_copies.TOO_OLD)
+    before = fetch_volume_copies(client, stack=stack)
     try:
-        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
-    except ApiError as error:
+        _remove_objects(client, stack)
+    except _StackNotFound:
         is_begun = before or _remaining_tasks(client, stack)
-        if error.status != HTTPStatus.NOT_FOUND or not is_begun:
+        if not is_begun:
             raise
     _wait_ended(client, stack)
     copies = client.get("/shoal/volumes", filters={"stack": [stack]})["Volumes"]
@@ -85,6 +85,16 @@ def remove_with_volumes(client: Client, stack: str) -> None:
         errors.append(f"not all volumes are gone; to finish: shoal stack rm --volumes {stack}")
     if errors:
         raise ApiError(HTTPStatus.CONFLICT, "\nError: ".join(errors))
+
+
+def _remove_objects(client: Client, stack: str) -> None:
+    """Remove the stack, and print its objects. Raises _StackNotFound, or another ApiError."""
+    try:
+        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+    except ApiError as error:
+        if error.is_not_found:
+            raise _StackNotFound(error.status, str(error)) from error
+        raise
 
 
 def _note_others(copies: Copies, stack: str) -> None:

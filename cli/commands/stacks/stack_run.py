@@ -11,11 +11,10 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, MalformedResponse
+from cli.client.errors import CliError, MalformedResponse
 from cli.client.terminal import forward_resizes, raw_terminal, relay_terminal
 from cli.flags import flag_types
 from cli.output.command_helpers import pass_client
-from common.reason_codes import Reason
 
 _LOST = (
     "the connection to the command is lost, for example because the cluster's leader has changed. "
@@ -85,12 +84,7 @@ def run_in_stack(
     if tty:
         size = shutil.get_terminal_size()
         config["ConsoleSize"] = [size.lines, size.columns]
-    try:
-        id = client.post(f"/shoal/stacks/{stack}/run", config)["Id"]
-    except ApiError as error:
-        if error.status == 404 and error.reason is Reason.UNKNOWN_ROUTE:
-            raise CliError("stack run needs release 0.4.0 of Shoal on all managers") from error
-        raise
+    id = client.post(f"/shoal/stacks/{stack}/run", config)["Id"]
     end = _relay(client, id, tty=tty)
     if end.get("Error"):
         click.echo(f"Error: {end['Error']}", err=True)

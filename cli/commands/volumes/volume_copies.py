@@ -9,9 +9,8 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.output import format as fmt
-from cli.output.views.local_volumes import fetch_volume_copies, is_unknown_api_path
+from cli.output.views.local_volumes import fetch_volume_copies
 
-TOO_OLD = "the volumes of other nodes are out of reach: install release 0.4.0 on all managers first"
 _LIST = "shoal volume ls --all-nodes"
 _HEADINGS = ("NAME", "NODE", "STATE", "SIZE", "CHANGED", "USED BY")
 
@@ -19,10 +18,7 @@ _HEADINGS = ("NAME", "NODE", "STATE", "SIZE", "CHANGED", "USED BY")
 def show_copies(client: Client, filters: object, *, quiet: bool, output: str) -> None:
     """Print the copies that pass the filters. With `quiet`, print each name once."""
     only_names = quiet and output == "table"
-    try:
-        answer = client.get("/shoal/volumes", filters=filters, size=not only_names)
-    except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_unknown_api_path(error) else error) from None
+    answer = client.get("/shoal/volumes", filters=filters, size=not only_names)
     fmt.show_warnings(answer)
     found = answer["Volumes"]
     if only_names:
@@ -61,14 +57,11 @@ def remove(
     given = {"node": node, "all": node is None, "stack": stack, "force": force}
     query: dict[str, object] = {key: value for key, value in given.items() if value}
     errors, is_done = [], False
-    try:
-        for step in client.stream_json("DELETE", f"/shoal/volumes/{name}", query=query):
-            is_done = step.get("IsDone", False)
-            if "Warning" in step:
-                click.echo(f"Warning: {step['Warning']}", err=True)
-            errors += [step["Error"]] if "Error" in step else []
-    except ApiError as error:
-        raise (ApiError(error.status, TOO_OLD) if is_unknown_api_path(error) else error) from None
+    for step in client.stream_json("DELETE", f"/shoal/volumes/{name}", query=query):
+        is_done = step.get("IsDone", False)
+        if "Warning" in step:
+            click.echo(f"Warning: {step['Warning']}", err=True)
+        errors += [step["Error"]] if "Error" in step else []
     if errors or not is_done:
         text = "; ".join(errors) or f"the removal of volume {name} was interrupted"
         raise ApiError(HTTPStatus.CONFLICT, f"{text}; repeat the command to finish")
@@ -88,9 +81,7 @@ def remove_local(client: Client, name: str, *, force: bool) -> None:
 
 def _elsewhere(client: Client, name: str) -> str:
     with contextlib.suppress(ApiError):  # a worker does not know
-        found = [
-            copy for copy in fetch_volume_copies(client, name=name) or () if copy["Name"] == name
-        ]
+        found = [copy for copy in fetch_volume_copies(client, name=name) if copy["Name"] == name]
         if nodes := [copy["Node"] for copy in found]:
             where = "--all-nodes" if len(nodes) > 1 else f"--node {nodes[0]}"
             return (

@@ -21,7 +21,7 @@ def try_fetch_overview(client: Client) -> dict[str, Any]:
         return {}
     try:
         return dict(client.get("/shoal/backups"))
-    except (CliError, MalformedResponse, OSError):  # such as an earlier release, or no leader
+    except (CliError, MalformedResponse, OSError):  # such as a role that is too low
         return {}
     finally:
         client.was_stale = False  # the command's own result is up to date

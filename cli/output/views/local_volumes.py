@@ -23,19 +23,11 @@ def show_remaining_volumes(volumes: list[dict[str, Any]], node: str) -> None:
     fmt.show_list(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
 
 
-def fetch_volume_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
-    """Return the copies with files that the managers know of, without asking any node.
-
-    Return None if the leader's release is too old for that list.
-    """
+def fetch_volume_copies(client: Client, **filters: str) -> list[dict[str, Any]]:
+    """Return the copies with files that the managers know of, without asking any node."""
     wanted = {name: [value] for name, value in filters.items()}
-    try:
-        found = client.get("/shoal/volumes", filters=wanted)["Volumes"]
-    except ApiError as error:
-        if not is_unknown_api_path(error):
-            raise
-        return None
-    return [copy for copy in found if copy["State"] != "lost"]
+    copies = client.get("/shoal/volumes", filters=wanted)["Volumes"]
+    return [copy for copy in copies if copy["State"] != "lost"]
 
 
 def is_unknown_api_path(error: ApiError) -> bool:
@@ -49,13 +41,11 @@ def note_remaining_volumes(client: Client, node_id: str, node: str) -> None:
     Unlike `show_remaining_volumes`, this measures nothing.
     """
     found = fetch_volume_copies(client, node=node_id)
-    if found is None:
-        found = client.get(f"/shoal/nodes/{node_id}/volumes")
     names = [
         each["Name"]
         + (f" (of {fmt.truncated_list(each['Services'], 3)})" if each["Services"] else "")
         for each in sorted(found, key=lambda each: not each["Services"])
-        if each.get("State") != "mounted" and not _is_leftover(each)
+        if each["State"] != "mounted" and not _is_leftover(each)
     ]
     if names:
         text = f"draining moves no files. These volumes stay on {node}: {fmt.truncated_list(names)}"

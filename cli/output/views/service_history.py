@@ -18,7 +18,7 @@ def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
         (
             item["Revision"],
             f"{fmt.time_since(item['CreatedAt'])} ago",
-            item.get("By", ""),  # managers before 0.3.0 do not send it
+            item.get("By", ""),
             item["Cause"],
             item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""),
             _summary(before[place], item["Spec"]) if place < len(before) else "",

@@ -81,7 +81,7 @@ interface StackFile {
   dryRun?: boolean;
   message?: string;
   /** `After` of the plan. The daemon refuses the deployment if there is a later one. */
-  after?: number | null | undefined;
+  after?: number | undefined;
   /** The IDs of the plan's losses. */
   acceptedLosses?: string[];
 }

@@ -12,13 +12,12 @@ export async function loadHistory(stack: string): Promise<History> {
   try {
     found = await get<Partial<History>>(`${pathOf(stack)}/deployments`);
   } catch (error) {
-    if (!(error instanceof ApiError && error.status === 404)) throw error; // releases before 0.4.0 store none
+    if (!(error instanceof ApiError && error.status === 404)) throw error; // the stack is outside of the role
   }
   return {
     Deployments: found.Deployments ?? [],
     Changes: found.Changes ?? [],
     RollbackTo: found.RollbackTo ?? 0,
-    Enabled: found.Enabled ?? false,
   };
 }
 

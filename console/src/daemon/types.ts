@@ -74,7 +74,7 @@ export interface Problem {
   Reasons: string[];
   Tried: string;
   Remedy: string;
-  /** The remedy in pieces. Daemons before release 0.4.0 send none. */
+  /** The remedy in pieces. */
   RemedyParts?: { Text: string; Command?: string[] }[];
 }
 
@@ -302,8 +302,6 @@ export interface History {
   Changes: StackPart[];
   /** The deployment that a plain rollback goes to; 0: none. */
   RollbackTo: number;
-  /** False until all managers have release 0.4.0. */
-  Enabled: boolean;
 }
 
 /** A secret or config, without its content. */

@@ -3,7 +3,7 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { useCluster } from "../cluster";
-import { getIfKnown, postAndWait } from "../daemon/api";
+import { get, postAndWait } from "../daemon/api";
 import type { BackupOverview, Covered } from "../daemon/types";
 import { useRights } from "../rights";
 import { hrefOf } from "../route";
@@ -17,10 +17,9 @@ import { Table } from "./table";
 const RELOAD_MS = 10_000;
 const REPOSITORY = "/repository"; // it has checks, but no backup of its own
 
-/** The data is null if the leader has a release before 0.4.0. */
-function useBackups(): Loaded<BackupOverview | null> {
+function useBackups(): Loaded<BackupOverview> {
   const { problems } = useCluster();
-  return useLoaded(() => getIfKnown<BackupOverview>("/shoal/backups"), [problems, useTicks(RELOAD_MS)]);
+  return useLoaded(() => get<BackupOverview>("/shoal/backups"), [problems, useTicks(RELOAD_MS)]);
 }
 
 /** Says in one quiet line that some data has no backup. */
@@ -37,7 +36,7 @@ export function BackupNote(): JSX.Element | null {
 export function Backups({ stack }: { stack?: string }): JSX.Element | null {
   const { services } = useCluster();
   const { data, error, reload } = useBackups();
-  if (data === null || (data === undefined && error === "")) return null;
+  if (data === undefined && error === "") return null;
   const own = new Set([...services.values()].filter((row) => row.Stack === stack).map((row) => row.Name));
   const covered = (data?.Covered ?? []).filter((one) => stack === undefined || one.Stack === stack);
   const uncovered = (data?.Uncovered ?? []).filter((one) => stack === undefined || one.Services.some((name) => own.has(name)));

@@ -78,17 +78,13 @@ function StepState({ step, isOver }: { step: DeploymentStep; isOver: boolean }):
 /** Without `onRollback`, the user may not roll back. */
 export function Deployments(props: { history: History; onRollback: ((to: number) => void) | undefined }): JSX.Element {
   const { history, onRollback } = props;
-  const { Deployments: all, Enabled: isEnabled } = history;
+  const { Deployments: all } = history;
   const isChanged = all.length > 0 && changedOf(history.Changes).length > 0;
   return (
     <section aria-label="Deployments">
       <h2>Deployments</h2>
       {all.length === 0 && (
-        <Empty>
-          {isEnabled
-            ? "No deployments recorded yet. Deploy from this page, or with shoal stack deploy."
-            : "Deployments are stored once all managers have Shoal 0.4.0."}
-        </Empty>
+        <Empty>No deployments recorded yet. Deploy from this page, or with: shoal stack deploy</Empty>
       )}
       {isChanged && (
         <div class="panel by-hand">
@@ -101,7 +97,7 @@ export function Deployments(props: { history: History; onRollback: ((to: number)
           key={one.Number}
           deployment={one}
           isNewest={place === 0}
-          onRollback={isEnabled && one.State === "succeeded" && (place > 0 || isChanged) ? onRollback : undefined}
+          onRollback={one.State === "succeeded" && (place > 0 || isChanged) ? onRollback : undefined}
         />
       ))}
     </section>

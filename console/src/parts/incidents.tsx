@@ -1,7 +1,7 @@
 // Lists what went wrong in the last week, newest first.
 
 import type { JSX } from "preact";
-import { getIfKnown } from "../daemon/api";
+import { get } from "../daemon/api";
 import type { Incident } from "../daemon/types";
 import { hrefOf } from "../route";
 import { Empty } from "./basics";
@@ -11,8 +11,8 @@ import { useLoaded, useTicks, type Loaded } from "./load";
 const RELOAD_MS = 10_000;
 const TIME = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" } as const;
 
-export const useIncidents = (): Loaded<Incident[] | null> =>
-  useLoaded(() => getIfKnown<Incident[]>("/shoal/incidents"), [useTicks(RELOAD_MS)]);
+export const useIncidents = (): Loaded<Incident[]> =>
+  useLoaded(() => get<Incident[]>("/shoal/incidents"), [useTicks(RELOAD_MS)]);
 
 export function Incidents({ incidents }: { incidents: Incident[] }): JSX.Element {
   if (incidents.length === 0) return <Empty>No incidents were recorded.</Empty>;

@@ -26,8 +26,8 @@ interface Planned {
   Plan: Plan;
   Losses?: Loss[];
   Notes: string[];
-  /** The number of the last deployment when the plan was made. null: the cluster stores none. */
-  After: number | null;
+  /** The number of the last deployment when the plan was made. */
+  After: number;
 }
 
 interface Deployed {
@@ -141,7 +141,7 @@ export function StackEditor(props: {
           <StackParts parts={plan.Parts} />
           {isWorthIt && <PlanSteps plan={plan.Plan} />}
           <Losses losses={losses} />
-          {isWorthIt && plan.After !== null && (
+          {isWorthIt && (
             <label>
               Message
               <input type="text" value={message} onInput={(event) => setMessage(event.currentTarget.value)} />

@@ -106,7 +106,7 @@ export function Stack({ name }: { name: string }): JSX.Element {
             <a class="button" href={hrefOf("stack-logs", name)}>
               Logs
             </a>
-            {mayDeploy && history.data?.Enabled === true && (
+            {mayDeploy && history.data !== undefined && (
               <button
                 type="button"
                 disabled={history.data.RollbackTo === 0}

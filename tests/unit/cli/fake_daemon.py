@@ -13,9 +13,10 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from cli.main import shoal
+from common.version import VERSION
 
 DIRECTORY = {"name": "/", "mode": 1 << 31 | 0o755, "size": 0, "linkTarget": ""}
-SHOAL = {"Platform": {"Name": "Shoal"}, "Components": [{"Name": "Engine"}]}
+SHOAL = {"Platform": {"Name": "Shoal"}, "Components": [{"Name": "Engine"}], "Version": VERSION}
 # An object with all fields that the commands read before they change something.
 OBJECT: dict[str, Any] = {
     "ID": "x1",
@@ -36,6 +37,10 @@ OBJECT: dict[str, Any] = {
         "CAConfig": {},
         "EncryptionConfig": {"AutoLockManagers": False},
     },
+    "TakesProjectFiles": True,
+    "Deployments": [],
+    "Changes": [],
+    "Role": "admin",
     "PreviousSpec": {"Name": "x"},
     "Swarm": {"LocalNodeState": "locked"},
 }

@@ -3,6 +3,7 @@
 The tests with `Laptop` of tests/support/lab/ssh_lab.py do so, too.
 """
 
+import json
 import os
 import re
 import signal
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from common.version import VERSION
 from tests.support.fakes.mac import as_mac, libraries
 from tests.support.paths import ROOT
 from tests.unit.cli.sample_backup import FILE, KEY
@@ -38,7 +40,8 @@ def run(code: str, *words: object, exit_code: int = 0, given: bytes = b"") -> st
 class Daemon(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n")
-        self.wfile.write(b'{"Platform": {"Name": "Shoal"}}')
+        answer = {"Platform": {"Name": "Shoal"}, "Version": VERSION, "Role": "admin"}
+        self.wfile.write(json.dumps(answer).encode())
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cli.client.errors import ApiError
-from cli.client.status_reasons import rollout_reason_code, task_reason_code
+from cli.client.status_reasons import task_reason_code
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.errors import Invalid, NoLeader, PortTaken, error_reason_code
 from common.model.node import HAS_COPY, NodeDescription
@@ -63,7 +63,6 @@ def test_a_task_without_a_known_code_is_decoded(err, code, reason):
 )
 def test_an_update_without_a_code_is_decoded(message, reason):
     assert UpdateStatus(message=message).reason == reason
-    assert rollout_reason_code({"UpdateStatus": {"Message": message}}) == reason
 
 
 @pytest.mark.parametrize("error", [NoLeader(), version_conflict("node m1", 7)])

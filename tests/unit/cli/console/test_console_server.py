@@ -280,22 +280,12 @@ async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
         await deploy(Client("unix:///none"), "shop", source, "", None)
 
 
-@pytest.mark.parametrize(
-    ("history", "after"),
-    [
-        (None, None),  # a daemon before 0.4.0
-        ({"Enabled": False}, None),
-        ({"Enabled": True}, 0),
-        ({"Enabled": True, "Deployments": [{"Number": 7}, {"Number": 6}]}, 7),
-    ],
-)
-async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
-    monkeypatch, history, after
-):
+@pytest.mark.parametrize(("numbers", "after"), [((), 0), ((7, 6), 7)])
+async def test_a_deployment_follows_its_plan(monkeypatch, numbers, after):
     def get(_, path, **__):
-        if history is None or not path.endswith("/deployments"):
+        if not path.endswith("/deployments"):
             raise ApiError(404, "not found")
-        return history
+        return {"TakesProjectFiles": True, "Deployments": [{"Number": n} for n in numbers]}
 
     posted = []
     monkeypatch.setattr(
@@ -308,13 +298,11 @@ async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
     client, source = Client("unix:///none"), "services: {web: {image: web}}"
     assert (await plan(client, "shop", source))["After"] == after
     await deploy(client, "shop", source, "why", after)
-    path = "/shoal/stacks/shop" + ("" if after is None else "/deployments")
+    path = "/shoal/stacks/shop/deployments"
     assert [(one[0], one[2]) for one in posted] == [(path, {"dryRun": True}), (path, {})]
     body = posted[1][1]
-    if after is not None:
-        assert (body["After"], body["Message"]) == (after, "why")
-        body = body["Stack"]
-    assert [service["Name"] for service in body["Services"]] == ["shop_web"]
+    assert (body["After"], body["Message"]) == (after, "why")
+    assert [service["Name"] for service in body["Stack"]["Services"]] == ["shop_web"]
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed"])
@@ -327,7 +315,7 @@ async def test_a_built_service_keeps_the_image_of_the_last_deployment(monkeypatc
 
     pending = [spec("held")] if state == "failed" else []
     answers = {
-        "deployments": {"Enabled": True, "Deployments": [{"Number": 2}]},
+        "deployments": {"TakesProjectFiles": True, "Deployments": [{"Number": 2}]},
         "shop": {"Source": source, "Services": 1, "Pending": pending},
         "services": [{"Spec": spec("running")}],
     }
@@ -343,6 +331,6 @@ def test_variables_that_the_stack_has_not_stored_are_not_lost(entry, name):
     deployed = f"services: {{web: {{image: web, {entry}}}}}"
     source = deployed.replace("web:", f"{name}:")
     with pytest.raises(CliError, match="once in its checkout: shoal stack deploy shop"):
-        compose_to_spec("shop", source, deployed)
-    _, notes = compose_to_spec("shop", source)
+        compose_to_spec("shop", source, deployed, built=["shop_web"])
+    _, notes = compose_to_spec("shop", source, "services: {db: {image: db}}", built=["shop_db"])
     assert f"services.{name} gets no variables from other files or from your shell" in notes

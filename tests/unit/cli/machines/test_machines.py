@@ -289,14 +289,12 @@ def test_a_rule_of_ufw_counts_only_if_it_admits_the_nodes(rule: str, questions: 
     assert ["ufw allow from 10.0.0." in text for text in asked] == [True] * questions
 
 
-def test_a_drill_refuses_a_release_that_would_ignore_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cli.machines.provisioner.gather_facts", lambda _: machine("192.0.2.1"))
-    monkeypatch.setattr(
-        debian_package, "read", lambda _: {"amd64": SimpleNamespace(release="0.4.0")}
-    )
+def test_no_machine_is_added_to_a_cluster_that_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cli.machines.provisioner.gather_facts", lambda _: machine("192.0.2.9"))
+    monkeypatch.setattr("cli.machines.cluster_join.fetch_nodes", lambda _: {"1": node("0.3.0")})
     login = SimpleNamespace(name="a", daemon_client=None)
-    options = NodeAddOptions(True, False, (), (), SimpleNamespace(is_drill=True))
-    with pytest.raises(CliError, match="--drill needs"):
+    options = NodeAddOptions(False, False, (), ())
+    with pytest.raises(CliError, match=r"m has Shoal 0\.3\.0.*install 0\.4\.0 on all nodes first"):
         NodeProvisioner(
             logins=[login], options=options, client=None, say=print, confirm=bool
         ).plan()

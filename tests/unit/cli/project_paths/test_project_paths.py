@@ -31,7 +31,7 @@ class Cluster:
         self.spec = {"Services": []}
         self.homes, self.secrets = set(), {}
         self.on_m1, self.m2_unknown = set(), ""
-        self.is_new, self.is_admin = True, True
+        self.is_admin = True
 
     def get(self, route):
         assert route == "/shoal/volume-homes"
@@ -44,7 +44,6 @@ class Cluster:
             services={service["Name"]: service for service in services},
             labels=self.spec.get("Labels", {}),
             source=self.spec.get("Source", ""),
-            takes_project_files=self.is_new,
         )
 
     def edit_in_console(self, source):
@@ -69,6 +68,13 @@ class Cluster:
         self.planned = spec
         found.problems.raise_if_any()
         self.store(spec | {"Source": stack_spec.render_yaml(found.with_relative_mounts())})
+
+    def load_old_stack(self, directory, *volumes):
+        """Run the stack as release 0.4.0 has stored it: with absolute paths, and no decisions."""
+        file = {"services": {"web": {"image": "app", "volumes": volumes}}}
+        write(directory, {"compose.yaml": json.dumps(file)})
+        found = project.load_project(project.LoadOptions(directory), {}, Path.read_bytes)
+        self.store(stack_spec.convert_stack(found, "s"))
 
     def store(self, spec):
         typed = msgspec.json.decode(json.dumps(spec), type=StackSpec)
@@ -390,10 +396,13 @@ def test_a_checkout_that_lacks_a_path_takes_nothing_away(cluster, ann, bob):
 def test_a_bind_mount_keeps_its_source(cluster, ann, bob, reason, is_removed):
     mount, source = {"type": "bind", "source": "data", "target": "/d"}, str(ann / "data")
     mount |= {"bind": {"create_host_path": True}} if reason == "create" else {}
-    cluster.on_m1, cluster.is_new = {source} if reason == "node" else set(), reason != "old"
-    cluster.deploy(ann, mount, flags=["./data=bind"] if reason == "flag" else [])
+    cluster.on_m1 = {source} if reason == "node" else set()
+    if reason == "old":
+        cluster.load_old_stack(ann, mount)
+    else:
+        cluster.deploy(ann, mount, flags=["./data=bind"] if reason == "flag" else [])
     assert ("node.hostname==m1" in str(cluster.spec)) == (reason == "node")
-    cluster.on_m1, cluster.is_new = {source}, True
+    cluster.on_m1 = {source}
     if is_removed:
         cluster.remove_stack()
     cluster.deploy(bob, mount)
@@ -407,9 +416,8 @@ def test_a_bind_mount_keeps_its_source(cluster, ann, bob, reason, is_removed):
 
 @pytest.mark.parametrize("doubt", ["", "absent", "role"])
 def test_an_old_bind_mount_is_given_up_only_if_no_node_has_it(cluster, ann, bob, doubt):
-    cluster.is_new = False
-    cluster.deploy(ann, "./data:/d")
-    cluster.is_new, cluster.is_admin = True, doubt != "role"
+    cluster.load_old_stack(ann, "./data:/d")
+    cluster.is_admin = doubt != "role"
     cluster.m2_unknown = "absent" if doubt == "absent" else ""
     cluster.deploy(bob, "./data:/d")
     assert cluster.mounts == {"/d": str(ann / "data") if doubt else "s_data"}

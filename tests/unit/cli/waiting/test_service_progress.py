@@ -1,15 +1,13 @@
-"""Tests how commands wait for the leader's verdict, and what they do with older leaders."""
+"""Tests how commands wait for the leader's verdict."""
 
 import io
-import itertools
 import json
-from types import SimpleNamespace
 
 import pytest
 
 from cli.client.errors import ApiError, CliError, NoResponse, OutcomeUnknown
 from cli.commands.stacks import stack_deployments
-from cli.waiting import legacy_polling, manager_retry
+from cli.waiting import manager_retry
 from cli.waiting.service_progress import wait_converged
 from cli.waiting.volume_move import VolumeMoveWatcher
 
@@ -17,8 +15,6 @@ from cli.waiting.volume_move import VolumeMoveWatcher
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr(manager_retry, "PAUSE_S", 0)
-    clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _: None)
-    monkeypatch.setattr(legacy_polling, "time", clock)
 
 
 class Stream(io.BytesIO):
@@ -122,57 +118,8 @@ def test_an_unverified_deployment_is_not_said_to_run(capsys):
     assert "runs" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("mode", "condition", "update", "states", "code"),
-    [
-        ("Replicated", "any", "", "running/running", 0),
-        ("Replicated", "any", "paused", "running/running", 1),
-        ("Replicated", "any", "rollback_completed", "running/running", 1),
-        ("Replicated", "any", "", "shutdown/failed ready/ready", 3),
-        ("Replicated", "none", "", "shutdown/failed", 1),
-        ("Replicated", "none", "", "shutdown/complete", 0),
-        ("Global", "any", "", "", 3),
-        ("ReplicatedJob", "none", "", "complete/complete", 0),
-        ("ReplicatedJob", "none", "", "shutdown/failed", 1),
-    ],
-)
-def test_the_wait_with_an_older_leader(mode, condition, update, states, code):
-    template = {"RestartPolicy": {"Condition": condition}}
-    run = {"JobIteration": {"Index": 1}} if "Job" in mode else {}
-    service = {
-        "Spec": {"Name": "web", "Mode": {mode: {"TotalCompletions": 1}}, "TaskTemplate": template},
-        "ServiceStatus": {"DesiredTasks": int(bool(states))},
-        "UpdateStatus": {"State": update},
-    } | ({"JobStatus": run} if run else {})
-    tasks = [
-        run
-        | {
-            "ID": state,
-            "DesiredState": desired,
-            "Status": {"State": state, "Err": "exit 1" * (state == "failed")},
-        }
-        for desired, state in (pair.split("/") for pair in states.split())
-    ]
-    daemon = Daemon(
-        ApiError(404, "page not found"), shown={"/services": [service], "/tasks": tasks}
-    )
-    assert exit_code(wait_converged, daemon, "web", quiet=True) == code
-
-
-@pytest.mark.parametrize(
-    ("differs", "code"),
-    [
-        ({}, 0),
-        ({"UpdateStatus": {"State": "completed", "Message": "rebalancing ended early due to"}}, 1),
-        ({"ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 0}}, 3),  # its node is down
-    ],
-)
-def test_an_older_leader_behind_an_upgraded_manager(differs, code):
-    service = {
-        "Spec": {"Name": "web", "Mode": {"Replicated": {}}, "TaskTemplate": {}},
-        "ServiceStatus": {"DesiredTasks": 1, "RunningTasks": 1},
-    }
-    task = {"ID": "1", "DesiredState": "running", "Status": {"State": "running"}}
-    shown = {"/services": [service | differs], "/tasks": [task]}
-    daemon = Daemon(ApiError(409, "upgrade the leader", "unknown_route"), shown=shown)
-    assert exit_code(wait_converged, daemon, "web", quiet=True) == code
+@pytest.mark.parametrize("status", [404, 409])
+def test_a_leader_without_verdicts_leaves_the_result_unknown(status):
+    daemon = Daemon(ApiError(status, "install 0.5.0", "unknown_route"))
+    with pytest.raises(OutcomeUnknown, match=r"install 0.5.0\nThe cluster has accepted the change"):
+        wait_converged(daemon, "web", quiet=True)

@@ -209,9 +209,9 @@ def test_a_stream_without_its_end_is_an_error(daemon, command):
 @pytest.mark.parametrize(
     "words", ["ls", "ls db", "run", "check", "restore db", "disable", "enable /srv --kit kit"]
 )
-def test_an_old_daemon_is_named(daemon, words):
+def test_a_route_that_the_daemon_lacks_is_an_error(daemon, words):
     daemon.refusal = ApiError(404, "page not found")
-    assert shoal(*words.split()) == "Error: shoal backup needs release 0.4.0 of Shoal on all nodes"
+    assert shoal(*words.split()) == "Error: page not found"
     assert not Path("kit").exists()
 
 

@@ -80,11 +80,6 @@ def test_only_built_commands_are_bold_and_stay_whole():
     ]
 
 
-def test_the_remedy_of_an_older_daemon_is_not_broken():
-    prose = "start m2; or start empty: shoal volume forget a_volume_with_a_long_name"
-    assert format_problem(DOWN | {"Remedy": prose})[1:] == [f"  do:    {prose}"]
-
-
 def test_the_events_of_a_stack_say_what_they_concern(monkeypatch):
     at = dt.datetime.now(dt.UTC).isoformat()
     events = [{"At": at, "Kind": "stack", "ID": "1", "Name": "shop", "Text": "created"}]

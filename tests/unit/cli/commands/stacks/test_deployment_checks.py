@@ -23,7 +23,11 @@ class Leader:
                 raise ApiError(404, "manifest unknown")
             return {"Descriptor": {"digest": "sha256:" + self.digest * 64}}
         if method == "GET":
-            history = {"Enabled": True, "Deployments": [self.last], "Changes": self.changes}
+            history = {
+                "TakesProjectFiles": True,
+                "Deployments": [self.last],
+                "Changes": self.changes,
+            }
             services = [{"Spec": one} for one in self.stack["Services"]]
             return {"/services": services, "/shoal/stacks/s": self.stack}.get(path, history)
         if query.get("dryRun"):

@@ -44,7 +44,7 @@ def deploy(tmp_path, monkeypatch):
 
         def call(_, method, path, body=None, query=None, **__):
             if (method, path) == ("GET", PATH):
-                return {"Enabled": True, "Deployments": [deployment(earlier, 3)]}
+                return {"TakesProjectFiles": True, "Deployments": [deployment(earlier, 3)]}
             if not path.startswith(PATH):
                 return (objects or {}).get(path, [])
             if query and query.get("dryRun"):

@@ -1,5 +1,6 @@
 """Tests commands for stacks: their requests, output, waiting, and exit codes."""
 
+import io
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,61 +22,45 @@ PARTS = [
 ]
 
 
-def service(id: str, running: int, **update: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return a service with two replicas, and its tasks."""
+def service(id: str) -> dict[str, Any]:
     spec = {"Name": f"s_{id}", "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": {}}
-    task = {
-        "ID": "t",
-        "ServiceID": id,
-        "NodeID": "n",
-        "DesiredState": "running",
-        "Status": {"State": "running"},
-    }
-    return {
-        "ID": id,
-        "Spec": spec,
-        "ServiceStatus": {"DesiredTasks": 2},
-        "UpdateStatus": update or None,
-    }, [task] * running
+    return {"ID": id, "Spec": spec}
+
+
+def deployment(state: str, error: str = "") -> dict[str, Any]:
+    web = {"Name": "s_web", "Status": error or "converged", "IsReady": state == "succeeded"}
+    web |= {"IsChanged": True, "IsHeld": False, "IsOneTime": False, "Before": 0}
+    outcome = {"State": state, "Error": error, "FailedTask": "", "RolledBackBy": 0}
+    return outcome | {"Number": 1, "RollbackTo": 0, "Services": [web]}
 
 
 class Cluster:
-    """Plays a daemon of 0.3.0 that returns the next state of its services at each request."""
+    """Plays a daemon that has `services`, and answers each request for a stream with `report`."""
 
-    def __init__(self, *states: list[tuple[dict[str, Any], list[dict[str, Any]]]]) -> None:
-        self._states = list(states)
+    def __init__(self, services: list[dict[str, Any]], report: object = None) -> None:
+        self._services = services
+        self._report = report
         self.sent: list[tuple[str, str, Any, Any]] = []
 
     def call(self, method: str, path: str, **given: Any) -> Any:
-        if path.endswith("/deployments"):
-            raise ApiError(404, "page not found")
         self.sent.append((method, path, given.get("body"), given.get("query")))
-        filters = (given.get("query") or {}).get("filters") or {}
-        ids = filters.get("id") or filters.get("service")
-        now = [one for one in self._states[0] if not ids or one[0]["ID"] in ids]
-        if path == "/services":
-            return [service for service, _ in now]
-        if path == "/tasks":
-            if len(self._states) > 1:
-                del self._states[0]
-            return [task for _, tasks in now for task in tasks]
-        if path == "/nodes":
-            return [{"ID": "n", "Status": {"State": "ready"}}]
-        plan = {"Steps": [], "Counts": {"create": 0}}
-        return {"Parts": PARTS, "Plan": plan, "Warnings": ["too many"]}
+        if method == "POST":
+            plan = {"Steps": [], "Counts": {"create": 0}}
+            started = {"Deployment": deployment("running"), "Warnings": ["too many"]}
+            return started | {"Parts": PARTS, "Plan": plan}
+        if path.endswith("/deployments"):
+            return {"TakesProjectFiles": True, "Deployments": [], "Changes": []}
+        return self._services if path == "/services" else []
 
     def open(self, *_: Any, **__: Any) -> Any:
-        raise ApiError(404, "page not found")
-
-    def get(self, path: str, **query: Any) -> Any:
-        return self.call("GET", path, query=query)
+        assert self._report is not None, "the command waits"
+        return io.BytesIO(json.dumps(self._report).encode())
 
 
 def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str = "") -> Result:
     patch.setattr(
         Client, "call", lambda _, method, path, **given: cluster.call(method, path, **given)
     )
-    patch.setattr("cli.waiting.legacy_polling.POLL_S", 0)
     patch.setattr(Client, "open", cluster.open)
     if words[0] in ("deploy", "plan"):
         # test_resolve_image.py tests the resolution of images
@@ -85,7 +70,6 @@ def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str =
 
 @pytest.fixture(autouse=True)
 def compose_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cli.waiting.legacy_polling.STABLE_S", 0)
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: 'web:${V}'}}")
     monkeypatch.chdir(tmp_path)
 
@@ -93,30 +77,28 @@ def compose_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_deploy_shows_the_changes_and_waits_for_the_services(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = Cluster([service("w", 1), service("d", 2)], [service("w", 2), service("d", 2)])
+    cluster = Cluster([], deployment("succeeded"))
     said = invoke(cluster, monkeypatch, "deploy")
     assert said.exit_code == 0
     assert said.stdout.splitlines() == [
         "~ update service s_web (Image)",
         "- remove secret s_key",
-        "s_w: 1 of 2 tasks running",
-        "s_w: 2 of 2 tasks running: converged",
-        "s_d: 2 of 2 tasks running: converged",
+        "s_web: converged",
+        "Deployment 1 of s runs.",
     ]
     assert said.stderr.startswith("Note: variable V is not set")
     assert said.stderr.endswith("Warning: too many\n")
-    _, path, body, _ = next(one for one in cluster.sent if one[0] == "POST")
-    assert path == "/shoal/stacks/s"
-    assert body["Services"][0]["Name"] == "s_web"
-    assert body["Source"].startswith("name: s\nservices:")
+    _, path, body, _ = [request for request in cluster.sent if request[0] == "POST"][-1]
+    assert path == "/shoal/stacks/s/deployments"
+    assert body["Stack"]["Services"][0]["Name"] == "s_web"
+    assert body["Stack"]["Source"].startswith("name: s\nservices:")
 
 
 def test_deploy_fails_if_an_update_is_rolled_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    failed = service("w", 2, State="rollback_completed", Message="rollback completed")
-    cluster = Cluster([failed, service("d", 1)])
+    cluster = Cluster([], deployment("failed", "rollback completed"))
     said = invoke(cluster, monkeypatch, "deploy", "--json", "other")
     assert isinstance(said.exception, CliError)
-    assert str(said.exception) == ("s_w: rollback completed\nFor what to do, run: shoal why")
+    assert str(said.exception).startswith("deployment 1 of other failed: rollback completed\n")
     answer = json.loads(said.stdout)
     assert (answer["Name"], answer["Error"]) == ("other", str(said.exception))
 
@@ -127,6 +109,7 @@ def test_detached_deploy_and_plan_do_not_wait(monkeypatch: pytest.MonkeyPatch) -
     planned = invoke(cluster, monkeypatch, "plan")
     assert planned.stdout.endswith("Plan, nothing is changed: no task would change\n")
     assert [query for method, *_, query in cluster.sent if method == "POST"] == [
+        {"dryRun": True, "checkOnly": True},
         {},
         {"dryRun": True},
     ]
@@ -146,21 +129,17 @@ def test_compose_files_can_be_named_in_a_variable(monkeypatch: pytest.MonkeyPatc
 
 
 def test_deploy_stops_waiting_after_the_timeout() -> None:
+    waiting = {"Name": "s_w", "Verdict": "waiting", "Status": "1 of 2 tasks running"}
     with pytest.raises(
         DeployTimeout,
         match=r"after 1e-09 s: s_w \(1 of 2 tasks running\); the deployment continues",
     ):
         wait_deployed(
-            Cluster([service("w", 1)]),  # type: ignore[arg-type]
+            Cluster([], {"Verdict": "waiting", "Services": [waiting]}),  # type: ignore[arg-type]
             ["w"],
             timeout_s=1e-9,
             quiet=True,
         )
-
-
-def test_deploy_fails_if_a_service_is_removed_meanwhile() -> None:
-    with pytest.raises(CliError, match="was removed before"):
-        wait_deployed(Cluster([]), ["w"], timeout_s=0, quiet=True)  # type: ignore[arg-type]
 
 
 def test_a_stack_without_services_has_no_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +151,7 @@ def test_a_stack_without_services_has_no_tasks(monkeypatch: pytest.MonkeyPatch) 
 def test_plan_sends_the_login_that_a_role_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     class Strict(Cluster):
         def call(self, method: str, path: str, **given: Any) -> Any:
-            if method == "POST" and not given["body"].get("Credentials"):
+            if method == "POST" and not given["body"]["Stack"].get("Credentials"):
                 raise ApiError(403, str(ImageAccessUnverified(caller, [claim])))
             return super().call(method, path, **given)
 
@@ -203,13 +182,13 @@ def test_stack_config_does_not_name_another_stack(
 
 
 def test_logs_leave_out_services_without_a_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    silent, shown = service("run", 1), []
-    silent[0]["Spec"]["TaskTemplate"]["LogDriver"] = {"Name": "none"}
+    silent, shown = service("run"), []
+    silent["Spec"]["TaskTemplate"]["LogDriver"] = {"Name": "none"}
     monkeypatch.setattr(
         "cli.commands.stacks.stack.show_logs", lambda *given: shown.append(given[1])
     )
     for named in ((), ("run",)):
-        invoke(Cluster([service("web", 1), silent]), monkeypatch, "logs", "s", *named)
+        invoke(Cluster([service("web"), silent]), monkeypatch, "logs", "s", *named)
     assert shown == [("s_web",), ("s_run",)]
 
 
@@ -218,3 +197,22 @@ def test_an_empty_name_does_not_mean_the_stack_in_the_file(monkeypatch: pytest.M
     said = invoke(cluster, monkeypatch, "deploy", "-d", "-f", "-", "", text=text)
     assert "STACK is empty" in said.stderr
     assert not cluster.sent
+
+
+@pytest.mark.parametrize("flags", [(), ("--volumes",)])
+@pytest.mark.parametrize(("text", "code"), [("stack s not found", 0), ("page not found", 1)])
+def test_a_forced_removal_accepts_only_a_missing_stack(
+    monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], text: str, code: int
+) -> None:
+    class Empty(Cluster):
+        def call(self, method: str, path: str, **given: Any) -> Any:
+            if method == "DELETE":
+                raise ApiError(404, text)
+            if path == "/shoal/volumes":
+                return {"Volumes": []}
+            return super().call(method, path, **given)
+
+    monkeypatch.setattr(Client, "require_shoal_daemon", lambda _: None)
+    said = invoke(Empty([]), monkeypatch, "rm", "--force", *flags, "s")
+    assert said.exit_code == code
+    assert text in said.stderr + str(said.exception)

@@ -124,8 +124,8 @@ def test_ctrl_c_only_ends_the_wait_for_a_move(daemon: Daemon) -> None:
 def test_detach_returns_only_if_the_daemon_goes_on_alone(daemon: Daemon) -> None:
     result = daemon.answer((*MOVE, "--detach"), *STEPS)
     assert (result.exit_code, result.stdout.split(": ")[-1]) == (0, "shoal volume wait data\n")
-    earlier_release = daemon.answer((*MOVE, "--detach"), *STEPS[2:], {"IsDone": True})
-    assert earlier_release.stdout.endswith("The move of data is complete.\n")
+    ended = daemon.answer((*MOVE, "--detach"), *STEPS[2:], {"IsDone": True})
+    assert ended.stdout.endswith("The move of data is complete.\n")
 
 
 def test_ctrl_c_before_the_first_report_does_not_promise_a_stop(daemon: Daemon) -> None:
