@@ -10,11 +10,8 @@ The options of a backend never change: the route moves to a new one, with a sing
 request meets the servers of one state with the password of another.
 """
 
-import functools
 import hashlib
-import math
 from collections.abc import Iterable, Iterator, Mapping, Set
-from ipaddress import ip_network
 from typing import NamedTuple
 
 import msgspec
@@ -23,10 +20,11 @@ from msgspec.structs import replace
 from common.model.routes import WILDCARD, wildcard_for_host
 from common.protocol.route_settings import HTTP, RouteSettings
 from common.protocol.route_table import RouteEntry, split_server_name
-from worker.proxy import maintenance_maps
+from worker.proxy import address_ranges, maintenance_maps
 
 DIRECTORY = "/run/proxy"  # in the container
 CRT_LIST = f"{DIRECTORY}/files/crt-list"
+_NOWHERE = f"{DIRECTORY}/files/none"  # no socket has this path
 PLAIN, SPECIAL = "r", "s"  # the kinds of backends, and the first letters of their names
 # The kinds of special backends, by whether they are sticky, and whether they compress
 _SPECIAL_KINDS = {
@@ -43,7 +41,6 @@ OPTION_MAPS = (
     *("wildcard", "redirect", "prefix", "timeout", "secret", "guard"),
     *("allow", "check", "rate", "sticky", "hsts", "log"),
 )
-RANGES = "ranges"  # the map with the `range_entries` of all lists of addresses
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it
 # The map from a backend with several releases to PAUSE or "now", and /ADDRESS:PORT for each one
 RELEASES = "releases"
@@ -177,27 +174,6 @@ def server_arguments(server: str) -> str:
     return f"{address}:{port} {SERVER_OPTIONS} {PROTOCOL_OPTIONS[protocol]}".rstrip()
 
 
-def range_list_id(ranges: tuple[str, ...]) -> str:
-    return _short_digest(",".join(ranges))
-
-
-@functools.lru_cache(maxsize=256)
-def range_entries(ranges: tuple[str, ...]) -> Mapping[str, str]:
-    """Return the entries of the map RANGES for a list: ID:VERSION:FIRST HEXADECIMAL DIGITS.
-
-    A map of addresses could not tell the lists of two routes apart, but one of prefixes can.
-    A range that ends within a digit takes up to eight entries.
-    """
-    list_id = range_list_id(ranges)
-    entries = {}
-    for network in map(ip_network, ranges):
-        digits = math.ceil(network.prefixlen / 4)
-        for part in network.subnets(new_prefix=4 * digits):
-            prefix = part.network_address.packed.hex().upper()[:digits]
-            entries[f"{list_id}:{network.version}:{prefix}"] = "1"
-    return entries
-
-
 def _short_digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
@@ -257,7 +233,7 @@ def _options(route: RouteEntry, *, guards: bool) -> dict[str, str]:
 def _setting_values(route: RouteEntry, settings: RouteSettings) -> dict[str, str]:
     values = {}
     if settings.allow:
-        values["allow"] = range_list_id(settings.allow)
+        values["allow"] = address_ranges.list_id(settings.allow)
     if limit := settings.rate_limit:
         # All routes of a service share one count.
         values["rate"] = f"{limit.period_s}/{limit.requests}/{_short_digest(route.service)}"
@@ -284,10 +260,12 @@ def _loaded_options(state: HAProxyState, backend: str) -> dict[str, str]:
     return {name: state.maps[name][backend] for name in OPTION_MAPS if backend in state.maps[name]}
 
 
-def _all_range_entries(routes: Iterable[RouteEntry]) -> dict[str, str]:
+def _all_range_entries(routes: tuple[RouteEntry, ...]) -> dict[str, str]:
+    lists = {route.options.settings.allow for route in routes}
+    lists |= {route.maintenance.allow for route in routes if route.maintenance is not None}
     entries: dict[str, str] = {}
-    for ranges in {route.options.settings.allow for route in routes}:
-        entries |= range_entries(ranges)
+    for ranges in lists:
+        entries |= address_ranges.map_entries(ranges)
     return entries
 
 
@@ -307,7 +285,7 @@ def _with_routes(
     }
     maps = {name: dict(entries) for name, entries in old.maps.items()} | {
         "protected": {f"{name}={path}": "1" for name in protected for path in protected[name]},
-        RANGES: _all_range_entries(wanted.routes),
+        address_ranges.MAP: _all_range_entries(wanted.routes),
         "challenges": _challenge_owners(wanted) if wanted.thumbprint else {},
         "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
         "trusted": dict.fromkeys(wanted.trusted, "1"),
@@ -404,7 +382,7 @@ def commands_for_update(
     `draining` are the servers that get no requests, but could not be deleted yet.
     """
     # A backend has its options from before its first request until after its last.
-    lasting = (RANGES, *OPTION_MAPS, *maintenance_maps.NAMES)
+    lasting = (address_ranges.MAP, *OPTION_MAPS, *maintenance_maps.NAMES)
     both = {name: old.maps[name] | new.maps[name] for name in lasting}
     secrets = set(old.maps["secret"].values())
     for id, digest in wanted.passwords.items():
@@ -426,6 +404,12 @@ def commands_for_update(
     for name, entries in new.maps.items():
         if name not in both:
             yield from _change_map(map_file_path(name), old.maps[name], entries)
+    # HAProxy logs an alert when a backend loses its last server. That is to mean that a route has
+    # no task, so a backend that no route uses any more keeps a server that leads nowhere.
+    for backend, servers in old.servers.items():
+        if servers and backend not in new.servers:
+            yield HAProxyCommand(f"add server {backend}/none {_NOWHERE} backup", "registered")
+            yield HAProxyCommand(f"enable server {backend}/none")
     for server in added_servers(new, old):
         yield HAProxyCommand(f"disable server {server}")  # its connections continue
     for name, entries in reversed(both.items()):

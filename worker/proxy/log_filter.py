@@ -17,7 +17,6 @@ _REMARKS = (
     rb"Proxy \S+ stopped \(cumulated conns",
     rb"Server \S+ is (going DOWN for maintenance|UP/READY)",
     rb"New server registered|Server deleted",
-    rb"backend '?\w+'? has no server available",
     rb"no SSL certificate specified for bind",
     rb"haproxy version is|path to executable is",
     rb"New worker \(\d+\) forked|Loading success",

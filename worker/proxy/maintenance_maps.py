@@ -1,13 +1,13 @@
 """Calculates the maps that the rules of `maintenance_rules.py` read. Does no I/O."""
 
 import hashlib
-from collections.abc import Iterator, Mapping
-from ipaddress import ip_network
+from collections.abc import Mapping
 
 from common.protocol.route_table import RouteEntry
+from worker.proxy import address_ranges
 
 PAGES = "pages"  # from a backend to the `page_file_name` of its own page
-ALLOWED = "maintenance-allowed"  # see `_address_prefixes`
+ALLOWED = "maintenance-allowed"  # from a backend to an `address_ranges.list_id`
 MAINTENANCE = "maintenance"  # from a backend to `Maintenance.digest`
 # The backends in maintenance or with several releases. All others need only this one lookup.
 DETOURS = "detours"
@@ -25,8 +25,7 @@ def maps_for(
             maps[PAGES][backends[name]] = pages[route.service]
         if route.maintenance is not None:
             maps[MAINTENANCE][backends[name]] = route.maintenance.digest
-            for text in route.maintenance.allow:
-                maps[ALLOWED].update(dict.fromkeys(_address_prefixes(text, backends[name]), "1"))
+            maps[ALLOWED][backends[name]] = address_ranges.list_id(route.maintenance.allow)
         if route.maintenance is not None or route.releases:
             maps[DETOURS][backends[name]] = "1"
     return maps
@@ -34,15 +33,3 @@ def maps_for(
 
 def page_file_name(page: bytes) -> str:
     return f"pages/{hashlib.sha256(page).hexdigest()[:32]}.html"
-
-
-def _address_prefixes(text: str, backend: str) -> Iterator[str]:
-    """Yield BYTES/BACKEND/HEX for the beginnings of the addresses in a range.
-
-    HAProxy matches addresses only against a whole map, and cannot add maps while it runs.
-    """
-    network = ip_network(text)
-    digits = (network.prefixlen + 3) // 4
-    for part in network.subnets(new_prefix=4 * digits):
-        packed = part.network_address.packed
-        yield f"{len(packed)}/{backend}/{packed.hex().upper()[:digits]}"

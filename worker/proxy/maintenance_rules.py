@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from common.model import routes
 from common.protocol.route_table import RouteEntry
+from worker.proxy import address_ranges, option_rules
 from worker.proxy import maintenance_maps as maps
 from worker.proxy.haproxy_state import DIRECTORY, map_file_path
 
@@ -29,17 +30,15 @@ body { max-width: 36rem; margin: 25vh auto 0; padding: 0 1rem; text-align: cente
 DEFAULT_FILE = maps.page_file_name(DEFAULT_PAGE)
 _MARKS = {502: routes.NO_RESPONSE, 503: routes.NO_TASK, 504: routes.NO_RESPONSE}
 
-_IS_ALLOWED = (
-    "hex,set-var(txn.address),length,div(2),concat(/,txn.backend),concat(/,txn.address),"
-    f"map_beg({map_file_path(maps.ALLOWED)}) -m found"
-)
-
 # For a frontend that has set txn.backend and X-Real-IP.
-# Its ACL `token` matches the challenges of ACME.
+# Its ACL `token` matches the challenges of ACME. Asking `has_digits` sets txn.digits, so that
+# other requests need no rule for it.
 CHOOSE_BACKEND = f"""\
   acl closed var(txn.backend),map({map_file_path(maps.MAINTENANCE)}),set-var(txn.pass) -m found
   acl has_pass req.hdr({routes.MAINTENANCE_HEADER}),sha2,hex,secure_memcmp(txn.pass) -m bool
-  acl visitor_passes req.hdr_ip(X-Real-IP),{_IS_ALLOWED}
+  acl has_digits '{address_ranges.VISITOR_DIGITS},set-var(txn.digits)' -m found
+  acl visitor_passes {option_rules.in_ranges(maps.ALLOWED)}
+  use_backend maintenance if closed !token !has_pass !has_digits
   use_backend maintenance if closed !token !has_pass !visitor_passes"""
 
 

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 from common.model.routes import CHECK_HEADER, MARK, NOT_ALLOWED, TOO_MANY
 from common.protocol.route_settings import PERIODS_S
-from worker.proxy.haproxy_state import COMPRESSING, RANGES, STICKY, map_file_path
+from worker.proxy import address_ranges
+from worker.proxy.haproxy_state import COMPRESSING, STICKY, map_file_path
 
 COOKIE = "shoal-task"
 # Not all of text/: a compressed event stream would reach its client late.
@@ -20,26 +21,17 @@ _TEXT_TYPES = (
     "application/rss+xml application/atom+xml"
 )
 _CLIENTS_MAX = 50_000  # in each table of rates; a full one takes 10 MB, and forgets its oldest
-_VISITOR = "req.hdr_ip(x-real-ip)"
 
 
 def _option(name: str) -> str:
     return f"var(txn.backend),map({map_file_path(name)})"
 
 
-def in_ranges(list_id: str) -> str:
-    """Return the criterion that the visitor is in the ranges whose id the expression gives.
+def in_ranges(list_map: str) -> str:
+    """Return the criterion that txn.digits is in the list that this map names for the backend."""
+    ranges = map_file_path(address_ranges.MAP)
+    return f"{_option(list_map)},concat(:,txn.digits),map_beg({ranges}) -m found"
 
-    It needs the rule `SPELL_VISITOR`. See `haproxy_state.range_entries`.
-    """
-    return f"{list_id},concat(:,txn.digits),map_beg({map_file_path(RANGES)}) -m found"
-
-
-# A CDN may write an IPv4 address as ::ffff:192.0.2.1.
-SPELL_VISITOR = (
-    f'http-request set-var(txn.digits) \'{_VISITOR},hex,regsub("^0{{20}}FFFF",),'
-    'regsub("^(?=.{8}$)",4:),regsub("^(?=.{32}$)",6:)\''
-)
 
 TABLES = "\n".join(
     f"backend rate-{period_s} from plain\n"
@@ -68,7 +60,7 @@ SPECIAL_RULES = f"""\
   acl expects_token {_option("check")},set-var(txn.check) -m found
   acl has_token req.fhdr({CHECK_HEADER}),sha2,hex,secure_memcmp(txn.check) -m bool
   acl restricted {_option("allow")} -m found
-  acl allowed {in_ranges(_option("allow"))}
+  acl allowed {in_ranges("allow")}
   acl limited {_option("rate")},set-var(txn.rate) -m found
   acl exempt var(txn.exempt) -m found
   acl repeated sc0_http_req_cnt gt 1
@@ -76,7 +68,7 @@ SPECIAL_RULES = f"""\
   http-request set-var(txn.hsts) {_option("hsts")} if https
   http-request set-var(txn.exempt) bool(1) if expects_token has_token
   http-request del-header {CHECK_HEADER}
-  {SPELL_VISITOR} if restricted || limited
+  http-request set-var(txn.digits) '{address_ranges.VISITOR_DIGITS}' if restricted || limited
   http-request return status 403 content-type text/plain hdr {MARK} {NOT_ALLOWED} \
 string "Your address is not allowed.\\n" if restricted !allowed !exempt
   http-request set-var(txn.period) var(txn.rate),field(1,/) if limited !exempt !repeated

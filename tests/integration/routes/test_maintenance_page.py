@@ -88,6 +88,25 @@ def test_allowed_addresses_pass_and_only_a_trusted_proxy_names_others(proxy: Loc
             assert (status == 200) == (address in network), (text, address)
 
 
+def test_maintenance_and_the_label_read_addresses_alike(proxy: LocalProxy, port) -> None:
+    spec = replace(proxy_service.SPEC, labels={"shoal.route.trusted": "127.0.0.1"})
+    office = routed("office", {"": f"office.test:{port}", "allow": "192.0.2.0/24"})
+    proxy.put(Service(id="proxy", spec=spec), office, closed("a.test", "192.0.2.0/24"))
+
+    def statuses(address: str) -> list[int]:
+        headers = {"X-Forwarded-For": address}
+        return [proxy.get(host, headers).status for host in ("a.test", "office.test")]
+
+    assert statuses("::ffff:192.0.2.1") == [200, 200]
+    assert statuses("::ffff:192.0.3.1") == [503, 403]
+    assert statuses("c000:201::") == [503, 403]
+    # The list that both have shared stays for the label, and each has to let a visitor pass.
+    proxy.put(closed("a.test"), closed("office.test", "192.0.2.1/32", "192.0.3.1/32"))
+    assert statuses("192.0.2.1") == [503, 200]
+    assert statuses("192.0.2.2") == [503, 503]
+    assert statuses("192.0.3.1") == [503, 403]
+
+
 def test_a_config_replaces_the_page_byte_for_byte(proxy: LocalProxy, port) -> None:
     labels = {"": f"dead.test:{free_port()},own.test:{port}", "page": "sorry", "timeout": "1s"}
     proxy.put(routed("shop", labels), page(ODD), closed("own.test"), closed("a.test"))

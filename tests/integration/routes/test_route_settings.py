@@ -10,7 +10,7 @@ import re
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_network
 from pathlib import Path
@@ -32,7 +32,9 @@ from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
+from worker.engine.logs.container_logs import LogLine, LogQuery
 from worker.proxy import http_status_check, route_table
+from worker.proxy.log_filter import drop_reload_messages
 
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
 
@@ -333,6 +335,30 @@ def test_the_log_has_chosen_and_failed_requests(proxy: LocalProxy, port: int) ->
     lines = re.findall(r'status=(\d+) ms=\d+ .*client=127.0.0.1 .*host="(\w+)', text)
     assert sorted(lines) == [("200", "all"), ("200", "slow"), ("503", "plain")]
     assert r'path="/a" id="a\"b"' in text
+
+
+def test_the_log_has_an_alert_only_for_a_route_that_lost_all_tasks(
+    capfdbinary: pytest.CaptureFixture[bytes], proxy: LocalProxy, port: int
+) -> None:
+    async def read(_: LogQuery) -> AsyncIterator[LogLine]:
+        for line in capfdbinary.readouterr().err.splitlines():
+            yield LogLine(2, 0, line, (0, 0))
+
+    async def alerts() -> list[bytes]:
+        lines = drop_reload_messages(read, LogQuery(tail=-1))
+        return [line.data async for line in lines if line.data.startswith(b"[ALERT]")]
+
+    gone = routed("gone", {"": f"gone.test:{port}"})
+    proxy.put(gone, routed("web", {"": f"a.test:{port}"}), anew=True)
+    proxy.put(gone, removed=True)
+    proxy.put(routed("web", {"": f"a.test:{port}", "sticky": "on"}))
+    proxy.put(routed("web", {"": f"a.test:{port}"}))
+    assert proxy.get("a.test").status == 200
+    assert asyncio.run(alerts()) == []
+    proxy.serving["web"] = []
+    proxy.put(routed("web", {"": f"a.test:{port}"}))
+    [alert] = asyncio.run(alerts())
+    assert b"has no server available" in alert
 
 
 @pytest.mark.parametrize(
