@@ -136,6 +136,7 @@ class _Description(msgspec.Struct):
             self.of_machine(self.membership.trust.tls_info, self.drivers),
             networks=networks,
             routes=routes,
+            dns_servers=worker.networks.dns_servers,
             addresses4=addresses4,
             addresses6=addresses6,
             warnings=(

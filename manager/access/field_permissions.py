@@ -197,7 +197,8 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     node.NodeSpec: FieldPermissions("name labels role availability"),
     node.NodeDescription: FieldPermissions(
         "hostname platform resources engine tls_info addresses6",
-        "networks routes addresses4 warnings service_rights network_configs tunnel_key csi_info",
+        "networks routes dns_servers addresses4 warnings service_rights network_configs tunnel_key "
+        "csi_info",
     ),
     node.EngineDescription: FieldPermissions("engine_version labels plugins"),
     node.EnginePlugin: FieldPermissions("type name"),

@@ -40,13 +40,14 @@ class HostSubnet(NamedTuple):
     node: str  # hostname of the node, or its id if it has none
     routed: bool = False  # True: the node reaches the range through a gateway or a tunnel
     of_worker: bool = False  # True: nothing but a worker's report says that the range is in use
+    is_dns_server: bool = False  # True: only subnets that Shoal chooses avoid the range
 
     def collides(self, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> bool:
         """Whether `subnet` collides with `range`, so that no overlay network can use `subnet`.
 
         IPv6 subnets never collide, because nodes report only IPv4 ranges.
         """
-        if subnet.version != self.range.version:
+        if self.is_dns_server or subnet.version != self.range.version:
             return False
         return self.range.subnet_of(subnet) if self.routed else self.range.overlaps(subnet)
 
@@ -56,15 +57,19 @@ class HostSubnet(NamedTuple):
 
 
 def host_networks(view: View) -> Iterator[HostSubnet]:
-    """Yield the networks and routes of all nodes. Invalid ranges are skipped."""
+    """Yield the networks, routes and DNS servers of all nodes. Invalid ranges are skipped."""
     for node in view.find(Node):
         name = node.description.hostname or node.id
+        of_worker = node.role is Role.WORKER
         yield from _networks(node)
         for range in _ranges((node.status.addr,)):
             yield HostSubnet(range, name)
         for range in _ranges(node.description.routes):
             if range.prefixlen >= PREFIX_MIN:
-                yield HostSubnet(range, name, routed=True, of_worker=node.role is Role.WORKER)
+                yield HostSubnet(range, name, routed=True, of_worker=of_worker)
+        for range in _ranges(node.description.dns_servers):
+            if range.num_addresses == 1:
+                yield HostSubnet(range, name, routed=True, of_worker=of_worker, is_dns_server=True)
 
 
 def _networks(node: Node) -> Iterator[HostSubnet]:
@@ -88,7 +93,8 @@ def likely_provider_ranges(
     """Return sets of ranges that new overlays avoid while they can, the strictest set first.
 
     A node is often in one subnet of a larger private network, and reaches the others by its default
-    route. A pool that the user has chosen is taken as it is.
+    route. Its DNS server may be in a second such network. A pool that the user has chosen is taken
+    as it is.
     """
     if tuple(map(str, pools)) != DEFAULT_POOL:
         return []

@@ -138,6 +138,7 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 # These fields are missing only for a moment, or do no harm if they are.
 WRITTEN_AGAIN = {
+    ("node", "Description.DNSServers"),  # its next session writes it again
     ("task", "Status.ImageEnv"),  # an agent reports it again when it gets its task without it
     ("task", "Status.RanS"),  # without it, a deployment is judged as by the last release
     ("deployment", "Steps.WasCrashing"),  # like `RanS`

@@ -351,6 +351,11 @@ class NetworkController:
         """
         return self._watch.around
 
+    @property
+    def dns_servers(self) -> tuple[str, ...]:
+        """Return the DNS servers that get this machine's queries."""
+        return self._settings.real_servers
+
     async def moved(self, timeout_s: float) -> None:
         """Wait for a change that the managers must know about.
 

@@ -12,6 +12,9 @@ from worker.network.sandbox.nft_rules import RESOLVER
 
 _NDOTS = re.compile(r"ndots:[0-9]+")
 
+_STUB = "127.0.0.53"
+_BEHIND_STUB = Path("/run/systemd/resolve/resolv.conf")
+
 
 class ResolvConf(NamedTuple):
     """The content of a resolv.conf. `others`: whole lines of other kinds, such as `sortlist`."""
@@ -103,3 +106,12 @@ class HostResolvConf:
     def servers(self) -> tuple[str, ...]:
         """Return the addresses of the DNS servers to ask."""
         return self._override or parse_resolv_conf(self.text).servers
+
+    @property
+    def real_servers(self) -> tuple[str, ...]:
+        """Return `servers`, with the stub of systemd-resolved replaced by those that it asks."""
+        servers = self.servers
+        if _STUB not in servers:
+            return servers
+        others = (server for server in servers if server != _STUB)
+        return (*others, *HostResolvConf(_BEHIND_STUB).servers)

@@ -140,6 +140,17 @@ async def test_the_default_pool_avoids_what_a_default_route_may_lead_to(
     assert world.network("network-a").ipam.config[0].subnet == subnet
 
 
+async def test_the_default_pool_avoids_the_network_of_a_dns_server(world: World) -> None:
+    node = build.node("a", addr="10.0.1.5")
+    servers = ("fd00::53", "10.80.200.2", "10.81.0.0/16", "nonsense")
+    node = replace(node, description=replace(node.description, dns_servers=servers))
+    await world.put(build.cluster(), node)
+    await world.put(build.network("a"))
+    assert world.network("network-a").ipam.config[0].subnet == "10.81.0.0/24"
+    chosen = ipaddress.ip_network("10.80.200.0/24")
+    assert not any(item.collides(chosen) for item in host_networks(world.store.view()))
+
+
 async def test_a_new_leader_does_not_continue_in_the_ranges_of_providers(world: World) -> None:
     await world.put(build.cluster())
     await world.put(

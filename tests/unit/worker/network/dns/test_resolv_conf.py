@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from worker.network.dns import resolv_conf
 from worker.network.dns.resolv_conf import HostResolvConf, parse_resolv_conf, render_for_sandbox
 from worker.network.model import SandboxSpec
 
@@ -53,3 +54,11 @@ def test_a_link_to_another_file_of_the_same_age_is_noticed(tmp_path: Path) -> No
         link.unlink(missing_ok=True)
         link.symlink_to(server)
         assert settings.servers == (server,)
+
+
+def test_the_real_servers_are_those_behind_the_stub_of_systemd(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(resolv_conf, "_BEHIND_STUB", tmp_path / "behind")
+    (tmp_path / "behind").write_text("nameserver 10.80.0.2\n")
+    (tmp_path / "own").write_text(MACHINE)
+    assert HostResolvConf(tmp_path / "own").real_servers == ("10.80.0.2",)
+    assert HostResolvConf(tmp_path / "own", ["10.1.0.2"]).real_servers == ("10.1.0.2",)
