@@ -160,6 +160,7 @@ def fill(machine: Machine, directory: Path) -> None:
     sent = machine.state_dir / "containers"
     wait_until(lambda: any(sent.glob("*/forwarded.json")), "the log is sent", 30)
     wait_until(lambda: _running(machine) == 5, "the services and the proxy run", 60)
+    shoal(machine, "route maintenance on --allow 192.0.2.0/24 shop.test")
 
 
 def certify(cluster: Cluster, directory: Path) -> None:

@@ -27,12 +27,12 @@ services:
 
 
 def deploy_project(machine: Machine, checkout: Path, shoal: Callable[[str], str]) -> None:
-    """Give the machine the stack `site`, with variables, project files and an incident."""
+    """Deploy the stack `site`, with variables, project files, expiry and an incident."""
     for name, text in FILES.items():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text(text)
     deploy = f"stack deploy --resolve-image never -f {checkout / 'compose.yaml'} site"
-    shoal(deploy)
+    shoal(f"{deploy} --expires 365d")
 
     # The application writes two files. One of them comes back with the next deployment.
     uploads = Path(machine.api.get("/volumes/site_uploads")["Mountpoint"])

@@ -36,7 +36,7 @@ from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
-from common.model.service import Service
+from common.model.service import RouteMaintenance, Service
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, CopyState, VolumeHome, VolumeRecord
@@ -205,6 +205,13 @@ async def test_deployments_alerts_and_backup_settings_can_be_read(release, state
     assert any(attachment.internal for attachment in task.networks_attachments)
 
 
+async def test_a_maintenance_can_be_read(release: Path, state: Path) -> None:
+    stored = (await stored_objects(state)).find(RouteMaintenance)
+    seen = [(item.id, item.host, item.stack, item.allow, len(item.token)) for item in stored]
+    expected = [("shop/shop.test", "shop.test", "shop", ("192.0.2.0/24",), 32)]
+    assert seen == (expected if release in RELEASES[5:] else [])
+
+
 @pytest.mark.parametrize("release", RELEASES[3:], ids=lambda path: path.name)
 def test_messages_can_be_read(release):
     sent = msgspec.json.decode((release / "messages.json").read_bytes())
@@ -262,7 +269,7 @@ async def test_a_backup_can_be_restored(release: Path, state: Path, tmp_path: Pa
     for kind in (Service, Secret, Config, Network, ClusterVolume):
         specs = [{one.id: one.spec for one in view.find(kind)} for view in (before, after)]
         assert specs[0] == specs[1] != {}
-    for kind in (Stack, VolumeHome, Access, AccessRoot, AcmeAccount, Certificate):
+    for kind in (Stack, VolumeHome, Access, AccessRoot, AcmeAccount, Certificate, RouteMaintenance):
         assert {one.id for one in after.find(kind)} == {one.id for one in before.find(kind)}
     [old], [new] = before.find(Cluster), after.find(Cluster)
     assert (new.root_ca, new.backup_key) == (old.root_ca, old.backup_key)
@@ -415,6 +422,21 @@ async def test_the_variables_of_a_stack_can_be_read(project: Path) -> None:
         ("app.env", "TOKEN", "a token", False),
     }
     assert "${SIZE:-small}" in stack.inputs.template
+
+
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
+async def test_only_a_stack_that_was_stored_with_an_expiry_has_one(
+    release: Path, tmp_path: Path
+) -> None:
+    unpack(release / "project.tar.xz", tmp_path)
+    [stack] = (await stored_objects(tmp_path / "state")).find(Stack)
+    if release not in RELEASES[5:]:
+        assert stack.expiry is None
+        return
+    expiry = stack.expiry
+    assert (expiry.at - expiry.created_at).days == 365
+    assert 364 * 86400 < expiry.left_s <= 365 * 86400
+    assert (expiry.volumes, expiry.is_over) == (("site_uploads",), False)
 
 
 async def test_incidents_can_be_read(project: Path) -> None:
