@@ -60,8 +60,8 @@ check: lint ## lint, unit and simulation tests: no root needed
 packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/install/packages.sh
 
-# Each part also runs after another has failed. Nothing else runs beside labs: their machines have the timers of real
-# ones, so on an overloaded computer they would lose their leader, or take each other for lost.
+# Each part also runs after another has failed. Nothing competes with labs for the CPU: their machines have the timers of
+# real ones, so on an overloaded computer they would lose their leader, or take each other for lost.
 .PHONY: test
 test: ## lint, unit tests, and the main job on a lab; says what cannot run here (root)
 	@./tests/support/install/packages.sh test
@@ -70,7 +70,7 @@ test: ## lint, unit tests, and the main job on a lab; says what cannot run here 
 .PHONY: test-rest
 test-rest: ## the other tests that CI runs: simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
 	@./tests/support/install/packages.sh test
-	@$(MAKE) --jobs=1 --keep-going sim-and-kernel-tests program-tests lab-tests upgrade-in-order
+	@$(MAKE) --jobs=1 --keep-going sim-and-real-time-tests upgrade-in-order
 
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
@@ -97,16 +97,25 @@ unit-tests: setup
 main-tests: setup
 	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
 
-# Downloads and the kernel's tests mostly wait. The simulations run in virtual time, and take the CPU time that is left.
-.PHONY: sim-and-kernel-tests sim-tests kernel-tests program-tests
-sim-and-kernel-tests:
-	@$(MAKE) --jobs --keep-going --output-sync conda-programs sim-tests kernel-tests
+.PHONY: sim-and-real-time-tests sim-tests real-time-tests downloads-and-kernel-tests kernel-tests program-tests
+sim-and-real-time-tests: setup
+	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
 
+# The simulations run in virtual time, so they can wait for the CPU time that the other tests leave. The project finder
+# cannot: it runs the real command, which has time limits for git.
+PROJECT_FINDER_TESTS := tests/sim/test_project_finder.py
 sim-tests: setup
-	nice -n 5 $(PYTEST) -n auto --dist worksteal tests/sim
+	./tests/support/when_idle.sh $(PYTEST) --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
+
+real-time-tests:
+	@$(MAKE) --jobs=1 --keep-going --output-sync=none downloads-and-kernel-tests program-tests lab-tests
+
+# Both mostly wait.
+downloads-and-kernel-tests:
+	@$(MAKE) --jobs --keep-going --output-sync conda-programs kernel-tests
 
 kernel-tests: setup test-programs
-	$(PYTEST) -n auto --dist worksteal tests/kernel
+	$(PYTEST) -n auto --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
 
 # What `make test` has left out
 program-tests:

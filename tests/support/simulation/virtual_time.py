@@ -12,14 +12,16 @@ a fixed order. The clock stands still while a thread of `run_in_own_thread` work
 import asyncio
 import selectors
 import threading
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
 import uvloop
 
-HUNG_THREAD_S = 5.0  # of real time; then the clock runs again, so that timeouts end the wait
+# The clock stands still for so many pauses, and then runs again, so that timeouts end the wait for
+# a thread. A limit in real time would expire whenever the whole process gets no CPU time.
+HUNG_THREAD_PAUSES = 5000
+_PAUSE_S = 0.001
 
 
 class Deadlock(RuntimeError):
@@ -52,12 +54,12 @@ class _NeverWaits(selectors.DefaultSelector):
     def __init__(self, loop: VirtualTimeLoop) -> None:
         super().__init__()
         self._loop = loop
-        self._hung_at = dict.fromkeys(threading.enumerate(), 0.0)  # those of earlier tests
+        self._pauses = 0
+        self._hung_at = dict.fromkeys(threading.enumerate(), 0)  # those of earlier tests
 
     def _has_working_thread(self) -> bool:
-        now = time.monotonic()
         return any(
-            now < self._hung_at.setdefault(thread, now + HUNG_THREAD_S)
+            self._pauses < self._hung_at.setdefault(thread, self._pauses + HUNG_THREAD_PAUSES)
             for thread in threading.enumerate()
             if thread.name == "alone"
         )
@@ -68,7 +70,8 @@ class _NeverWaits(selectors.DefaultSelector):
         if ready or timeout == 0:
             return ready
         if self._has_working_thread():
-            return super().select(0.001)
+            self._pauses += 1
+            return super().select(_PAUSE_S)
         if self._loop._ready:  # a thread has ended since `timeout` was calculated
             return ready
         if timeout is None:

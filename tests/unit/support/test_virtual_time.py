@@ -53,7 +53,7 @@ async def test_no_timeout_expires_while_a_thread_works():
 
 
 async def test_a_thread_that_hangs_meets_its_timeout(monkeypatch):
-    monkeypatch.setattr(virtual_time, "HUNG_THREAD_S", 0.01)
+    monkeypatch.setattr(virtual_time, "HUNG_THREAD_PAUSES", 10)
     released = threading.Event()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(run_in_own_thread(released.wait), 60)
