@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from common.release_versions import FLOOR
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
@@ -204,13 +205,13 @@ def test_clocks_and_releases_are_compared(lab: Cluster) -> None:
     second = lab.machines[1]
     assert isinstance(second, Changed)
     second.change = (
-        "common.version.VERSION = '0.2.9'; common.clock.SystemClock.now = "
+        f"common.version.VERSION = '{FLOOR}'; common.clock.SystemClock.now = "
         "lambda _: dt.datetime.now(dt.UTC) + dt.timedelta(seconds=90)"
     )
     restart(second)
     [reason] = problem(lab, "clocks of the nodes differ")["Reasons"]
     assert re.fullmatch(r"m2 is (8\d|90) s ahead of the leader", reason)
-    assert problem(lab, "older release")["Reasons"] == ["m2 has 0.2.9"]
+    assert problem(lab, "older release")["Reasons"] == [f"m2 has {FLOOR}"]
     second.change = ""
     restart(second)
     all_is_well(lab)
