@@ -5,9 +5,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from common.protocol import backups
 from worker.backups import restic_errors
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticOutput
+from worker.backups.task_runner import BackupTaskRunner
 
 TRACE = "github.com/spf13/cobra.(*Command).execute\n\tgithub.com/spf13/cobra/command.go:916\n" * 9
 
@@ -31,3 +33,13 @@ async def test_a_version_that_stays_was_not_removed():
     host = Mock(run=AsyncMock(return_value=ResticOutput(listing, "")))
     with pytest.raises(restic_errors.ResticFailed, match="has not deleted"):
         await Restic(host, Mock()).forget({"a" * 64}, "plan")
+
+
+async def test_a_leader_that_knows_no_failure_in_a_result_gets_an_error():
+    damage = restic_errors.ResticFailed(restic_errors.DAMAGED, "/repository", "")
+    runner = BackupTaskRunner(AsyncMock(run=AsyncMock(side_effect=damage)))
+    fields = {"action": backups.LIST, "repository": Mock(), "cluster_id": "c1", "plan_id": "p1"}
+    result = await runner.run(backups.BackupTask(has_new_managers=True, **fields), Mock())
+    assert result.failure == backups.DAMAGED
+    with pytest.raises(restic_errors.ResticFailed):
+        await runner.run(backups.BackupTask(**fields), Mock())
