@@ -12,6 +12,7 @@ import msgspec
 from aiohttp import web
 
 from common.asyncio_tasks import read_in_thread
+from common.errors import Forbidden
 from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from node.listeners.http_connection import HttpConnection
 from node.listeners.leader_proxy import CALLER_HEADER
@@ -29,8 +30,9 @@ async def identify_caller(request: web.Request, *, forwarded: bool) -> Caller | 
     """
     if forwarded:
         told = request.headers.get(CALLER_HEADER)
-        # Managers before 0.3.0 name nobody, and serve only clients with all rights.
-        return msgspec.json.decode(told, type=Caller) if told else _admin("unknown", "user")
+        if not told:
+            raise Forbidden("the manager that forwarded this request has named no caller")
+        return msgspec.json.decode(told, type=Caller)
     connection = request.protocol
     if isinstance(connection, HttpConnection) and connection.sender is not None:
         return connection.sender

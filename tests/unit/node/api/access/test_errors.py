@@ -71,3 +71,9 @@ async def test_a_service_keeps_what_an_admin_has_given_it_of_another_stack(api):
     await api.admin("POST", "/services/create", given)
     scale = {"Mode": {"Replicated": {"Replicas": 2}}}
     assert (await api.update("deploy", "shop_lent", lambda spec: spec.update(scale)))[0] == 200
+
+
+async def test_a_forwarded_request_without_a_caller_is_refused(api):
+    async with api.client.delete("/services/shop_web") as answer:
+        assert answer.status == 403
+    await api.admin("GET", "/services/shop_web")
