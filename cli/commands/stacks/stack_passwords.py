@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from cli.client.client import Client
-from cli.client.errors import CliError
+from cli.client.errors import ApiError, CliError, ServicesNotReady
 from cli.commands.services.service_create_update import scale
 from cli.commands.services.service_exec import exec_in_service
 from cli.commands.stacks.stack_exec import resolve_service
@@ -132,6 +132,7 @@ def _reset_mysql(
         raise CliError(f"{name} has no named volume, so a stop would delete its data")
     words = (*container.command, *container.args)
     options = itertools.dropwhile(lambda word: word == "--" or not word.startswith("--"), words)
+    advice = f"To start {name} again: shoal service scale {name}={replicas}"
     try:
         ctx.invoke(scale, targets=(f"{name}=0",), quiet=True, detach=False)
         # By the name "mysqld", the leader knows that no other server may have these files.
@@ -144,8 +145,14 @@ def _reset_mysql(
             service=name.removeprefix(f"{stack}_"),
             command=("mysqld", *options),
         )
-    except BaseException:
-        click.echo(f"To start {name} again: shoal service scale {name}={replicas}", err=True)
+    except (ApiError, ServicesNotReady):  # the script has not begun
+        try:
+            ctx.invoke(scale, targets=(f"{name}={replicas}",), quiet=True, detach=True)
+        except CliError:
+            click.echo(advice, err=True)
+        raise
+    except BaseException:  # the script's server may still have the files
+        click.echo(advice, err=True)
         raise
     ctx.invoke(scale, targets=(f"{name}={replicas}",), quiet=True, detach=bool(code))
     return int(code)
