@@ -39,6 +39,7 @@ class EndpointTracker:
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
         self._nodes_without_names: set[str] = set()  # ids of nodes before the release TASK_NAMES
+        self.has_new_format = False  # names were turned on or off since the last flush
 
     def unindexed_objects(self) -> list[Object]:
         """Return the known objects that the index does not have."""
@@ -191,6 +192,7 @@ class EndpointTracker:
         if is_without != (node_id in self._nodes_without_names):
             self._nodes_without_names ^= {node_id}
             if self._nodes_without_names <= {node_id}:  # it is the first one, or was the last one
+                self.has_new_format = True
                 for task in self._index.tasks.values():
                     self._show_task(task)
 
