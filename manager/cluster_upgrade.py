@@ -41,10 +41,10 @@ def is_below_floor(view: View) -> bool:
 def floor_warnings(view: View) -> tuple[str, ...]:
     """Return what to do about a manager of this release in a cluster that is below the floor."""
     return tuple(
-        f"this manager has release {VERSION}, and cannot lead while the cluster works as "
+        f"this manager has release {VERSION}, but the cluster works as "
         f"{cluster.release}: install release {next_release(cluster.release)} on all managers, "
         "finalize that upgrade, and continue one release at a time. Or install "
-        f"{VERSION} on all nodes now, which cannot be undone"
+        f"{VERSION} on all nodes now; once most managers have it, that cannot be undone"
         for cluster in view.all(Cluster)
         if is_older(cluster.release, FLOOR)
     )

@@ -25,6 +25,7 @@ from cli.client.errors import (
 from common import reason_codes
 from common.reason_codes import Reason
 from common.release_versions import release_in_engine_version
+from common.version import VERSION
 from common.whole_numbers import is_whole_number
 
 if TYPE_CHECKING:
@@ -290,11 +291,16 @@ class Client:
         code = response.headers.get(reason_codes.HEADER.lower(), "")
         error = ApiError(response.status, _message(response), code)
         is_shoal = response.headers.get("server") == "Shoal"
-        if is_shoal and error.reason is Reason.UNKNOWN_ROUTE and not code and path != "/version":
+        if not is_shoal or error.reason is not Reason.UNKNOWN_ROUTE:
+            return error
+        if not code and path != "/version":
             with contextlib.suppress(ApiError):
                 if refusal := self.release_refusal():
                     return ApiError(error.status, refusal, Reason.UNKNOWN_ROUTE)
-        return error
+        if error.status != 404:  # a manager has already named the leader that is too old
+            return error
+        advice = f"if the daemon or its leader has a release before {VERSION}, upgrade it"
+        return ApiError(error.status, f"{error}; {advice}", Reason.UNKNOWN_ROUTE)
 
     def _no_answer(self, connection: Connection, error: Exception, method: str) -> str:
         """Return the message for a request that has ended with `error` instead of a response."""

@@ -83,5 +83,6 @@ def too_old(subject: str, release: str) -> str:
         return ""
     return (
         f"{subject} has Shoal {release}, but this command needs {FLOOR} or later; install "
-        f"{next_release(release)} on all nodes first, and then each later release in turn"
+        f"{next_release(release)} on all nodes first, finalize that upgrade, and continue one "
+        "release at a time"
     )

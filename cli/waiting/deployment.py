@@ -68,8 +68,8 @@ def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHist
     if not history.get("TakesProjectFiles"):
         raise CliError(
             client.release_refusal()
-            or f"the cluster still works as a release before {FLOOR}; install {FLOOR} on all "
-            "nodes first, and run: shoal swarm update --upgrade finish"
+            or f"the cluster still works as a release before {FLOOR}; once all nodes have "
+            f"{FLOOR}, run: shoal swarm update --upgrade finish"
         )
     return history
 

@@ -70,7 +70,7 @@ def test_an_old_worker_is_refused_and_keeps_its_containers(upgrade: Upgrade, old
 def test_one_new_manager_among_old_ones_changes_nothing(upgrade: Upgrade) -> None:
     upgrade.up("0.3.0", machines=3, managers=3)
     new, behind, leader = upgrade.documented_order()
-    advice = "cannot lead while the cluster works as 0.3.0: install release 0.4.0"
+    advice = "but the cluster works as 0.3.0: install release 0.4.0"
     new.stop_daemon()
     upgrade.start(new, PRESENT)
     wait_until(lambda: has_logged(new, advice), "the new manager says what to do", 60)

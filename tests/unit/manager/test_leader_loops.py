@@ -8,6 +8,7 @@ import pytest
 
 from common.errors import Conflict
 from manager.manager import BACKOFF_MAX_S, BACKOFF_MIN_S, FAILURES_S, Manager
+from tests.support.fakes.memory_proposer import memory_store
 
 
 @pytest.mark.parametrize(
@@ -33,6 +34,7 @@ async def test_components_that_worked_for_long_start_again_soon(
     manager: Any = SimpleNamespace(
         _lead_once=lead_once, raft=SimpleNamespace(transfer_leadership=transfer)
     )
+    manager.store = memory_store()
     manager._failed_at = []
     manager._last_leader = SimpleNamespace(take_leaderless_period=lambda: None)
     leading = loop.create_task(Manager._lead(manager, 1))

@@ -85,6 +85,6 @@ def test_a_daemon_that_sends_codes_is_not_asked_for_its_release(
     daemon = Daemon(FLOOR)
     daemon.headers[reason_codes.HEADER.lower()] = reason_codes.Reason.UNKNOWN_ROUTE
     monkeypatch.setattr(Client, "connection", lambda *_: daemon)
-    with pytest.raises(ApiError, match="page not found"):
+    with pytest.raises(ApiError, match=r"page not found; if .* release before .*, upgrade it"):
         Client("unix:///none").get("/shoal/later")
     assert daemon.asked == [("GET", "/shoal/later")]
