@@ -128,18 +128,22 @@ class TaskImages:
         """
         peers = await find_peers()
         offered = await _find_offer(name, peers)
-        if offered is None:
-            pulling = self._images.pull(name, auth, peers=peers, user=stack)
-            async with race(pulling, self._wait_for_offer(name, find_peers)) as (pull, waiting):
-                if pull.done():
-                    pull.result()
-                    return
-                offered = waiting.result()
-        try:
-            await self._images.pull_from_nodes(name, *offered)
-        except ShoalError as error:
-            log.info("cannot get image %s from other nodes: %s", name, error)
-            await self._images.pull(name, auth, peers=peers, user=stack)
+        # Otherwise, the end of the first pull would delete the layers that it has finished.
+        async with self._images.incoming.pause_gc(pins=True):
+            if offered is None:
+                pulling = self._images.pull(name, auth, peers=peers, user=stack)
+                async with race(pulling, self._wait_for_offer(name, find_peers)) as (pull, waiting):
+                    if pull.done():
+                        pull.result()
+                        return
+                    offered = waiting.result()
+            try:
+                await self._images.pull_from_nodes(name, *offered)
+            except ShoalError as error:
+                log.info("cannot get image %s from other nodes: %s", name, error)
+            else:
+                return
+        await self._images.pull(name, auth, peers=peers, user=stack)
 
     async def _wait_for_offer(self, name: str, find_peers: FindPeers) -> _Offered:
         while True:

@@ -5,6 +5,7 @@ import contextlib
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -259,8 +260,9 @@ async def test_nothing_is_deleted_to_make_room_for_a_spare_copy(
     assert not any(missing)
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
 async def test_a_layer_is_not_unpacked_again_because_another_node_was_faster(
-    world: World, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
+    world: World, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool
 ) -> None:
     monkeypatch.setattr(task_images, "ANSWER_S", 0.01)
     faster, node, _ = world.nodes
@@ -281,7 +283,15 @@ async def test_a_layer_is_not_unpacked_again_because_another_node_was_faster(
         asked.set()
         return world.peers(node, *([faster] if begun else []))
 
+    async def hang_after_first_layer(store: LayerStore, *args: Any) -> None:
+        await ensure_unpacked(store, *args)
+        monkeypatch.setattr(LayerStore, "ensure_unpacked", ensure_unpacked)
+        await asyncio.Event().wait()
+
     asked = asyncio.Event()
+    ensure_unpacked = LayerStore.ensure_unpacked
     monkeypatch.setattr(LayerStore, "unpack", unpack_slowly)
+    if is_interrupted:
+        monkeypatch.setattr(LayerStore, "ensure_unpacked", hang_after_first_layer)
     await TaskImages(node.images).ensure_pulled(pinned(faulty), None, find_peers)
     assert len(begun) == 1
