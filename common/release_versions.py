@@ -43,7 +43,7 @@ def is_compatible(release: str) -> bool:
 
 
 def describe_mismatch(node: str, managers: str) -> str:
-    """Return what to install on a node whose release is too far from that of the `managers`."""
+    """Return the error for a node with an incompatible release. It names the one to install."""
     advice = f"install release {managers} on it"
     if is_older(managers, node):
         advice = f"install release {next_release(managers)} on it, and then each release in turn"

@@ -51,7 +51,7 @@ _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 
 def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHistory:
-    """Return the deployments of a stack, which may be new. Raises CliError.
+    """Return the deployment history of a stack; it is empty for a new stack. Raises CliError.
 
     A stack outside of the user's role is not found.
     """
@@ -75,7 +75,7 @@ def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHist
 
 
 def fetch_history_to_deploy(client: Client, stack: str) -> DeploymentHistory:
-    """Like `fetch_history`, but the error says so if the user's role may not deploy the stack."""
+    """Like `fetch_history`, but a stack outside of the user's role gives a permission error."""
     try:
         return fetch_history(client, stack)
     except ApiError as error:

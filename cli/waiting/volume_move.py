@@ -33,7 +33,7 @@ class VolumeMoveWatcher:
         self._operation = operation  # a noun, for the last line
         self._name = name
         self._title = title or name  # for the last line, too
-        self._id = ""  # empty until the first report
+        self._id = ""  # id of the operation; empty until the leader's first progress message
 
     def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         """Ask for the change, and print its steps. Ctrl-C cancels it.

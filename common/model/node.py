@@ -81,7 +81,7 @@ class NodeDescription(Model, frozen=True, kw_only=True):
     tls_info: TLSInfo = msgspec.field(default_factory=TLSInfo)
     networks: tuple[str, ...] = ()  # address ranges of the networks that the node is in
     routes: tuple[str, ...] = ()  # address ranges to which the node has a route
-    dns_servers: tuple[str, ...] = ()  # addresses of those that the node asks
+    dns_servers: tuple[str, ...] = ()  # IP addresses of the node's upstream DNS servers
     addresses4: tuple[str, ...] = ()  # IPv4 addresses of the node
     addresses6: tuple[str, ...] = ()  # IPv6 addresses of the node
     warnings: tuple[str, ...] = ()  # problems of the node, one sentence each

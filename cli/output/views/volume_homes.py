@@ -13,7 +13,7 @@ from cli.output import format as fmt
 
 def show_volume_homes(client: Client, services: Collection[str], *, news: Collection[str]) -> None:
     """Warn of files that `services` have left behind, and print the homes of those in `news`."""
-    with contextlib.suppress(ApiError):  # the homes are only a note
+    with contextlib.suppress(ApiError):  # informational output must not fail the command
         homes, sharers = (
             client.get("/shoal/volume-homes"),
             defaultdict[tuple[str, str], set[str]](set),

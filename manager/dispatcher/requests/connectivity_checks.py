@@ -76,7 +76,7 @@ class ConnectivityChecks:
         self._clock = clock
         self._rng = rng
         self._sessions: dict[str, _Session] = {}
-        # These two are calculated once for all nodes, and again at the time `_stale_at`.
+        # Cached node ids and the smallest MTU, shared by all checks. They expire at `_stale_at`.
         self._ids: list[str] = []
         self._mtu = 0
         self._stale_at = 0.0

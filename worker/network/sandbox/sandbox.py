@@ -61,8 +61,8 @@ _SYSCTLS = {
     # Seconds after which conntrack forgets an idle TCP connection: about 25 days instead of 5. Some
     # kernels allow no more (2³¹ ms). Shoal itself removes the entries of removed tasks.
     "net.netfilter.nf_conntrack_tcp_timeout_established": "2147483",
-    # Otherwise, a segment outside the TCP window keeps the task's address instead of the virtual
-    # IP. The client's kernel knows no such connection, and sends the task a reset.
+    # Otherwise, conntrack marks a TCP segment outside the window as invalid, and NAT skips it. The
+    # client then sees the task's address instead of the virtual IP, and resets the connection.
     "net.netfilter.nf_conntrack_tcp_be_liberal": "1",
 }
 
