@@ -16,6 +16,7 @@ COMMITS = {
     "0.3.0": "9a0b1bb7ee6195c659cfee68183a2959dcd86e25",
     "0.4.0": "f8d3bb660c81ea9def8ac48951d71b66b3b86197",
     "0.5.0": "bee124d0ceef4b6c10388cad4d9efb9179922d03",
+    "0.6.0": "6d2ac708fb48438b6873fd181fe2ffc484f6917f",
 }
 LAST = list(COMMITS)[-1]  # the only release that has to work in a cluster with the current code
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs

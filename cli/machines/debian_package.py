@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cli.client.errors import CliError
-from common.release_versions import FLOOR, is_older
+from common.release_versions import OLDEST_DAEMON, is_older
 from common.version import VERSION
 
 _CODE = Path(__file__).resolve().parents[2]
@@ -47,9 +47,10 @@ def parse(data: bytes) -> DebianPackage:
         raise ValueError("it is damaged, or was not built by `make package`") from error
     if fields["Package"] != "shoal":
         raise ValueError(f"it is the package {fields['Package']}, not shoal")
-    if is_older(str(fields["Version"]), FLOOR):
-        raise ValueError(f"it is release {fields['Version']}, but {FLOOR} or newer is needed")
-    return DebianPackage(str(fields["Version"]), str(fields["Architecture"]), data)
+    release = str(fields["Version"])
+    if is_older(release, OLDEST_DAEMON):
+        raise ValueError(f"it is release {release}, but {OLDEST_DAEMON} or newer is needed")
+    return DebianPackage(release, str(fields["Architecture"]), data)
 
 
 def read(files: Sequence[Path]) -> dict[str, DebianPackage]:

@@ -33,7 +33,7 @@ from cli.waiting.stack_progress import DeployTimeout, ProgressDisplay, ProgressL
 from common import legacy_messages
 from common.model.extension_labels import ROUTE, SOURCES, STACK
 from common.readiness_verdict import VerdictState
-from common.release_versions import FLOOR
+from common.release_versions import OLDEST_DAEMON
 
 if TYPE_CHECKING:
     from cli.client.api_types import (
@@ -68,8 +68,8 @@ def fetch_history(client: Client, stack: str, **query: object) -> DeploymentHist
     if not history.get("TakesProjectFiles"):
         raise CliError(
             client.release_refusal()
-            or f"the cluster still works as a release before {FLOOR}; once all nodes have "
-            f"{FLOOR}, run: shoal swarm update --upgrade finish"
+            or f"the cluster still works as a release before {OLDEST_DAEMON}; once all nodes have "
+            f"{OLDEST_DAEMON}, run: shoal swarm update --upgrade finish"
         )
     return history
 

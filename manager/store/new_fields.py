@@ -12,28 +12,22 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, ShoalError
-from common.model.alert import Incident
 from common.model.base import Object
 from common.model.cluster import Cluster
-from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
-from common.model.service import RouteMaintenance, Service, ServiceBaseline, ServiceSize
-from common.model.stack import Stack
-from common.model.task import Task
-from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from common.version import VERSION
 
-# The newest release that added stored fields.
-NEWEST = "0.6.0"
+# The release as which a cluster works once its upgrade is finalized.
+NEWEST = "0.7.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"
 
 
 class NewField(msgspec.Struct, frozen=True):
-    """A stored field that the release before does not have, such as `hostname` of a service.
+    """A stored field that the release before does not have. `path` has dots between structs.
 
     If the field is not used, its value is empty, 0 or None. `purpose` describes the use of the
     field for error messages, in the plural.
@@ -44,43 +38,7 @@ class NewField(msgspec.Struct, frozen=True):
     purpose: str
 
 
-_SHORTAGES = "incidents of memory and disk space"
-_COMPARISONS = "comparisons of releases (--no-compare)"
-
-NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
-    VolumeRecord: (
-        NewField("databases", "0.6.0", "versions of databases in volumes"),
-        NewField("copies.newer_writes", "0.6.0", "times of writes that a restore lacks"),
-    ),
-    Incident: (
-        NewField("shortage", "0.6.0", _SHORTAGES),
-        NewField("node_id", "0.6.0", _SHORTAGES),
-        NewField("node_name", "0.6.0", _SHORTAGES),
-    ),
-    Deployment: (
-        NewField("failed_at", "0.6.0", "failures after a release"),
-        NewField("no_compare", "0.6.0", _COMPARISONS),
-    ),
-    Stack: (
-        NewField("inputs.options", "0.6.0", "remembered options of stacks"),
-        NewField("inputs.files.sources", "0.6.0", "origins of variables"),
-        NewField("inputs.files.variables.source", "0.6.0", "origins of variables"),
-        NewField("inputs.files.variables.stored_by", "0.6.0", "origins of variables"),
-        NewField("file_origins", "0.6.0", "origins of project files"),
-        NewField("expiry", "0.6.0", "stacks that expire"),
-    ),
-    Service: (
-        NewField("hostname", "0.6.0", "lasting host names"),
-        NewField("image_env", "0.6.0", "data directories of images"),
-    ),
-    ServiceBaseline: (NewField("id", "0.6.0", _COMPARISONS),),
-    RouteMaintenance: (NewField("id", "0.6.0", "maintenance pages"),),
-    ServiceSize: (NewField("id", "0.6.0", "measured sizes of services"),),
-    Task: (
-        NewField("stops_first", "0.6.0", "updates without room for two copies"),
-        NewField("health_rule", "0.6.0", "health checks as in Compose"),
-    ),
-}
+NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {}
 
 
 class ClusterTooNew(ShoalError):

@@ -17,7 +17,7 @@ from common.release_versions import FIRST, FLOOR
 from manager.cluster_upgrade import WAIT, ClusterUpgrader, floor_warnings, raise_to_floor
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put
-from manager.store.new_fields import NEW_FIELDS, NEWEST, ClusterTooNew, newer_fields
+from manager.store.new_fields import NEW_FIELDS, NEWEST, ClusterTooNew, NewField, newer_fields
 from manager.store.store import Store
 from manager.store.tables import KINDS
 from tests.support import build
@@ -27,6 +27,12 @@ from tests.support.formats.format_shapes import describe
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 MINUTE = dt.timedelta(minutes=1)
+
+
+@pytest.fixture
+def new_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `Service.hostname` count as new, because a release may have no new field."""
+    monkeypatch.setitem(NEW_FIELDS, Service, (NewField("hostname", NEWEST, "host names"),))
 
 
 def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
@@ -93,6 +99,7 @@ async def test_the_wait_for_the_upgrade_restarts_if_a_manager_is_downgraded() ->
         ("hold", NEWEST, "swarm update --upgrade finish"),
     ],
 )
+@pytest.mark.usefixtures("new_hostname")
 async def test_new_fields_are_refused_before_the_cluster_is_upgraded(
     choice: str, m2: str, advice: str
 ) -> None:
@@ -102,6 +109,7 @@ async def test_new_fields_are_refused_before_the_cluster_is_upgraded(
     assert not store.view().find(Service)
 
 
+@pytest.mark.usefixtures("new_hostname")
 async def test_new_fields_are_stored_after_the_cluster_is_upgraded() -> None:
     store = await store_with(release=NEWEST, m1=NEWEST)
     await store.update(lambda tx: tx.put(replace(build.service("db"), hostname="db")))
@@ -136,15 +144,8 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
     assert KINDS[0].type is Cluster
 
 
-# These fields are missing only for a moment, or do no harm if they are.
-WRITTEN_AGAIN = {
-    ("node", "Description.DNSServers"),  # its next session writes it again
-    ("task", "Status.ImageEnv"),  # an agent reports it again when it gets its task without it
-    ("task", "Status.RanS"),  # without it, a deployment is judged as by the last release
-    ("deployment", "Steps.WasCrashing"),  # like `RanS`
-    ("backup status", "CopySize"),  # the next backup measures it again
-    ("backup plan", "Recovery.Snapshot.IsInterim"),  # the repository has it as a tag
-}
+# New fields that are missing only for a moment, or do no harm if they are: (kind, path).
+WRITTEN_AGAIN: set[tuple[str, str]] = set()
 
 
 def test_every_field_that_the_release_before_lacks_is_in_new_fields() -> None:
@@ -203,5 +204,6 @@ def test_new_fields_of_nested_structs_are_found() -> None:
     assert list(added(old, new, {"struct": "A"}, {"struct": "A"})) == ["Is.New"]
 
 
+@pytest.mark.usefixtures("new_hostname")
 def test_unused_new_fields_need_no_upgrade() -> None:
     assert not list(newer_fields(build.service("web"), FLOOR))

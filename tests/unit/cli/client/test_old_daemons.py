@@ -10,7 +10,7 @@ import pytest
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from common import reason_codes
-from common.release_versions import FLOOR, engine_version
+from common.release_versions import engine_version
 from tests.unit.cli.fake_daemon import SHOAL, run
 
 
@@ -62,13 +62,13 @@ def test_the_next_release_is_named_and_nothing_is_changed(
 ) -> None:
     daemon = Daemon("0.3.0")
     error = daemon.error_of(line, monkeypatch)
-    assert f"has Shoal 0.3.0, but this command needs {FLOOR} or later; install 0.4.0" in error
+    assert "has Shoal 0.3.0, but this command needs 0.5.0 or later; install 0.4.0" in error
     assert {method for method, _ in daemon.asked} == {"GET"}
 
 
 @pytest.mark.parametrize(
     ("release", "advice"),
-    [("0.4.0", "install 0.5.0 on all nodes first"), (FLOOR, "swarm update --upgrade finish")],
+    [("0.4.0", "install 0.5.0 on all nodes first"), ("0.5.0", "swarm update --upgrade finish")],
 )
 def test_nothing_is_deployed_to_a_cluster_that_takes_no_project_files(
     release: str, advice: str, monkeypatch: pytest.MonkeyPatch
@@ -82,7 +82,7 @@ def test_nothing_is_deployed_to_a_cluster_that_takes_no_project_files(
 def test_a_daemon_that_sends_codes_is_not_asked_for_its_release(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    daemon = Daemon(FLOOR)
+    daemon = Daemon("0.5.0")
     daemon.headers[reason_codes.HEADER.lower()] = reason_codes.Reason.UNKNOWN_ROUTE
     monkeypatch.setattr(Client, "connection", lambda *_: daemon)
     with pytest.raises(ApiError, match=r"page not found; if .* release before .*, upgrade it"):
