@@ -124,6 +124,7 @@ def _copy_sources(source: Path) -> int:
         for name in (*_PACKAGES, "package", "docs"):
             shutil.copytree(PROJECT / name, source / name, ignore=lambda *_: ["__pycache__"])
         shutil.copy(PROJECT / "CHANGELOG.md", source)
+        _use_unix_line_ends(source / "package")
         return int((PROJECT / "CHANGELOG.md").stat().st_mtime)
     _output("git", "archive", f"--output={source}.tar", "HEAD")
     _output("tar", "-C", str(source), "-xf", f"{source}.tar")
@@ -133,6 +134,12 @@ def _copy_sources(source: Path) -> int:
 
 
 # --- contents of the package
+
+
+def _use_unix_line_ends(directory: Path) -> None:
+    """Repair the scripts and settings of a clone that Git for Windows has checked out with CRLF."""
+    for path in filter(Path.is_file, directory.iterdir()):
+        path.write_bytes(path.read_bytes().replace(b"\r\n", b"\n"))
 
 
 def _add_program(root: Path, source: Path, arch: str) -> None:

@@ -23,4 +23,7 @@ class ConsoleHook(BuildHookInterface):  # type: ignore[type-arg]
         if shutil.which("npm") is None:
             self.app.display_warning("warning: npm is missing, so the web console is not built")
             return
-        subprocess.run(["bash", str(script)], check=True)
+        # WSL may have only the npm of Windows, which fails there. The command needs no console.
+        if subprocess.run(["bash", str(script)], check=False).returncode != 0:
+            shutil.rmtree(Path(self.root, "cli/console/page"), ignore_errors=True)  # half, or old
+            self.app.display_warning("warning: npm has failed, so the web console is not built")

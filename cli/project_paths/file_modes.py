@@ -14,6 +14,8 @@ from common.model.project_mounts import ProjectFile
 _KEYS = ("key", "keyfile", "acme.json", "pgpass", ".netrc", ".erlang.cookie", ".secrets")
 _KEY_DIRECTORIES = (".ssh", ".gnupg")
 _READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
+_NO_MODE = 0o777  # of all files on a Windows drive in WSL
+_PROGRAM_STARTS = (b"#!", b"\x7fELF")
 
 
 def is_private_key(name: str, data: bytes) -> bool:
@@ -37,19 +39,24 @@ class FileModes:
         self._usual_bits = 0
         for entry in compose_files or [root]:
             self._usual_bits |= entry.stat().st_mode & _READ_BY_OTHERS
+        self._lacks_modes = any(file.stat().st_mode & 0o777 == _NO_MODE for file in compose_files)
 
     def file(self, name: str, path: Path, data: bytes) -> ProjectFile:
         """Return the entry for the file at `path`."""
         status = path.stat()
+        mode = status.st_mode & 0o777
+        if self._lacks_modes and mode == _NO_MODE:
+            is_program = data.startswith(_PROGRAM_STARTS) or path.suffix == ".sh"
+            mode = 0o755 if is_program else 0o644
         is_key = is_private_key(path.name, data)
         if path.name == "acme.json":  # git does not keep the mode that Traefik demands
             return ProjectFile(name, data, 0o600, owner=self._owner(status))
         if is_key and self.is_extended:
-            return ProjectFile(name, data, status.st_mode & 0o755, owner=self._owner(status))
-        if status.st_mode & stat.S_IXUSR:
+            return ProjectFile(name, data, mode & 0o755, owner=self._owner(status))
+        if mode & stat.S_IXUSR:
             return ProjectFile(name, data, 0o755)
         will_have_keys = not data and path.suffix == ".json"
-        if (is_key or will_have_keys) and not status.st_mode & 0o077:
+        if (is_key or will_have_keys) and not mode & 0o077:
             return ProjectFile(name, data, 0o600)
         return ProjectFile(name, data, 0o666 if has_state_suffix(str(path)) else 0o644)
 

@@ -1,4 +1,7 @@
-"""Asks git about the files of a project. Without git or a repository, it knows of none."""
+"""Asks git about the files of a project. Without git or a repository, it knows of none.
+
+A repository that git refuses is an error: its ignored files would look like those of the project.
+"""
 
 import os
 import subprocess
@@ -28,6 +31,7 @@ class GitFiles(NamedTuple):
 
 def list_files(top: Path) -> GitFiles:
     """Return the files in `top` that git tracks or ignores. Raises Invalid."""
+    _check_repository(top)
     tracked = set(_paths(top, "ls-files", "-z", "--recurse-submodules"))
     directories = {path.parent for path in tracked}
     tracked |= directories | {above for path in directories for above in path.parents}
@@ -35,6 +39,24 @@ def list_files(top: Path) -> GitFiles:
         top, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"
     )
     return GitFiles(top, tracked, set(ignored), _hidden_edits(top))
+
+
+def _check_repository(top: Path) -> None:
+    """Raise Invalid if `top` is in a repository that git cannot read, such as another user's."""
+    real = top.resolve()
+    markers = (directory / ".git" for directory in (real, *real.parents))
+    marker = next(filter(_is_repository_marker, markers), None)
+    if marker is None:
+        return
+    done = _call(marker.parent, "ls-files", "--", ".git")  # reads the index, and lists nothing
+    if done is not None and done.returncode != 0:
+        words = done.stderr.decode(errors="replace").strip()
+        raise Invalid(f"git cannot say which files of {marker.parent} it ignores:\n{words}")
+
+
+def _is_repository_marker(path: Path) -> bool:
+    """Whether `path` is a .git that has something in it. A work tree's is a file."""
+    return os.path.isfile(path) or os.path.lexists(path / "HEAD")
 
 
 def _hidden_edits(top: Path) -> set[Path]:
@@ -102,11 +124,16 @@ def _paths(top: Path, *words: str, given: bytes = b"") -> list[Path]:
 
 
 def _run(top: Path, *words: str, given: bytes = b"") -> bytes:
+    done = _call(top, *words, given=given)
+    return done.stdout if done is not None and done.returncode == 0 else b""
+
+
+def _call(top: Path, *words: str, given: bytes = b"") -> subprocess.CompletedProcess[bytes] | None:
+    """Run git. Return None if it is not installed."""
     command = ["git", "--no-optional-locks", "--literal-pathspecs", "-C", str(top), *words]
     try:
-        done = subprocess.run(command, input=given, capture_output=True, timeout=_GIT_S, check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
-        return b""
+        return subprocess.run(command, input=given, capture_output=True, timeout=_GIT_S)
+    except FileNotFoundError:
+        return None
     except subprocess.TimeoutExpired as error:
         raise Invalid(f"git did not list its files within {_GIT_S} s; try again") from error
-    return done.stdout

@@ -435,6 +435,31 @@ def test_the_mode_that_a_local_database_gives_its_directory_is_no_edit(team):
     assert_no_change(team)
 
 
+def test_on_a_windows_drive_only_programs_are_executable(team):
+    texts = {"run": "#!/bin/sh", "init.sh": "true", "db.json": "{}", "a.key": "k", "a.ini": "a"}
+    team.enter("ann", compose("./d:/d:ro") | {f"d/{name}": text for name, text in texts.items()})
+    subprocess.run(["chmod", "-R", "777", "."], check=True)
+    team.run(DEPLOY)
+    modes = [entries(team)[f"/d/{name}"].mode for name in texts]
+    assert modes == [0o755, 0o755, 0o666, 0o644, 0o644]
+
+
+@pytest.mark.parametrize("project", ["", "deploy/"])
+@pytest.mark.parametrize("fault", ["dubious ownership", "index"])
+def test_a_repository_that_git_refuses_stops_the_command(team, monkeypatch, project, fault):
+    tracked = compose("./d:/d") | {"d/a": "a", ".gitignore": "local.txt\n"}
+    commit(team, "ann", {project + name: text for name, text in tracked.items()})
+    if fault == "index":
+        Path(".git/index").write_text("torn")
+    else:
+        monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+        monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+        monkeypatch.setenv("LC_ALL", "C")
+    team.enter(f"ann/{project}", {"d/local.txt": "key"})
+    assert fault in team.run(DEPLOY, fails=True)
+    assert not team.store.view().find(Stack)
+
+
 def test_a_strict_umask_makes_no_directory_private(team):
     team.enter("ann", compose("./d:/d", "./.ssh:/s") | {"d/in/a": "a", ".ssh/config": "c"})
     subprocess.run(["chmod", "-R", "go=", "."], check=True)
