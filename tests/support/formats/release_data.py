@@ -11,7 +11,7 @@ there. DIRECTORY gets:
     cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
     restic.tar.xz    a repository with the cluster and a volume, which `recovery.kit` opens
     messages.json    what its nodes send in messages that leave no trace on a disk
-    project.tar.xz   state directory of another manager, which runs a Compose project
+    project.tar.xz   state directory of another manager, with a Compose project and a large service
 
 Needs root, an x86-64 machine, and Debian's pebble and restic.
 """
@@ -23,6 +23,7 @@ import struct
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -48,14 +49,26 @@ _CODE = bytes.fromhex(
     "b801000000bf01000000488d3520000000ba060000000f0548833c24017509b83c00000031ff0f05"
     "b8220000000f05ebf768656c6c6f0a"
 )
-_ADDRESS, _HEAD = 0x400000, 120
-# A program that prints "hello". With an argument, it then runs forever.
-PROGRAM = (
-    struct.pack("<4s12B", b"\x7fELF", 2, 1, 1, *bytes(9))
-    + struct.pack("<HHIQQQIHHHHHH", 2, 62, 1, _ADDRESS + _HEAD, 64, 0, 0, 64, 56, 1, 0, 0, 0)
-    + struct.pack("<IIQQQQQQ", 1, 5, 0, _ADDRESS, 0, *[_HEAD + len(_CODE)] * 2, 4096)
-    + _CODE
+# mmap(0, 64 MiB, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE); pause()
+_HOLDING_CODE = bytes.fromhex(
+    "b80900000031ffbe00000004ba0300000041ba228000004983c8ff4531c90f05b8220000000f05ebf7"
 )
+_ADDRESS, _HEAD = 0x400000, 120
+_DNS_SERVER = "192.168.231.53"  # in the lab's own network
+_MEASURING_S = 30  # several reports of a node; no route tells when a size is stored
+
+
+def _executable(code: bytes) -> bytes:
+    return (
+        struct.pack("<4s12B", b"\x7fELF", 2, 1, 1, *bytes(9))
+        + struct.pack("<HHIQQQIHHHHHH", 2, 62, 1, _ADDRESS + _HEAD, 64, 0, 0, 64, 56, 1, 0, 0, 0)
+        + struct.pack("<IIQQQQQQ", 1, 5, 0, _ADDRESS, 0, *[_HEAD + len(code)] * 2, 4096)
+        + code
+    )
+
+
+# A program that prints "hello". With an argument, it then runs forever.
+PROGRAM = _executable(_CODE)
 DOCKERFILE = """\
 FROM hello:1
 ENV COLOR=blue
@@ -223,16 +236,27 @@ def _attribute_headers(path: Path) -> dict[str, str]:
     }
 
 
+def run_large_service(machine: Machine, directory: Path) -> None:
+    """Run a service that holds 64 MiB, because release 0.6.0 stores no size of a small one."""
+    files = layer({"hold": File(_executable(_HOLDING_CODE), 0o755)})
+    machine.api.load(archive(directory / "hold.tar", "hold:1", [files], {"Entrypoint": ["/hold"]}))
+    shoal(machine, "service create --no-resolve-image --name large hold:1")
+    time.sleep(_MEASURING_S)
+
+
 def write_project(target: Path) -> None:
     """Deploy a project to a new cluster, and pack the state of its machine."""
     with TemporaryDirectory() as temporary:
         directory = Path(temporary)
         cluster = hide_from_machines(Cluster("release", root=directory))
         try:
-            cluster.up(1)
+            cluster.prepare(1)
             [machine] = cluster.machines
+            machine.settings["dns"] = [_DNS_SERVER]
+            cluster.up(1)
             machine.api.load(hello_image(directory))
             deploy_project(machine, laptop_directory(cluster) / "site", partial(shoal, machine))
+            run_large_service(machine, directory)
             machine.stop_daemon()
             pack(machine.state_dir, target / "project.tar.xz")
         finally:

@@ -1,5 +1,6 @@
 """Deploys a Compose project twice, for the stored data that `release_data.py` collects."""
 
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -26,11 +27,18 @@ services:
 }
 
 
+def _commit(checkout: Path, *paths: str) -> None:
+    git = "git", "-c", "user.name=test", "-c", "user.email=test@example.com"
+    for words in (["init"], ["add", *paths], ["commit", "-m", "Save"]):
+        subprocess.run([*git, *words], cwd=checkout, check=True, capture_output=True)
+
+
 def deploy_project(machine: Machine, checkout: Path, shoal: Callable[[str], str]) -> None:
     """Deploy the stack `site`, with variables, project files, expiry and an incident."""
     for name, text in FILES.items():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text(text)
+    _commit(checkout, "compose.yaml", "app.conf", "uploads")
     deploy = f"stack deploy --resolve-image never -f {checkout / 'compose.yaml'} site"
     shoal(f"{deploy} --expires 365d")
 
@@ -39,7 +47,7 @@ def deploy_project(machine: Machine, checkout: Path, shoal: Callable[[str], str]
     (uploads / "invoice.txt").write_text("an invoice")
     (uploads / "photo.txt").write_text("a photo")
     (checkout / "uploads/invoice.txt").write_text("an invoice")
-    shoal(deploy)
+    shoal(f"{deploy} --path ./uploads=copy")
     shoal("stack env set site SIZE=large")
 
     shoal(f"kill {shoal('ps -q')}")
