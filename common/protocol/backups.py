@@ -60,12 +60,11 @@ class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.0  # SAVE: the longest pause of the volumes' writers; 0: they keep running
     task_ids: tuple[str, ...] = ()
     snapshot_ids: tuple[str, ...] = ()
-    # Always set. Without it, no node sends `BackupResult.failure`, and 0.5.0 writes no markers.
+    # Always set. Without it, a node of 0.6.0 sends no `BackupResult.failure`.
     has_new_managers: bool = False
     verify: bool = False  # SAVE and SAVE_CLUSTER: keep a snapshot only if it can be read back
     unstarted_task_ids: tuple[str, ...] = ()  # CHECK: only look whether the backup has their data
     data_subset: str = ""  # CHECK_REPOSITORY: also read this part of the data, such as "3/8"
-    # Since 0.6.0. An earlier node copies all files each time, and its versions are not thinned out.
     is_interim: bool = False  # SAVE and SAVE_CLUSTER: for the new snapshots
     keep_copy_s: float = 0.0  # SAVE: for so long, the node keeps its copy for the next backup
 

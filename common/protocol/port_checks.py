@@ -51,5 +51,4 @@ class TriedPorts(msgspec.Struct, frozen=True, kw_only=True):
 
 class PortReport(msgspec.Struct, frozen=True, kw_only=True, tag="port-report"):
     faults: Annotated[tuple[PortFault, ...], msgspec.Meta(max_length=FAULTS_MAX)]
-    # Nodes before 0.6.0 report only faults.
     tried: Annotated[tuple[TriedPorts, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()

@@ -42,7 +42,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     digest: str  # of the token that status checks send
     allow: tuple[str, ...] = ()  # address ranges
-    # Nodes before 0.6.0 ignore this structure. They get no other servers, and so answer 503, too.
+    # In place of `RouteEntry.servers`, because nodes of 0.6.0 read them here.
     servers: tuple[str, ...] = ()
 
 
@@ -52,8 +52,7 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     service: str  # its name
     servers: tuple[str, ...]  # the `server_name` of each task that can take requests
     options: RouteOptions = RouteOptions()
-    # A leader of 0.5.0 sends `servers` in this field if the route has a password or `strips`.
-    guarded_servers: tuple[str, ...] = ()
+    guarded_servers: tuple[str, ...] = ()  # not used
     check: str = CHECK_OFF  # the label shoal.route.check
     # With these, its page has given 2xx or 3xx, and has to go on doing so.
     page_schemes: tuple[str, ...] = ()
@@ -64,8 +63,7 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     awaits_release: bool = False  # whether the first task of one more release is starting
     maintenance: Maintenance | None = None
     page: bytes = b""  # see `shoal.route.page`; only the first route of a service carries it
-    # Nodes of release 0.5.0 ignore `options.settings`. If they must not serve the route without
-    # them, the real entry travels in this field, which they ignore too.
+    # A leader of 0.6.0 sends the real entry in this field if the route has certain settings.
     newer: "RouteEntry | None" = None
 
 

@@ -37,13 +37,6 @@ from manager.queries.lookup import NotFoundWithSuggestion, find_network
 from manager.routes import proxy_service, validation
 from manager.specs import defaults, extensions
 from manager.specs.normalize import normalize_like_swarm
-from manager.store.node_version_checks import (
-    BACKUP_INTERVALS,
-    REPLICATION_GROUPS,
-    STACK_PATTERNS,
-    STATEFUL_SERVICES,
-    check_manager_releases,
-)
 from manager.store.store import Tx, View
 from manager.volume_rules.sibling_services import label_sibling_services
 
@@ -92,29 +85,12 @@ def prefix_service_errors(name: str) -> Iterator[None]:
         raise type(error)(f"service {name}: {error}") from error
 
 
-def _check_managers_know_labels(view: View, spec: ServiceSpec) -> None:
-    """Raise Conflict if `spec` has a label that a manager may not know yet.
-
-    A manager ignores all `shoal.*` labels of a service if it does not know one of them.
-    """
-    if extension_labels.BACKUP_EVERY in spec.labels:
-        check_manager_releases(view, BACKUP_INTERVALS, "backup intervals of services")
-    for label in spec.labels.keys() & {extension_labels.STATEFUL, extension_labels.DATA_VERSION}:
-        check_manager_releases(view, STATEFUL_SERVICES, f"services with the label {label}")
-    if extension_labels.REPLICATED in spec.labels:
-        check_manager_releases(view, REPLICATION_GROUPS, "groups of replicas")
-    if "-*" in spec.labels.get(extension_labels.API_STACKS, ""):
-        feature = f"patterns in the label {extension_labels.API_STACKS}"
-        check_manager_releases(view, STACK_PATTERNS, feature)
-
-
 def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
     Fields for which Docker always shows a value get their defaults. The first route also creates
     the proxy and its network.
     """
-    _check_managers_know_labels(view, spec)
     validation.check_nodes_support(view, spec, view.get(Service, service_id))
     validation.check_secrets_visible(view, spec, view.get(Service, service_id))
     spec = secret_versions.with_current_versions(view, spec, service_id)

@@ -21,7 +21,6 @@ from common.to_process import run_in_process
 from manager.access import certificates
 from manager.api import validate
 from manager.queries.lookup import not_found
-from manager.store.node_version_checks import STACK_PATTERNS, check_manager_releases
 from manager.store.store import Store, Tx, View
 
 DAYS_MAX = 3650
@@ -45,8 +44,6 @@ class ClientCertificates:
         """Store an access, and return it with its certificate. Raises Invalid, Conflict."""
         stacks, hosts = _validate(asked)
         _check_room(self._store.view(), asked.name)
-        if any(map(is_stack_pattern, stacks)):
-            check_manager_releases(self._store.view(), STACK_PATTERNS, "patterns of stacks")
         root, now = await self._root(), self._clock.now().replace(microsecond=0)
         end = now + dt.timedelta(days=asked.days)
         issued = await run_in_process(

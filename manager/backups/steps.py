@@ -42,10 +42,6 @@ from manager.backups.coverage import CoveredVolume
 from manager.backups.repository import BackupTaskFailed, RemoteRepository
 from manager.queries import nodes
 from manager.specs import extensions
-from manager.store.node_version_checks import (
-    REPLICATION_GROUPS,
-    require_min_release,
-)
 from manager.store.store import Store, Tx, View
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import consumers
@@ -451,8 +447,6 @@ class BackupSteps:
         if node is None or not nodes.is_ready(view, node_id):
             home = format_node_names(filter(None, [group[0].record.find_copy(node_id)]))
             raise Conflict(f"its node {home} was not ready")
-        if any(target.replicated for target in group):
-            require_min_release(node, REPLICATION_GROUPS)
         return node
 
     async def _do(self, node_id: str, action: str, **fields: Any) -> BackupResult:

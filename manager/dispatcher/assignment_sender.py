@@ -130,10 +130,6 @@ class AssignmentSender:
         while True:
             connection = await self.turns.get()
             await places.acquire()
-            # Complete assignments have the table of the last flush. A node that has just returned
-            # with an earlier release would calculate another digest for it.
-            if self._assignments.has_new_format:
-                self.flush()
             connection.allow_full_sync().add_done_callback(lambda _: places.release())
             await asyncio.sleep(0)
 

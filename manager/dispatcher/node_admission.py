@@ -222,8 +222,6 @@ class NodeAdmission:
             trust=root_rotation.build_trust_update(view, node),
             ingress=node_status.ingress_network_name(view),
             revoked=revocation.revocation_list(view, self._now()),
-            takes_volume_reports=True,
-            takes_warnings=True,
             takes_resources=True,
             release=VERSION,
         )

@@ -16,7 +16,6 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.layer_peers import HOLDERS_MAX, ImagePeer, KeepImages, KeptImages, SpareImage
-from common.release_versions import is_older
 from manager.dispatcher.assignments.task_index import TaskIndex
 from manager.dispatcher.node_registry import NodeRegistry, event_loop_time
 from manager.scheduler.filters import FilterKind, filters_for_task, passes_filters
@@ -24,7 +23,6 @@ from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.task_resources import required_resources
 from manager.specs.local_volumes import ANYWHERE
-from manager.store.node_version_checks import SPARE_IMAGES
 from manager.store.store import Store
 from manager.store.view import View
 from manager.volume_rules import homes, sharing
@@ -229,15 +227,14 @@ def _can_move(view: View, service: Service, task: Task) -> bool:
 
 
 def _eligibility(task: Task) -> Callable[[Node], bool]:
-    """Return a test of whether a node could run `task`, and knows spare copies."""
+    """Return a test of whether a node could run `task`."""
     every = filters_for_task(task, required_resources(task), NodeSet())
     lasting = [each for each in every if each.need not in _PASSING]
 
     def could_run(node: Node) -> bool:
         info = NodeInfo(node.id)
         info.node = node
-        is_old = is_older(node.description.engine.engine_version, SPARE_IMAGES)
-        return not is_old and passes_filters(lasting, info)
+        return passes_filters(lasting, info)
 
     return could_run
 

@@ -67,7 +67,7 @@ def prune(tx: Tx, now: dt.datetime) -> None:
 def without_duplicates(incidents: Sequence[Incident]) -> list[Incident]:
     """Leave out the ends of tasks for lack of memory, if their nodes have reported the kills.
 
-    Both are stored: only the ends show a crash loop, and nodes before 0.6.0 report no kills.
+    Both are stored, because only the ends show a crash loop.
     """
     kills = [kill for kill in incidents if kill.shortage and kill.shortage.kind.is_of_memory]
 

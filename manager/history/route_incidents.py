@@ -57,7 +57,7 @@ def detect_incidents(
         )
 
     failing: dict[str, Incident] = {}
-    for service in view.all(Service) if baselines.is_supported(view) else ():
+    for service in view.all(Service):
         for start, detail in _lasting_failures(view, monitor, service, now):
             failing[service.id] = new(IncidentKind.NO_ANSWER, service, start, detail)
     for service in view.find(Service, routed=True):

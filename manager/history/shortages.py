@@ -10,14 +10,12 @@ from msgspec.structs import replace
 
 from common.clock import Clock
 from common.model.alert import Consumer, Incident, IncidentKind
-from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import stack_from_labels
 from common.protocol.node_resources import ResourceReport
 from common.protocol.shortages import CountedShortage, Growth, ShortageReport
 from common.protocol.validate_agent_reports import is_valid_shortage_report
-from common.release_versions import is_older
 from manager.history import incidents
 from manager.queries.nodes import hostname_or_id
 from manager.store.store import Store, Tx, View
@@ -80,9 +78,6 @@ class ShortageRecorder:
         """Run until cancelled. Raises the errors of the store."""
         while await self._has_news.wait():
             self._has_news.clear()
-            with self._store.watch(kinds=frozenset({Cluster})) as watcher:
-                while not _is_supported(self._store.view()):
-                    await watcher.wait()
             while self._unwritten:
                 node_id, entries = self._unwritten.popitem()
                 if entries:
@@ -91,10 +86,6 @@ class ShortageRecorder:
 
 def _is_low(report: ResourceReport) -> bool:
     return report.memory_available < min(_LOW_SHARE * report.memory_total, _LOW_BYTES)
-
-
-def _is_supported(view: View) -> bool:
-    return not any(is_older(cluster.release, "0.6.0") for cluster in view.all(Cluster))
 
 
 def _write(node_id: str, entries: list[CountedShortage], now: dt.datetime, tx: Tx) -> None:

@@ -8,18 +8,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.task import Task
-from common.release_versions import is_older
 from common.volumes.image_settings import reported_settings
 from manager.control.chunked_iteration import by_age
-from manager.store.view import View
-
-_RELEASE = "0.6.0"
 
 
-def with_image_data_directory(view: View, service: Service, tasks: Sequence[Task]) -> Service:
+def with_image_data_directory(service: Service, tasks: Sequence[Task]) -> Service:
     """Return `service` with what the newest of its `tasks` that has a container has reported."""
     if not service.image_env and not any(task.status.image_env for task in tasks):
         return service
@@ -28,6 +23,4 @@ def with_image_data_directory(view: View, service: Service, tasks: Sequence[Task
         return service
     reported = reported_settings(max(created, key=by_age)).env
     env = tuple(entry for entry in reported if entry.partition("=")[0] == "PGDATA")
-    if env == service.image_env or any(is_older(c.release, _RELEASE) for c in view.all(Cluster)):
-        return service
-    return replace(service, image_env=env)
+    return service if env == service.image_env else replace(service, image_env=env)

@@ -9,16 +9,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.release_versions import is_older
 from manager.control.chunked_iteration import by_age
 from manager.store.view import View
 
-_RELEASE = "0.6.0"
 _LENGTH_MAX = 63
 _STARTED = (TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED)
 
@@ -29,8 +26,6 @@ def with_lasting_hostname(view: View, service: Service, tasks: Sequence[Task]) -
         return service
     hostname = _choose_name(service, tasks)
     if hostname == service.hostname:
-        return service
-    if any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster)):
         return service
     if not _is_from_compose_file(view, service):
         return service

@@ -275,7 +275,7 @@ class Orchestrator:
         tasks = tx.find(Task, service_id=id)
         self._looked_at += len(tasks)
         service = lasting_hostname.with_lasting_hostname(tx, context.service, tasks)
-        service = with_image_data_directory(tx, service, tasks)
+        service = with_image_data_directory(service, tasks)
         if service is not context.service:
             context = self._context(tx, tx.put(service), context.now)
         task_plan = TaskPlan(tasks)

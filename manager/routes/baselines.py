@@ -9,22 +9,15 @@ from collections.abc import Mapping
 
 from common.model import routes
 from common.model.base import ZERO_TIME
-from common.model.cluster import Cluster
 from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import STACK
 from common.model.service import Service, ServiceBaseline
-from common.release_versions import is_older
 from manager.routes.listing import service_routes
 from manager.store.view import View
 
-RELEASE = "0.6.0"
 SCHEMES = ("http", "https")
 
 Answers = Mapping[str, dt.datetime]  # see `ServiceBaseline`
-
-
-def is_supported(view: View) -> bool:
-    return not any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
 
 
 def page_url(scheme: str, host: str, path: str, check: str) -> str:

@@ -63,7 +63,6 @@ def begin(tx: Tx, host: str, allow: tuple[str, ...]) -> RouteMaintenance:
         raise _no_route(tx, host)
     if all(route.redirect for route in routes):
         raise Invalid(f"{host} only redirects to {routes[0].redirect}; name that host instead")
-    check_releases(tx)
     old = find(tx, routes[0])
     if old is not None and old.allow == allow:
         return old

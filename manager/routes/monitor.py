@@ -367,7 +367,7 @@ class RouteMonitor:
     def _update_baseline(self, view: View, service: Service) -> None:
         known = self._unsaved.get(service.id, baselines.stored_answers(view, service.id))
         is_exposed = service.endpoint.ports or ROUTE in service.spec.labels
-        if not (known or is_exposed) or not baselines.is_supported(view):
+        if not (known or is_exposed):
             return
         now = self._clock.now()
         seen = {name: now for name, is_open in self._open_ports(view, service).items() if is_open}

@@ -9,14 +9,6 @@ from manager.store.view import View
 
 MAINTENANCE_PAGES = "0.6.0"  # first release whose proxies serve them
 ROUTE_SETTINGS = "0.6.0"  # first release that knows shoal.route.allow and so on
-TASK_NAMES = "0.6.0"  # first release whose digest covers `OverlayEndpoint.hostname` and so on
-STATEFUL_SERVICES = "0.6.0"  # first release that knows shoal.stateful and shoal.data_version
-REPLICATION_GROUPS = "0.6.0"  # first release that knows the label shoal.replicated
-PORT_RESULTS = "0.6.0"  # first release whose nodes report open ports, not only closed ones
-BACKUP_INTERVALS = "0.6.0"  # first release that knows the label shoal.backup.every
-SPARE_IMAGES = "0.6.0"  # first release whose nodes keep spare copies of images
-NEWER_WRITES = "0.6.0"  # first release that stores `VolumeCopy.newer_writes`
-STACK_PATTERNS = "0.6.0"  # first release whose roles can name stacks by a pattern, such as pr-*
 EXPIRY = "0.6.0"  # first release that stores `Stack.expiry`
 
 

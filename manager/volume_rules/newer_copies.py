@@ -7,13 +7,10 @@ import datetime as dt
 
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.remedy import Remedy, command
 from common.model.volume import CopyState, NewerWrites, VolumeCopy, VolumeRecord
-from common.release_versions import is_older
 from manager.queries import nodes
-from manager.store.node_version_checks import NEWER_WRITES
 from manager.store.view import Tx, View
 from manager.volume_rules import records
 
@@ -26,8 +23,7 @@ def note_restore(
     """Store what a restore lacks of the copy on its old home, if that is silent."""
     record = records.get(tx, volume)
     copy = record.find_copy(node_id)
-    is_supported = not any(is_older(cluster.release, NEWER_WRITES) for cluster in tx.all(Cluster))
-    if is_supported and copy is not None and not copy.is_lost and not nodes.is_ready(tx, node_id):
+    if copy is not None and not copy.is_lost and not nodes.is_ready(tx, node_id):
         writes = NewerWrites(since=backup_at, until=now)
         records.put(tx, records.with_copy(record, replace(copy, newer_writes=writes)))
 

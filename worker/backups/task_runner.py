@@ -37,8 +37,7 @@ class BackupTaskRunner:
             failure = backups.PAUSE_TOO_SHORT
             if isinstance(error, restic_errors.ResticFailed):
                 failure = _FAILURES.get(error.cause, "")
-            # A leader of 0.4.0, which this node cannot tell from 0.5.0, would see a success.
-            if not failure or not task.has_new_managers:
+            if not failure:
                 raise
             return BackupResult(failure=failure, error=str(error))
 

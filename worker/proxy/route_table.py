@@ -73,8 +73,6 @@ def _for_this_node(route: RouteEntry) -> RouteEntry:
     route = route.newer or route
     if route.maintenance is not None:
         route = replace(route, servers=route.maintenance.servers)
-    if route.guarded_servers:
-        route = replace(route, servers=route.guarded_servers, guarded_servers=())
     if route.releases:
         # A proxy asks the first server of a release. Each process has other hashes, so the nodes
         # spread their requests.

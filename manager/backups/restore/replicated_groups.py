@@ -17,7 +17,6 @@ from manager.backups import coverage
 from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
 from manager.queries import group_majority, nodes
 from manager.specs.replication_groups import Group
-from manager.store.node_version_checks import REPLICATION_GROUPS, require_min_release
 from manager.store.view import View
 from manager.volume_operations import move_plan
 from manager.volume_rules import member_volumes, records
@@ -76,8 +75,6 @@ def place_members(
             "each member is restored on its own node, and one that is away copies from the others "
             "later; leave out --to"
         )
-    for _, node in filter(None, places.values()):
-        require_min_release(node, REPLICATION_GROUPS)
     return places
 
 

@@ -179,11 +179,6 @@ class Assignments:
 
     # Changes to send
 
-    @property
-    def has_new_format(self) -> bool:
-        """Whether the next flush changes which fields the entries of the endpoint table have."""
-        return self._endpoints.has_new_format
-
     def subscribe_node(self, node_id: str, has: str = "") -> EncodedAssign:
         """Return the complete assignments of a node. From now on, `flush` returns its changes.
 
@@ -216,7 +211,6 @@ class Assignments:
         """
         self._refresh_fence()
         self._endpoints.refresh_silent_tasks()
-        self._endpoints.has_new_format = False
         networks = self.feed.pop_changes()
         dirty, self._dirty = self._dirty, {}
         self._unsent, self._marked = {}, {}

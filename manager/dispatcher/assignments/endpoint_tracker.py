@@ -8,7 +8,6 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.endpoint_table import PublishedPort
-from common.release_versions import is_older
 from manager.dispatcher.assignments import endpoint_entries
 from manager.dispatcher.assignments.endpoint_entries import Topics
 from manager.dispatcher.assignments.endpoint_subscriptions import EndpointSubscriptions
@@ -20,7 +19,6 @@ from manager.dispatcher.assignments.route_table import RouteTable
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
 from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
-from manager.store.node_version_checks import TASK_NAMES
 
 
 class EndpointTracker:
@@ -38,8 +36,6 @@ class EndpointTracker:
         self._network_ids: dict[str, str] = {}  # by name
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
-        self._nodes_without_names: set[str] = set()  # ids of nodes before the release TASK_NAMES
-        self.has_new_format = False  # names were turned on or off since the last flush
 
     def unindexed_objects(self) -> list[Object]:
         """Return the known objects that the index does not have."""
@@ -49,8 +45,6 @@ class EndpointTracker:
         return self._table.owner_topics(_owner(task))
 
     def put_node(self, node: Node) -> None:
-        release = node.description.engine.engine_version  # "" until a new node has connected
-        self._set_without_names(node.id, bool(release) and is_older(release, TASK_NAMES))
         self._show_node(node)
 
     def refresh_node(self, node_id: str) -> None:
@@ -109,8 +103,6 @@ class EndpointTracker:
             case Task():
                 self._count(old, -1)
                 self.routes.on_task_changed(old)
-            case Node():
-                self._set_without_names(old.id, False)
             case Service():
                 self._note_networks(old, wanted=False)
                 self._set_ingress(old.id, False)
@@ -188,18 +180,8 @@ class EndpointTracker:
             for task in self._index.tasks_of_service(service_id):
                 self._show_task(task)
 
-    def _set_without_names(self, node_id: str, is_without: bool) -> None:
-        if is_without != (node_id in self._nodes_without_names):
-            self._nodes_without_names ^= {node_id}
-            if self._nodes_without_names <= {node_id}:  # it is the first one, or was the last one
-                self.has_new_format = True
-                for task in self._index.tasks.values():
-                    self._show_task(task)
-
     def _names(self, task: Task, *, active: bool) -> TaskNames:
-        if self._nodes_without_names or not task.networks_attachments:
-            return NO_NAMES
-        if not endpoint_entries.has_endpoints(task):
+        if not task.networks_attachments or not endpoint_entries.has_endpoints(task):
             return NO_NAMES
         if self._index.is_node_down(task.node_id) and not active:
             return NO_NAMES

@@ -252,10 +252,6 @@ class RouteTable:
         page = error_page.choose_config(service.spec, lambda name: self._configs.get(name, ()))
         if page is not None and not error_page.why_unusable(page):
             entries[0] = replace(entries[0], page=page.spec.data)
-        settings = self._routes[service_id][0].settings
-        protocols = {target.protocol for group in (targets, *of_releases) for target in group}
-        if settings.refuses_visitors or {settings.protocol, *protocols} != {route_settings.HTTP}:
-            return tuple(map(_closed_for_old_nodes, entries))
         return tuple(entries)
 
     def _with_maintenance(self, route: ServiceRoute, entry: RouteEntry) -> RouteEntry:
@@ -331,22 +327,6 @@ class RouteTable:
             if secret is not None and secret.spec.data:
                 own[route.host] = secret.spec.data
         return issued | own
-
-
-def _closed_for_old_nodes(entry: RouteEntry) -> RouteEntry:
-    """Return an entry that nodes of release 0.5.0 take for one with a password that nobody has.
-
-    So they also refuse other spellings of its path on the host's other routes.
-    """
-    return RouteEntry(
-        host=entry.host,
-        path=entry.path,
-        service=entry.service,
-        servers=(),
-        has_own_certificate=entry.has_own_certificate,
-        options=RouteOptions(secret_id="closed", digest="none"),
-        newer=entry,
-    )
 
 
 def _servers(route: ServiceRoute, targets: Iterable[_Target]) -> tuple[str, ...]:

@@ -7,16 +7,13 @@ import asyncio
 import math
 from collections.abc import Callable, Collection
 
-from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.port_checks import PortCheck, PortFault, PortReport, TargetPorts, TriedPorts
-from common.release_versions import is_older
 from common.waiting import at_most
 from manager.dispatcher.assignments.endpoint_entries import previous_ports
 from manager.routes import baselines
 from manager.routes.port_status import PortStatus
-from manager.store.node_version_checks import PORT_RESULTS
 from manager.store.store import Store, View
 
 CHECK_S = 5.0
@@ -58,8 +55,6 @@ class PortChecks:
             return []
         statuses = []
         for task in view.find(Task, service_id=service.id):
-            if not _reports_open_ports(view, task.node_id):
-                continue
             unknown = TriedPorts(task_id=task.id, is_open={})
             tried = self._tried.get(task.node_id, {}).get(task.id, unknown)
             statuses += [
@@ -136,11 +131,6 @@ class PortChecks:
             id: PortCheck(targets=tuple((ports, tuple(ids)) for ports, ids in targets.items()))
             for id, targets in by_node.items()
         }
-
-
-def _reports_open_ports(view: View, node_id: str) -> bool:
-    node = view.get(Node, node_id)
-    return node is not None and not is_older(node.description.engine.engine_version, PORT_RESULTS)
 
 
 def _is_checked(service: Service) -> bool:

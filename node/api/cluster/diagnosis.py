@@ -167,7 +167,7 @@ class DiagnosisRoutes:
     async def node_resources(self, request: web.Request) -> web.StreamResponse:
         """Return the memory and disk space that tasks can still get, by node id.
 
-        Nodes that are not connected, or have a release before 0.6.0, are left out.
+        Nodes that are not connected are left out.
         """
         reports = leading_manager(self._daemon).resource_reports
         return json_response(

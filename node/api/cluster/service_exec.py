@@ -109,8 +109,7 @@ class ServiceExecRoutes:
                 return web.Response(status=200)
             return await attach_stream(request, entry, tty=options.tty)
         rows, columns = options.console_size or (0, 0)
-        # A leader of 0.5.0 uses flow control only with the parameter `paced`.
-        path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}&paced=1"
+        path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}"
         stream = await self._daemon.stream_to_leader(path)
         async with with_flow_control(stream) as paced:
             return await attach_stream(request, _RelayedStdio(paced), tty=options.tty)

@@ -96,7 +96,7 @@ async def request_layer(
 async def request_offer(
     client: rpc.Client, node: ImagePeer, request: ImageOfferRequest
 ) -> ImageOffer:
-    """Ask another node for an image. Raises ShoalError, also if its release is before 0.6.0."""
+    """Ask another node for an image. Raises ShoalError."""
     answer = await client.call(node.address, "POST", OFFER_PATH, request, host=node.node_id)
     try:
         return msgspec.json.decode(answer, type=ImageOffer)

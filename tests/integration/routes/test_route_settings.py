@@ -33,7 +33,7 @@ from tests.support.fakes.memory_proposer import memory_store
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 from worker.engine.logs.container_logs import LogLine, LogQuery
-from worker.proxy import http_status_check, route_table
+from worker.proxy import http_status_check
 from worker.proxy.log_filter import drop_reload_messages
 
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
@@ -177,15 +177,10 @@ def test_the_proxy_agrees_with_python_about_ranges(proxy: LocalProxy, port: int)
     assert proxy.loads == 2
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_no_other_route_leads_to_a_restricted_path(
-    proxy: LocalProxy, port: int, is_old_node: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if is_old_node:  # it does not know the field `newer`
-        monkeypatch.setattr(route_table, "_for_this_node", lambda route: replace(route, newer=None))
+def test_no_other_route_leads_to_a_restricted_path(proxy: LocalProxy, port: int) -> None:
     admin = routed("admin", {"": f"a.test/admin:{port}", "allow": "192.0.2.1"})
     proxy.put(admin, routed("web", {"": f"a.test:{port}"}))
-    assert proxy.get("a.test/admin").status == (401 if is_old_node else 403)
+    assert proxy.get("a.test/admin").status == 403
     for path in ("/admin", "ADMIN", "%61dmin", "x/../admin", "admin;x", "admin%2Fx"):
         assert proxy.get(f"a.test/{path}").status == 400
     assert proxy.get("a.test/other").status == 200

@@ -9,18 +9,13 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
-from msgspec.structs import replace
 
-from common.model.node import EngineDescription, Node, NodeState
+from common.model.node import Node, NodeState
 from common.model.task import TaskState
 from common.protocol.dispatcher import EncodedAssign
 from common.protocol.endpoint_table import EncodedChange
-from common.release_versions import FLOOR
-from common.version import VERSION
 from manager.dispatcher.assignment_sender import AssignmentSender
-from tests.support import build
 from tests.support.simulation.agents_world import AgentsWorld
 
 HOUR_S = 3600.0
@@ -164,33 +159,3 @@ async def test_a_failed_task_counts_as_unfinished_until_the_leader_knows(tmp_pat
         machine.engine.change(id, state="exited", exit_code=1)
         await asyncio.sleep(60)
         assert [task.id for task in machine.agent.unfinished_tasks()] == [id]
-
-
-async def test_a_node_that_returns_with_the_earlier_release_gets_no_new_fields(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It would leave them out of its digest, and ask for its assignments again."""
-    world = AgentsWorld(tmp_path, seed=11, nodes=2)
-    world.delay_s = 0
-    hostnames: list[bool] = []
-    right = AssignmentSender.full_assignments
-
-    def note(self: AssignmentSender, node_id: str, digest: str) -> EncodedAssign:
-        assign = right(self, node_id, "")
-        hostnames.append(b"hostname" in msgspec.msgpack.encode(assign.network))
-        return assign
-
-    machine = world.machines[0]
-    async with world.running():
-        service = build.service()
-        await world.store.update(lambda tx: tx.put(service))
-        id = await world.create(machine, service.id)
-        await world.until_state(id, TaskState.RUNNING)
-        await asyncio.sleep(10)
-        monkeypatch.setattr(AssignmentSender, "full_assignments", note)
-        for release in (VERSION, FLOOR):
-            engine = EngineDescription(engine_version=release)
-            machine.description = replace(machine.description, engine=engine)
-            await machine.restart()
-            await asyncio.sleep(10)
-        assert hostnames == [True, False]

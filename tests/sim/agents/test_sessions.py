@@ -182,17 +182,21 @@ async def test_a_node_with_an_invalid_description_is_refused(
         world.machines[0].start()
 
 
-async def test_an_agent_takes_no_orders_from_a_leader_of_0_3_0(world: AgentsWorld) -> None:
+@pytest.mark.parametrize(("takes_warnings", "advised"), [(False, "0.4.0"), (True, "0.5.0")])
+async def test_an_agent_takes_no_orders_from_a_leader_that_names_no_release(
+    world: AgentsWorld, takes_warnings: bool, advised: str
+) -> None:
+    advice = f"install release {advised} on it"
     welcome = NodeAdmission._welcome
     machine = world.machines[0]
     with pytest.MonkeyPatch.context() as old:
         old.setattr(
             NodeAdmission,
             "_welcome",
-            lambda *args: replace(welcome(*args), release="", takes_warnings=False),
+            lambda *args: replace(welcome(*args), release="", takes_warnings=takes_warnings),
         )
         async with world.running():
-            await world.until(lambda: "install release 0.4.0 on it" in machine.release_mismatch)
+            await world.until(lambda: advice in machine.release_mismatch)
             assert not machine.roles
             old.undo()
             await world.until(lambda: not machine.release_mismatch)

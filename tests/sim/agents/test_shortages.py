@@ -1,7 +1,6 @@
 """Tests that each shortage of a node becomes an incident once, whoever leads meanwhile."""
 
 import asyncio
-import datetime as dt
 from collections import Counter
 from pathlib import Path
 
@@ -10,25 +9,18 @@ from msgspec.structs import replace
 
 from common.ids import IdGenerator
 from common.model.alert import Consumer, Incident, Shortage, ShortageKind
-from common.model.cluster import Cluster
 from common.protocol.shortages import ENTRIES_MAX, CountedShortage, Growth, ShortageReport
 from common.protocol.validate_agent_reports import is_valid_shortage_report
-from tests.support import build
 from tests.support.fakes.memory_proposer import START, LoopClock
 from tests.support.simulation.agents_world import AgentsWorld, Machine
 from worker.pressure.shortage_log import ShortageLog
 
 
 class World(AgentsWorld):
-    release = "0.6.0"
-
     def __init__(self, directory: Path, seed: int, nodes: int) -> None:
         super().__init__(directory, seed, nodes)
         for machine in self.machines:
             machine.shortages = ShortageLog(IdGenerator(self.rng))
-
-    def cluster(self) -> Cluster:
-        return build.cluster(release=self.release)
 
     def counts(self) -> Counter[tuple[str, str]]:
         counts = Counter[tuple[str, str]]()
@@ -71,21 +63,6 @@ async def test_each_kill_is_counted_once_through_lost_leaders_and_sessions(
         world.lead()
         await asyncio.sleep(30)
         assert world.store.view().find(Incident) == stored
-
-
-async def test_kills_wait_until_all_managers_can_store_them(tmp_path: Path) -> None:
-    world = World(tmp_path, seed=1, nodes=1)
-    world.release = "0.5.0"
-    async with world.running():
-        at = LoopClock().now()
-        kill(world.machines[0], "a")
-        await asyncio.sleep(120)
-        assert not world.counts()
-        [cluster] = world.store.view().find(Cluster)
-        await world.store.update(lambda tx: tx.put(replace(cluster, release="0.6.0")))
-        await world.until(world.counts)
-        [incident] = world.store.view().find(Incident)
-        assert abs(incident.start - at) < dt.timedelta(seconds=1)
 
 
 async def test_a_flood_keeps_the_latest_victims(tmp_path: Path) -> None:

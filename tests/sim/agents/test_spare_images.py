@@ -97,8 +97,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
 @pytest.mark.parametrize("seed", range(4))
 async def test_one_fit_node_keeps_the_image_after_any_faults(world: World, seed: int) -> None:
     world.rng.seed(seed)
-    running, excluded, old, full, *fit = world.rng.sample(world.machines, 6)
-    old.describe("0.5.0")
+    running, excluded, full, *fit = world.rng.sample(world.machines, 6)
     full.directory.free = 10 * GB
     async with world.running():
         constraints = [f"node.hostname!={excluded.id}"]
@@ -123,7 +122,7 @@ async def test_one_fit_node_keeps_the_image_after_any_faults(world: World, seed:
             await asyncio.sleep(100)
             assert len(world.keepers()) == 1
             assert world.keepers()[0] in fit
-        assert not any(machine.has_image for machine in (excluded, old, full))
+        assert not any(machine.has_image for machine in (excluded, full))
         await world.store.update(lambda tx: tx.delete(Service, "service-web"))
         await world.until(lambda: not world.keepers())
 

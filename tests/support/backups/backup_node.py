@@ -41,7 +41,7 @@ class BackupNode:
     async def do(self, action: str, **fields: Any) -> BackupResult:
         """Run a task, and raise its failure as the leader does."""
         fields = {"repository": self.repository, "cluster_id": "c1", "plan_id": "p1", **fields}
-        task = BackupTask(action=action, has_new_managers=True, **fields)
+        task = BackupTask(action=action, **fields)
         result = await self._tasks.run(task, self.copied.append)
         if result.failure:
             raise BackupTaskFailed(result.failure, result.error)

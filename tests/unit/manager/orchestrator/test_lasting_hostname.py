@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount
@@ -37,16 +36,14 @@ async def start(world: World, container: ContainerSpec = CONTAINER, replicas: in
 
 
 async def start_before_upgrade(world: World) -> tuple[Service, Task]:
-    await world.put(DEPLOYMENT)
-    cluster = world.store.view().find(Cluster)[0]
-    await world.put(replace(cluster, release="0.5.0"))
+    """Start a task without a host name, as releases before 0.6.0 did: it has no deployment yet."""
     service = await start(world)
     [task] = running(world.tasks())
     status = replace(task.status, container_status=ContainerStatus(container_id=CONTAINER_ID))
     await world.put(replace(task, status=status))
     await asyncio.sleep(60)
     assert hostnames(world) == [""]
-    await world.put(replace(world.store.view().find(Cluster)[0], release="0.6.0"))
+    await world.put(DEPLOYMENT)
     return service, running(world.tasks())[0]
 
 

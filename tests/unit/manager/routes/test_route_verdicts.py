@@ -13,7 +13,6 @@ from common.ids import IdGenerator
 from common.model import routes
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
-from common.model.node import Node
 from common.model.service import Endpoint, Service, ServiceBaseline, UpdateStatus
 from common.model.task import NetworkAttachment, PortConfig, Task, TaskState
 from common.probes.http_probe import RESPONSE_S, ProbeResponse
@@ -524,12 +523,3 @@ async def test_one_good_answer_does_not_pass_two_replicas(site: Site) -> None:
     site.requests = 0
     site.answer = lambda: 200 if site.requests % 2 else 500
     assert await site.state("php") is VerdictState.FAILED
-
-
-async def test_no_result_is_awaited_from_a_node_that_cannot_give_one(site: Site) -> None:
-    await site.deploy(OPEN, "api")
-    node = site.store.view().get(Node, "m1")
-    engine = replace(node.description.engine, engine_version="0.5.0")
-    await site.put(replace(node, description=replace(node.description, engine=engine)))
-    site.ports._send = lambda id, _: not site.ports.on_report(id, PortReport(faults=()))
-    assert await site.deploy(OPEN, "api") is VerdictState.READY

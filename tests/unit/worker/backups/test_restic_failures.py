@@ -35,11 +35,9 @@ async def test_a_version_that_stays_was_not_removed():
         await Restic(host, Mock()).forget({"a" * 64}, "plan")
 
 
-async def test_a_leader_that_knows_no_failure_in_a_result_gets_an_error():
+async def test_damage_is_a_failure_in_the_result():
     damage = restic_errors.ResticFailed(restic_errors.DAMAGED, "/repository", "")
     runner = BackupTaskRunner(AsyncMock(run=AsyncMock(side_effect=damage)))
     fields = {"action": backups.LIST, "repository": Mock(), "cluster_id": "c1", "plan_id": "p1"}
-    result = await runner.run(backups.BackupTask(has_new_managers=True, **fields), Mock())
+    result = await runner.run(backups.BackupTask(**fields), Mock())
     assert result.failure == backups.DAMAGED
-    with pytest.raises(restic_errors.ResticFailed):
-        await runner.run(backups.BackupTask(**fields), Mock())

@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from cli.client.errors import ApiError
-from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
 from common.model.network import Network
 from common.model.service import Service
@@ -242,7 +241,7 @@ def test_an_unknown_image_is_stateful_by_its_own_pgdata(team, monkeypatch):
     assert is_start_first(database(team))
     task = start_task(team, env=("PGDATA=/files/pg",))
     assert health_rules.is_stateful(task)
-    team.update(lambda tx: tx.put(with_image_data_directory(tx, database(team), [task])))
+    team.update(lambda tx: tx.put(with_image_data_directory(database(team), [task])))
     assert not is_start_first(database(team))
     plan = team.run("stack plan", resolves=True)
     assert "s_db is stateful, by its mount at /files" in plan
@@ -311,12 +310,9 @@ def test_the_label_decides_the_plan_and_the_order(team, image, label):
 
 
 @pytest.mark.parametrize("label", ["shoal.stateful", "shoal.data_version"])
-def test_the_labels_are_checked_and_wait_for_all_managers(team, label):
+def test_the_labels_are_checked(team, label):
     write(team, "postgres:17", labels={label: "yes"})
     assert f"label {label} = 'yes'" in team.run("stack deploy", fails=True)
-    team.change(Cluster, lambda cluster: replace(cluster, release="0.5.0"))
-    write(team, "postgres:17", labels={label: "on" if label == "shoal.stateful" else "17"})
-    assert f"{label} need release 0.6.0" in team.run("stack deploy", fails=True)
 
 
 def test_a_service_keeps_its_restart_policy_when_the_table_learns_its_image(team, monkeypatch):

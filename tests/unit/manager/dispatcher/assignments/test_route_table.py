@@ -11,7 +11,6 @@ from common.model.base import Annotations, Object
 from common.model.certificates import Certificate
 from common.model.node import Node, NodeState
 from common.model.routes import NETWORK_ID, PROXY
-from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
@@ -98,20 +97,17 @@ def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: in
             }
 
 
-@pytest.mark.parametrize("label", ["password=login", "strip=on"])
-def test_a_node_reads_the_guarded_servers_of_an_earlier_leader(label: str) -> None:
-    name, value = label.split("=")
+def test_a_node_reads_the_wrapped_entry_of_an_earlier_leader() -> None:
     web = service("web", "a.test/api:80")
-    labels = {**web.spec.labels, f"shoal.route.{name}": value}
+    labels = {**web.spec.labels, "shoal.route.allow": "192.0.2.1"}
     web = replace(web, spec=replace(web.spec, labels=labels))
     leader, table = route_table.RouteTable(lambda _: [task(web, 1, "n1")]), RouteTable()
-    leader.observe(Secret(id="1", spec=SecretSpec(name="login", data=b"a:b")), removed=False)
     leader.observe(web, removed=False)
     sent = leader.pop_change()
     assert sent is not None
     [entry] = sent.routes["web"]
-    guarded = replace(entry, servers=(), guarded_servers=entry.servers)
-    table.apply(replace(sent, routes={"web": (guarded,)}))
+    wrapped = replace(entry, servers=(), newer=entry)
+    table.apply(replace(sent, routes={"web": (wrapped,)}))
     assert table.desired_routes({}).routes[0].servers == ("10.0.0.1:80",)
 
 

@@ -1,10 +1,9 @@
 """Follows host names, starting tasks and single replicas from the store to a node's answers."""
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
-from common.model.node import EngineDescription, Node, NodeState
+from common.model.node import Node, NodeState
 from common.model.service import Endpoint, Service, VirtualIP
 from common.model.task import (
     ContainerSpec,
@@ -17,7 +16,7 @@ from common.model.task import (
 )
 from common.probes import health_rules
 from common.protocol.dispatcher import Assign, decode_to_agent, encode
-from common.protocol.endpoint_table import IngressBackend, OverlayEndpoint
+from common.protocol.endpoint_table import IngressBackend
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 from worker.network.dns.name_resolution import NetworkScope, lookup
@@ -126,12 +125,3 @@ def test_the_services_of_dockers_clients_keep_their_virtual_ip() -> None:
     assert ask(table(service(1), replace(task(1, TaskState.RUNNING), health_rule="")), "db") == [
         VIP
     ]
-
-
-def test_no_node_gets_the_new_fields_while_one_would_calculate_another_digest() -> None:
-    engine = EngineDescription(engine_version="0.5.0")
-    old = replace(NODES[1], description=replace(NODES[1].description, engine=engine))
-    changes = service(1), task(1, hostname="one"), old
-    [endpoint] = [item for item in table(*changes).items() if isinstance(item, OverlayEndpoint)]
-    assert (endpoint.hostname, endpoint.starting, endpoint.single) == (UNSET, UNSET, UNSET)
-    assert ask(table(*changes, NODES[1]), "one") == ["10.0.1.1"]

@@ -67,14 +67,6 @@ async def test_a_bad_range_changes_nothing(api, allow):
     assert stored(api) == []
 
 
-async def test_an_old_node_keeps_maintenance_from_beginning_but_not_from_ending(api):
-    await api.call("deploy", "POST", PATH)
-    await set_releases(api, "0.5.0")
-    status, text = await api.call("deploy", "POST", PATH)
-    assert (status, "release 0.6.0 on all nodes" in text) == (409, True), text
-    assert (await api.call("deploy", "DELETE", PATH))[0] == 200
-
-
 async def test_maintenance_outlives_its_service_but_not_its_stack(api):
     await api.call("deploy", "POST", PATH)
     await api.admin("DELETE", "/services/shop_web")
