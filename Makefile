@@ -302,6 +302,10 @@ role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make r
 release-finder: packages setup ## look for wrong verdicts on broken and odd releases: make release-finder SEEDS=200, or SEEDS=500-599 (root)
 	@$(BIN)/python -m tests.support.finders.release_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
 
+.PHONY: guard-finder
+guard-finder: packages setup ## look for workloads that the guards for memory and disk harm: make guard-finder SEEDS=100, or SEEDS=500-599 (root)
+	@$(BIN)/python -m tests.support.finders.guard_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
+
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@./tests/support/install/newest_docker.sh
