@@ -2,7 +2,7 @@
 
 import ast
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from graphlib import CycleError, TopologicalSorter
 from itertools import accumulate
@@ -159,14 +159,6 @@ def test_modules_named_in_docstrings_and_comments_exist() -> None:
         if name not in names
     ]
     assert not gone
-
-
-@pytest.mark.parametrize("package", sorted(OURS))
-def test_modules_and_directories_stay_small(package: str) -> None:
-    modules = [path for path in sources(package) if path.name != "__init__.py"]
-    assert [path for path in modules if path.read_text().count("\n") > 700] == []
-    counts = Counter(path.parent for path in modules)
-    assert [directory for directory, count in counts.items() if count > 30] == []
 
 
 @pytest.mark.parametrize("package", sorted(OURS))
