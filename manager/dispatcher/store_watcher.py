@@ -12,6 +12,7 @@ from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeState
 from common.model.secret import Config, Secret
 from common.model.service import RouteMaintenance, Service, ServiceBaseline
+from common.model.stack import Stack
 from common.model.task import SECOND, Task
 from common.model.volume import ClusterVolume
 from manager.control.chunked_iteration import exhaust_iterator, for_each_in_chunks, sorted_by_age
@@ -30,7 +31,7 @@ BEATS_PER_S = 2000
 _KINDS: tuple[type[Object], ...] = (
     Cluster,
     *(Node, Network, Secret, Config, Certificate, AcmeAccount, Service, ServiceBaseline),
-    *(RouteMaintenance, Task, ContainerAttachment, ClusterVolume),
+    *(RouteMaintenance, Stack, Task, ContainerAttachment, ClusterVolume),
 )
 
 

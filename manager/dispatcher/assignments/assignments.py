@@ -21,6 +21,7 @@ from common.model.node import Node, NodeDescription
 from common.model.routes import NETWORK_ID
 from common.model.secret import Config, Secret
 from common.model.service import Service
+from common.model.stack import Stack
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import EncodedAssign, task_fingerprint
 from common.protocol.endpoint_table import EncodedChange, UnorderedDigest
@@ -33,6 +34,7 @@ from manager.dispatcher.assignments.driver_secrets import (
 )
 from manager.dispatcher.assignments.endpoint_entries import NO_TOPICS, Topics
 from manager.dispatcher.assignments.endpoint_tracker import EndpointTracker
+from manager.dispatcher.assignments.previews import Previews
 from manager.dispatcher.assignments.proxy_detection import PossibleProxies
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.volume_fence import VolumeFence
@@ -90,6 +92,7 @@ class Assignments:
         self._files: dict[str, Secret | Config] = {}
         self._provisions = DriverSecretCache(self._driver_secret)
         self._fence = VolumeFence(self._is_removed)
+        self._previews = Previews()
         self._held: dict[str, None] = {}
         self._new_holds: dict[str, None] = {}
         # Held tasks that some node may still give new requests, with the ids of their services
@@ -105,7 +108,7 @@ class Assignments:
     def forget_removed(self, view: View) -> None:
         """Forget the objects that `view` does not have, before all others are observed again."""
         index, known = self.index, self._endpoints.unindexed_objects()
-        for by_id in (index.nodes, index.services, index.tasks, self._files):
+        for by_id in (index.nodes, index.services, index.tasks, self._files, self._previews.stacks):
             known += by_id.values()
         for object in known:
             if view.get(type(object), object.id) is None:
@@ -129,6 +132,8 @@ class Assignments:
                 self._files[object.id] = object
             case Network():
                 self._endpoints.put_network(object)
+            case Stack():
+                self._previews.put(object)
             case ContainerAttachment() if object.is_ready:
                 self._endpoints.put_container(object)
 
@@ -306,7 +311,8 @@ class Assignments:
         # Secrets of old tasks may have been deleted, if their service now uses other secrets.
         gone = {id: f"{name} was removed" for id, name in needed.items() if id not in self._files}
         stored = (file for file in files if isinstance(file, Secret) and not file.spec.driver_name)
-        provided = self._provisions.attach_secrets(tasks, self._starts)
+        ranked = [self._previews.rank(task) for task in tasks]
+        provided = self._provisions.attach_secrets(ranked, self._starts)
         return EncodedAssign(
             sequence=0,
             complete=complete,
@@ -364,6 +370,8 @@ class Assignments:
                 self._refresh_node(object.id)
             case Secret() | Config():
                 self._files.pop(object.id, None)
+            case Stack():
+                self._previews.remove(object)
             case Network() | ContainerAttachment():
                 self._endpoints.remove(object)
 
