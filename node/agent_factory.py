@@ -1,7 +1,7 @@
 """Creates the agent that runs the cluster's tasks on this node."""
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +23,6 @@ from node.membership.peer_api import layer_transfer, volume_transfer
 from node.resource_measurement import measure_resources
 from node.worker import Worker
 from worker.agent.agent import Agent, AgentComponents, AgentEnvironment
-from worker.agent.container_config import oom_score
 from worker.agent.exec_runner import Process
 from worker.agent.executor import EngineExecutor
 from worker.agent.image_peers import ImagePeerLookup
@@ -96,16 +95,10 @@ def make_agent(
     agent = Agent(membership, host, executor, handlers)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
-    worker.memory.score_of_task = partial(_score_of_task, agent)
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)
     worker.reclaimer.tasks = TaskFiles(worker.engine, tasks, partial(find_data_paths, whole=True))
     worker.route_counters = handlers.proxy.route_counters
     return agent
-
-
-def _score_of_task(agent: Agent, task_id: str, env: Iterable[str]) -> int | None:
-    tasks = agent.unfinished_tasks() or ()
-    return next((oom_score(task, env) for task in tasks if task.id == task_id), None)
 
 
 class _Description(msgspec.Struct):

@@ -29,7 +29,7 @@ from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.memory_guard import MemoryGuard
 from worker.pressure.shortage_log import ShortageLog
 from worker.prune_protection import ResourcesUsedByTasks
-from worker.runtime.cgroups.machine_memory import available_memory, free_swap, machine_memory
+from worker.runtime.cgroups.machine_memory import available_memory, machine_memory, swap_space
 from worker.volumes import cluster_mount_dir
 from worker.volumes.move_sender import VolumeMoveSender
 
@@ -73,7 +73,7 @@ class Worker:
             clock,
             total=machine_memory,
             available=available_memory,
-            swap=free_swap,
+            swap=swap_space,
         )
         self.volume_offers = VolumeMoveSender(
             self.engine.volumes, self.engine.references.running_with_volume

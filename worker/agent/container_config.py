@@ -33,13 +33,13 @@ from common.model.task_template import (
     expand_mount_source,
     shared_render_budget,
 )
+from common.oom_scores import STATEFUL_SCORE, TASK_SCORE
 from common.probes import health_rules
 from common.volumes.image_settings import ImageSettings, telling_variables, with_image_env
 from common.volumes.stateful import is_stateful
 from common.whole_numbers import is_whole_number
 from worker.agent.task_secrets import secret_and_config_files
 from worker.engine.config.device_requests import parse_device_mapping
-from worker.engine.memory_fence import TASK_SCORE
 from worker.engine.model.container import TmpfsFile
 from worker.network.local.api_json import BRIDGE
 from worker.network.model import ISOLATED, Attachment, HostPort
@@ -195,13 +195,13 @@ def _host(
 
 
 def oom_score(task: Task, image_env: Iterable[str]) -> int:
-    """Return the task's `oom_score_adj`. With 0, it stays outside the memory fence."""
+    """Return the task's `oom_score_adj`. Above 0, the memory guard may limit it."""
     spec = container_spec(task)
     if spec.oom_score_adj:
         return spec.oom_score_adj
     spec = with_image_env(spec, ImageSettings(env=telling_variables(image_env)))
     has_state = is_stateful(task.service_annotations.labels, spec)
-    return 0 if has_state or routes.is_proxy_task(task) else TASK_SCORE
+    return STATEFUL_SCORE if has_state or routes.is_proxy_task(task) else TASK_SCORE
 
 
 def _memory_and_swap(resources: ResourceRequirements) -> int:

@@ -10,13 +10,13 @@ import msgspec
 
 from common.errors import Invalid, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, LogConfig
+from common.oom_scores import FIRST_TO_DIE
 from worker.background_tasks import BackgroundTasks
 from worker.builder.image_state import ImageState
 from worker.builder.run_secrets import RunSecrets
 from worker.dockerfile.image_config import to_exec_form
 from worker.dockerfile.instructions import Run
 from worker.engine.engine import Engine
-from worker.engine.memory_fence import FIRST_TO_DIE
 from worker.engine.model.container import BUILD
 from worker.images.image_service import ImageService
 
@@ -151,7 +151,7 @@ async def run_container(engine: Engine, ref: str, say: Say, foreign: str = "") -
         line = _line(engine, ref)
         why = ""
         if ended.oom_killed and ended.error:
-            why = f" ({ended.error}); {await engine.fence.advice_for_build(ended)}"
+            why = f" ({ended.error}); {engine.slots.advice_for_build(ended)}"
         raise CommandFailed(f"The command '{line}' returned a non-zero code: {code}{why}", code)
 
 

@@ -157,7 +157,7 @@ class Engine:
         )
         self._lifecycle.on_started, self._lifecycle.on_ended = self._on_started, self._on_ended
         self.freezer = self._lifecycle.freezer
-        self.fence = self._bundles.fence
+        self.slots = self._bundles.slots
 
     def _init_creation(
         self, config: DaemonConfig, images: Images, networks: Networks, ids: IdGenerator
@@ -666,7 +666,7 @@ class Engine:
         elif event["event"] == "exec":
             self.execs.on_exit(event["exec"], event["code"])
         elif event["event"] == "oom":
-            self.fence.report_kill(container, event)
+            self.slots.report_kill(container, event)
             self.events.publish_container_event(
                 container, "oom", oom_messages.event_attributes(event)
             )

@@ -189,7 +189,7 @@ class Lifecycle:
                 answer = await network_ready_gate.start_during_network_setup(connect, begin)
         except (ShoalError, OSError) as error:
             cgroup = self._bundles.cgroup_path(container)
-            await run_in_thread_shielded(self._bundles.fence.discard, cgroup)
+            await run_in_thread_shielded(self._bundles.slots.discard, cgroup)
             await self._start_failed(container, error)
             raise
         self.record_start(container, answer)
@@ -263,6 +263,7 @@ class Lifecycle:
         current.started_at = datetime_from_ns(answer["started_ns"]) or self._clock.now()
         current.exit_code, current.oom_killed, current.error = 0, False, ""
         container.wake_waiters()
+        self._bundles.slots.on_start()
 
     # --- handling the end
 

@@ -27,7 +27,7 @@ from worker.engine.config.oci_runtimes import OciRuntimes, init_binary_path
 from worker.engine.config.userns_remap import UsernsMap
 from worker.engine.container_table import ContainerTable
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
-from worker.engine.memory_fence import MemoryFence
+from worker.engine.memory_slots import MemorySlots
 from worker.engine.model.container import Container, TmpfsFile
 from worker.engine.model.container_store import CONFIG, ContainerStore, replace_atomically
 from worker.runtime.cgroups import Hierarchy
@@ -60,7 +60,7 @@ class BundleBuilder:
         self.apparmor = AppArmor()
         # The cgroup that contains all containers without a `--cgroup-parent`.
         self.parent = config.cgroup_parent.strip("/")
-        self.fence = MemoryFence(config, hierarchy)
+        self.slots = MemorySlots(config, hierarchy)
 
     def namespace_owners(self, container: Container) -> dict[str, oci_spec.NamespaceOwner]:
         """Return the containers whose namespaces `container` shares, by kind of namespace.
@@ -101,7 +101,7 @@ class BundleBuilder:
             etc_files.write(directory, container, sandbox)
         configuration = self.build_oci_spec(container, layers, donors)
         replace_atomically(directory / CONFIG, msgspec.json.encode(configuration), sync=False)
-        self.fence.prepare(container, self.cgroup_path(container))
+        self.slots.prepare(self.cgroup_path(container))
 
     def build_oci_spec(
         self,
@@ -152,7 +152,7 @@ class BundleBuilder:
     def cgroup_path(self, container: Container) -> str:
         """Return the container's cgroup, as a path under the root of each cgroup hierarchy."""
         chosen = container.host_config.cgroup_parent.strip("/")
-        parent = chosen or self.fence.slot_for(container) or self.parent
+        parent = chosen or self.slots.slot_for(container) or self.parent
         return container.adopted_cgroup or f"{parent}/{container.id}"
 
     def load_cgroup_paths(self, running: Iterable[Container]) -> None:

@@ -1,32 +1,33 @@
-"""Keeps the limits of the memory fence up to date, and records each kill as a shortage."""
+"""Limits the task that is growing and the builds, and records each kill as a shortage."""
 
 import asyncio
 import contextlib
 import logging
-import os
-from collections.abc import Callable, Iterable, Mapping
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
-from common.model.alert import Consumer, Shortage, ShortageKind
+from common.oom_scores import GROWER_SCORE, TASK_SCORE
 from worker.engine.engine import Engine
-from worker.engine.memory_fence import FIRST_TO_DIE, GROWER_SCORE, TASK_SCORE
-from worker.engine.model.container import BUILD, Container
-from worker.pressure import memory_limits
-from worker.pressure.memory_limits import Growth, Slot
+from worker.engine.model.container import Container
+from worker.pressure.memory_kills import Kill, Measurement, describe_kill
+from worker.pressure.memory_limits import HEADROOM, MB, Growth, Limiter, Machine
 from worker.pressure.shortage_log import ShortageLog
-from worker.runtime.cgroups.fence import fence_of
+from worker.runtime.cgroups.machine_memory import Swap
+from worker.runtime.cgroups.slots import MemoryUsage, own_slot, slot_of
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 1.0  # between two looks at the fence as a whole, which read three files
-_CALM_LOOKS = 20  # after so many looks without a change, all containers are measured anyway
-_PAUSE_S = 0.2  # at least between two looks, however many processes are killed
-_AMPLE = 4 << 30  # more than a task takes between two looks
-_AMPLE_LOOKS = 5  # with ample memory, the tasks that start in so many looks are measured together
-_BACKUP_NAMES = "shoal-"  # the containers of builds have random names
+_UNGUARDED_PAUSE_S = 1.0
+_CALM_S = 20.0  # after so long without a change, all containers are measured anyway
+_LOOKS_AFTER_START = 5  # the tasks that start in so many looks are measured together
 _KILLS_MAX = 256  # that wait for the next measurement
+_READINGS_MAX = 3
+_STEADY = 4 * MB  # between two readings of a slot
 
 
 class _Running(NamedTuple):
@@ -34,29 +35,11 @@ class _Running(NamedTuple):
     cgroup: str
 
 
-class _Totals(NamedTuple):
-    """What the fence holds, and its limit."""
-
-    held: int = 0
-    limit: int = 0
-
-
-class _Measurement(NamedTuple):
-    fence_limit: int
-    used: Mapping[str, int]
-    growth: Growth
-
-
-class _Kill(NamedTuple):
-    container: Container
-    process: str
-    at_own_limit: bool
-
-
 class MemoryGuard:
     """Knows what each container holds, which has grown, and how much tasks can still get.
 
-    With `resource_guards = false`, it only measures and records kills.
+    It looks at the machine's available memory up to ten times a second, and measures the containers
+    when that has changed. With `resource_guards = false`, it only measures and records kills.
     """
 
     def __init__(
@@ -67,282 +50,207 @@ class MemoryGuard:
         *,
         total: Callable[[], int],
         available: Callable[[], int],
-        swap: Callable[[], int],
+        swap: Callable[[], Swap],
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`total`, `available` and the free `swap` are the machine's, in bytes. They may block."""
+        """`total`, `available` and `swap` are the machine's, in bytes. They may block."""
         self._engine = engine
-        self._fence = engine.fence
-        self._memory = engine.fence.memory
+        self._slots = engine.slots
+        self._memory = engine.slots.memory
         self._shortages = shortages
         self._clock = clock
         self._read_total = total
         self._read_available = available
         self._read_swap = swap
-        self._wake = asyncio.Event()
-        self._kills: list[_Kill] = []
-        self._totals = _Totals()
-        self._has_started = False  # whether a container has entered the fence since `measure`
-        self._slots: list[Slot] = []
-        self._inside = Growth()  # of the tasks in the fence
-        self._anywhere = Growth()  # of all containers
+        self._monotonic = monotonic
+        self._kills: list[Kill] = []
+        self._has_started = False  # whether a container has started since `measure`
+        self._machine = Machine()  # at the last look
+        self._measured = Measurement(self._machine, {}, {}, Growth())
+        self._held_by_builds = 0
+        self._task_growth = Growth()  # of the tasks that have a slot
+        self._limiters: dict[str, Limiter] = {}  # by slot
+        self._giving_way = 0  # what containers with a higher score than the grower's hold
         # The id of the grower whose score is raised. None: an earlier daemon may have raised any.
         self._raised: str | None = None
-        # Bytes that each running container holds, without caches, by the container's id.
-        self.used: Mapping[str, int] = {}
-        # Returns the score that a task would start with, by its id and its container's variables;
-        # None if the task is unknown. Replaced when an agent is created.
-        self.score_of_task: Callable[[str, Iterable[str]], int | None] = lambda *_: None
-        self._rescored: set[str] = set()  # ids of containers that `_rescore` has dealt with
-        self._fence.first_limits = self._first_limits
-        self._fence.on_kill = self._on_kill
+        self._slots.on_start = self._on_start
+        self._slots.on_kill = self._on_kill
+        self._slots.room_for_builds = lambda: self.available
+
+    @property
+    def used(self) -> Mapping[str, int]:
+        """Bytes that each running container holds, without caches, by the container's id."""
+        return self._measured.used
 
     @property
     def available(self) -> int:
         """Bytes that tasks can still get before one is killed. Builds give way to them."""
-        tasks = sum(slot.held for slot in self._slots if slot.path != self._fence.builds)
-        return max(self._totals.limit - tasks - memory_limits.margin(self._totals.limit), 0)
-
-    @property
-    def _step(self) -> int:
-        return memory_limits.growth_step(self._totals.limit)
+        return max(self._measured.machine.available + self._held_by_builds - HEADROOM, 0)
 
     async def open(self) -> None:
-        """Measure for the first time, and clean up after an earlier daemon."""
-        await run_in_thread_shielded(self._fence.remove_stray_slots, self._engine.list(all=True))
-        if not self._fence.enabled:
-            await run_in_thread_shielded(self._memory.lift, self._fence.path)
+        """Clean up after an earlier daemon, and measure for the first time."""
+        await run_in_thread_shielded(self._slots.clean_up, self._engine.list(all=True))
         await self.measure()
 
     async def run(self) -> None:
         """Follow the use of memory until cancelled. The shim then lifts the limits."""
-        calm = 0
-        while True:
-            await asyncio.sleep(_PAUSE_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S - _PAUSE_S):
-                    await self._wake.wait()
-            calm += 1
-            try:
-                after_start = _AMPLE_LOOKS if self.available > _AMPLE else 1
-                looks = after_start if self._has_started else _CALM_LOOKS
-                is_due = self._wake.is_set() or calm >= looks
-                if is_due or await self._has_changed():
-                    calm = 0
-                    await self.measure()
-            except OSError as error:
-                log.warning("cannot measure the memory of containers: %s", error)
+        loop = asyncio.get_running_loop()
+        stop = threading.Event()
+        # A build or a pull can keep all shared threads busy.
+        thread = ThreadPoolExecutor(1, "memory")
+        try:
+            while True:
+                try:
+                    await loop.run_in_executor(thread, self._watch, stop)
+                    await self.measure(thread)
+                except OSError as error:
+                    log.warning("cannot measure the memory of containers: %s", error)
+                    await asyncio.sleep(_UNGUARDED_PAUSE_S)
+        finally:
+            stop.set()
+            await run_in_thread_shielded(thread.shutdown)
 
-    async def _has_changed(self) -> bool:
-        """Whether the limits are out of date by enough to use up a part of the margin."""
-        now, last = await run_in_thread_shielded(self._read_totals), self._totals
-        drift = abs(now.held - last.held) + abs(now.limit - last.limit)
-        return drift > memory_limits.margin(last.limit) // 4
-
-    async def measure(self) -> None:
+    async def measure(self, thread: ThreadPoolExecutor | None = None) -> None:
         """Measure all containers, set the limits, and record the kills since the last time."""
-        self._wake.clear()
         self._has_started = False
         kills = self._kills
         self._kills = []
-        known = self._engine.list(all=True)
         cgroup = self._engine.freezer.cgroup
+        known = self._engine.list(all=True)
         running = [_Running(each, cgroup(each)) for each in known if each.has_process]
-        earlier = _Measurement(self._totals.limit, self.used, self._anywhere)
-        await run_in_thread_shielded(self._update, running)
+        killed_in = {slot_of(cgroup(kill.container)) for kill in kills}
+        earlier = self._measured
+        await asyncio.get_running_loop().run_in_executor(thread, self._update, running, killed_in)
         for kill in kills:
-            self._shortages.record(self._shortage(kill, earlier))
-        if self._fence.enabled:
-            await self._rescore(running)
+            self._shortages.record(describe_kill(kill, earlier, self._measured, self._clock.now()))
 
-    async def _rescore(self, running: list[_Running]) -> None:
-        """Let the apps that 0.5.0 has started with a database's score die before the database.
+    def _on_start(self) -> None:
+        self._has_started = True
 
-        They cannot enter the fence, because memory stays counted where it was first used.
-        """
-        self._rescored &= self.used.keys()
-        for container, cgroup in running:
-            is_protected = container.task_id and not container.host_config.oom_score_adj
-            if not is_protected or container.id in self._rescored:
-                continue
-            score = self.score_of_task(container.task_id, container.config.env or ())
-            if score is not None:
-                self._rescored.add(container.id)
-            if score:
-                await run_in_thread_shielded(self._fence.replace_score, cgroup, 0, score)
+    def _on_kill(self, container: Container, process: str) -> None:
+        if len(self._kills) < _KILLS_MAX:
+            at_own_limit = bool(container.killed_at_own_limit)
+            has_slot = bool(self._slots.slot_for(container))
+            self._kills.append(Kill(container, process, at_own_limit, has_slot))
 
     # --- in a thread
 
-    def _read_totals(self) -> _Totals:
-        # If the fence changes meanwhile, the larger figure errs on the side of not killing.
-        before = self._held(self._fence.path)
-        available = self._read_available()
-        held = max(before, self._held(self._fence.path))
-        limit = memory_limits.fence_limit(
-            total=self._read_total(), available=available, held=held, limit=self._totals.limit
-        )
-        return _Totals(held, limit)
+    def _watch(self, stop: threading.Event) -> None:
+        """Keep the limits up to date, and return when the containers have to be measured."""
+        began = self._monotonic()
+        looks = 0
+        while not stop.wait(self._machine.pause_s if self._slots.enabled else _UNGUARDED_PAUSE_S):
+            looks += 1
+            self._look()
+            if self._kills or self._machine.differs_from(self._measured.machine):
+                return
+            if self._has_started and looks >= _LOOKS_AFTER_START:
+                return
+            if self._monotonic() - began >= _CALM_S:
+                return
+            for slot, limiter in self._limiters.items():
+                if limiter.limit:
+                    self._update_limit(slot, limiter)
 
-    def _held(self, path: str) -> int:
+    def _look(self) -> None:
+        swap = self._read_swap() if self._machine.swap.total else Swap()
+        self._machine = Machine(self._machine.total, self._read_available(), swap)
+
+    def _update(self, running: list[_Running], killed_in: set[str]) -> None:
+        machine = Machine(self._read_total(), self._read_available(), self._read_swap())
+        usages = {each.container.id: self._usage(each.cgroup) for each in running}
+        used = {id: usage.held for id, usage in usages.items()}
+        containers = {container.id: container for container, _ in running}
+        growth = self._measured.growth.after(used, machine.step)
+        builds = [each for each in running if slot_of(each.cgroup) == self._slots.builds]
+        self._machine = machine
+        self._held_by_builds = sum(used[build.id] for build, _ in builds)
+        self._measured = Measurement(machine, containers, used, growth)
+        tasks = [each for each in running if own_slot(each.cgroup)]
+        grower = self._find_grower(tasks, usages) if self._slots.enabled else None
+        self._giving_way = _held_above(grower.container, self._measured) if grower else 0
+        limited = [grower] if grower else []
+        if self._slots.enabled and self._held_by_builds >= HEADROOM:
+            limited += builds
+        self._set_limits(limited, killed_in)
+        # What has a higher score has to stay ahead of the grower.
+        self._set_scores(tasks, grower if self._giving_way < HEADROOM else None)
+
+    def _usage(self, path: str) -> MemoryUsage:
         try:
-            return self._memory.held(path)
+            return self._memory.usage(path)
         except FileNotFoundError:
-            return 0
+            return MemoryUsage()
 
-    def _update(self, running: list[_Running]) -> None:
-        self._totals = self._read_totals()
-        self.used = {each.container.id: self._held(each.cgroup) for each in running}
-        tasks = [
-            each
-            for each in running
-            if each.container.task_id and fence_of(each.cgroup) == self._fence.path
-        ]
-        self._anywhere = self._anywhere.after(self.used, self._step)
+    def _find_grower(
+        self, tasks: list[_Running], usages: Mapping[str, MemoryUsage]
+    ) -> _Running | None:
         # Growth within a reservation is what the user has asked for.
         unreserved = {
-            task.id: max(self.used[task.id] - task.host_config.memory_reservation, 0)
+            task.id: max(usages[task.id].total - task.host_config.memory_reservation, 0)
             for task, _ in tasks
         }
-        self._inside = self._inside.after(unreserved, self._step)
-        builds = Slot(self._fence.builds, self._held(self._fence.builds), FIRST_TO_DIE)
-        share = memory_limits.share_with_swap(self._totals.limit, len(tasks), self._read_swap())
-        self._slots = [*(self._slot(task, share) for task in tasks), builds]
-        if self._fence.enabled:
-            self._set_limits()
-        self._set_scores(tasks, builds)
+        self._task_growth = self._task_growth.after(unreserved, self._machine.step)
+        grower = self._task_growth.grower
+        return next((task for task in tasks if grower and task.container.id == grower.id), None)
 
-    def _slot(self, task: _Running, share: int) -> Slot:
-        container = task.container
-        return Slot(
-            path=os.path.dirname(task.cgroup),
-            held=self.used[container.id],
-            score=container.host_config.oom_score_adj,
-            reserved=container.host_config.memory_reservation,
-            allowance=max(self._inside.allowance(container.id, self._step), share),
-        )
+    def _set_limits(self, limited: list[_Running], killed_in: set[str]) -> None:
+        """Follow the slots of the containers `limited`, and lift the limits of all others."""
+        slots = {slot_of(cgroup) for _, cgroup in limited}
+        for slot in self._limiters.keys() - slots:
+            self._memory.lift(slot)
+        self._limiters = {slot: self._limiters.get(slot) or Limiter() for slot in slots}
+        for _, cgroup in limited:
+            with contextlib.suppress(OSError):  # the container has ended
+                self._memory.hide_slot_limit(cgroup, self._machine.total)
+        for slot, limiter in self._limiters.items():
+            if slot in killed_in:
+                limiter.note_kill()
+            self._update_limit(slot, limiter)
 
-    def _set_limits(self) -> None:
-        fence = self._totals.limit
-        slots = [slot._replace(limit=self._limit(slot.path)) for slot in self._slots]
-        present = {slot.path: slot.limit for slot in slots}
-        present[self._fence.path] = self._limit(self._fence.path)
-        limits = memory_limits.slot_limits(fence, slots) | {self._fence.path: fence}
-        for path, limit in limits.items():
-            if abs(limit - present[path]) > memory_limits.margin(fence) // 8:
-                # The cgroup may be gone, or have grown; the next look then corrects the limit.
-                with contextlib.suppress(OSError):
-                    self._memory.set_limit(path, limit)
-        reserved = {slot.path: slot.reserved for slot in slots if slot.reserved}
-        for path, size in (reserved | {self._fence.path: sum(reserved.values())}).items():
-            with contextlib.suppress(OSError):
-                self._memory.pass_on_reservation(path, size)
+    def _update_limit(self, slot: str, limiter: Limiter) -> None:
+        usage = self._look_at(slot)
+        giving_way = 0 if slot == self._slots.builds else self._giving_way
+        limit = limiter.next_limit(self._monotonic(), usage, self._machine, giving_way)
+        if limit == limiter.limit:
+            return
+        # The slot may be gone, or have grown; the next look then corrects the limit.
+        with contextlib.suppress(OSError):
+            if limit is None:
+                self._memory.lift(slot)
+            else:
+                self._memory.set_limit(slot, limit)
+            limiter.limit = limit
 
-    def _limit(self, path: str) -> int:
-        try:
-            return self._memory.limit(path)
-        except FileNotFoundError:
-            return 0
+    def _look_at(self, slot: str) -> MemoryUsage:
+        """Look at the machine, and return what `slot` used at that moment, or rather more."""
+        after = self._usage(slot)
+        for _ in range(_READINGS_MAX):
+            before = after
+            self._look()
+            after = self._usage(slot)
+            if abs(after.total - before.total) <= _STEADY:
+                break
+        return max(before, after)
 
-    def _set_scores(self, tasks: list[_Running], builds: Slot) -> None:
-        """Make the grower the kernel's first choice while the fence is nearly full.
-
-        Builds go first, and a score that a user has set stays.
-        """
-        fence = self._totals.limit
-        is_tight = fence - self._totals.held < 2 * self._step
-        grower = self._inside.grower
-        has_builds = builds.held >= memory_limits.margin(fence)
-        raised = ""
-        if self._fence.enabled and grower and is_tight and not has_builds:
-            raised = grower.id
+    def _set_scores(self, tasks: list[_Running], first: _Running | None) -> None:
+        """Make the task `first` the kernel's first choice, unless a user has set its score."""
+        raised = first.container.id if first else ""
         for container, cgroup in tasks:
             if container.host_config.oom_score_adj != TASK_SCORE:
                 continue
             if container.id == raised:
-                self._fence.replace_score(cgroup, TASK_SCORE, GROWER_SCORE)
+                self._slots.replace_score(cgroup, TASK_SCORE, GROWER_SCORE)
             elif self._raised is None or container.id == self._raised:
-                self._fence.replace_score(cgroup, GROWER_SCORE, TASK_SCORE)
+                self._slots.replace_score(cgroup, GROWER_SCORE, TASK_SCORE)
         self._raised = raised
 
-    def _first_limits(self, container: Container, path: str) -> dict[str, int]:
-        """Return the limits for a container that starts in the slot `path`, and for the fence."""
-        self._has_started = True
-        if self.available > _AMPLE and path != self._fence.builds:
-            # Measuring again would slow each start down. `measure` corrects the limit.
-            return {path: self.available}
-        totals = self._read_totals()
-        builds = Slot(self._fence.builds, self._held(self._fence.builds), FIRST_TO_DIE)
-        slots = [Slot("tasks", max(totals.held - builds.held, 0), score=0), builds]
-        if path != builds.path:
-            host = container.host_config
-            new = Slot(path, 0, host.oom_score_adj, reserved=host.memory_reservation)
-            tasks = len(self._slots)  # the new one counts in place of the builds
-            share = memory_limits.share_with_swap(totals.limit, tasks, self._read_swap())
-            slots.append(new._replace(allowance=share))
-        limit = memory_limits.slot_limits(totals.limit, slots)[path]
-        return {path: limit, self._fence.path: totals.limit}
 
-    # --- kills
-
-    def _on_kill(self, container: Container, process: str) -> None:
-        if len(self._kills) < _KILLS_MAX:
-            self._kills.append(_Kill(container, process, bool(container.killed_at_own_limit)))
-        self._wake.set()
-
-    def _shortage(self, kill: _Kill, earlier: _Measurement) -> Shortage:
-        container = kill.container
-        before = earlier.growth.before(container.id)
-        if kill.at_own_limit:
-            kind = ShortageKind.TASK_MEMORY
-            victim = _consumer(container, before, container.host_config.memory)
-            grower: Consumer | None = victim
-        else:
-            kind = ShortageKind.NODE_MEMORY
-            victim = _consumer(container, before, self._held_at_kill(container, earlier))
-            grower = self._grower(victim, container, earlier)
-        return Shortage(
-            kind=kind, at=self._clock.now(), victim=victim, process=kill.process, grower=grower
-        )
-
-    def _held_at_kill(self, victim: Container, earlier: _Measurement) -> int:
-        """Estimate what a container held when it was killed; it may have grown unseen.
-
-        In the fence, it must have had the room that the others do not hold.
-        """
-        left = self.used.get(victim.id, 0)
-        measured = max(left, earlier.used.get(victim.id, 0))
-        if not self._fence.slot_for(victim):
-            return measured
-        fence = min(earlier.fence_limit, self._totals.limit)
-        return max(measured, fence - memory_limits.margin(fence) - (self._totals.held - left))
-
-    def _grower(
-        self, victim: Consumer, killed: Container, earlier: _Measurement
-    ) -> Consumer | None:
-        """Return what has grown last: the victim, or another container."""
-        grower = self._anywhere.grower
-        is_another = grower is not None and grower.id != killed.id
-        # What the victim grew before another container became the grower is not the cause.
-        unseen = victim.now - earlier.used.get(killed.id, 0)
-        growth = unseen if is_another else victim.now - victim.before
-        if growth >= self._step:
-            return victim
-        for container in self._engine.list(all=True):
-            if grower and container.id == grower.id:
-                return _consumer(container, grower.before, self.used[grower.id])
-        return None
-
-
-def _consumer(container: Container, before: int, now: int) -> Consumer:
-    labels = container.config.labels or {}
-    if container.task_id:
-        return Consumer(
-            name=labels.get("com.docker.swarm.service.name", container.name),
-            service_id=labels.get("com.docker.swarm.service.id", ""),
-            task_id=container.task_id,
-            before=before,
-            now=now,
-        )
-    name = container.name
-    if container.owner == BUILD:
-        name = "a backup" if container.name.startswith(_BACKUP_NAMES) else "a build"
-    return Consumer(name=name, before=before, now=now)
+def _held_above(task: Container, measured: Measurement) -> int:
+    """Return what the containers hold whose score is higher than that of `task`."""
+    score = task.host_config.oom_score_adj
+    return sum(
+        measured.used[other.id]
+        for other in measured.containers.values()
+        if other.host_config.oom_score_adj > score
+    )

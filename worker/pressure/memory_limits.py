@@ -1,81 +1,104 @@
-"""Decides the limits of the memory fence and of its slots. Does no I/O; all sizes are in bytes.
+"""Decides which task is growing, and what its limit is. Does no I/O; all sizes are in bytes.
 
-The kernel kills the largest process in the cgroup that is full, which may be the neighbor of fifty
-small ones. So each slot's limit ends a margin before the fence is full: what grows fast reaches its
-own limit first. Once it has taken the room, its neighbors may go on to the fence, where the scores
-make the kernel choose the grower.
+Without a limit, the kernel kills only after it has evicted the code of every program, and the whole
+machine stalls for seconds. So what is growing gets all available memory but a small headroom. A
+limit that is too high costs that stall, as with Docker. One that is too low kills a healthy task.
+So each doubt is decided for the higher limit.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Mapping
 from typing import NamedTuple
 
+from worker.runtime.cgroups.machine_memory import Swap
+from worker.runtime.cgroups.slots import MemoryLimit, MemoryUsage
+
 MB = 1 << 20
-_SLACK = 16 * MB  # above what a cgroup holds, for the code that it runs
+HEADROOM = 32 * MB  # for the code of all other programs
+RECENT_S = 10.0
+_SLACK = 16 * MB  # above what a slot holds, for the code that it runs
+_FASTEST = 6000 * MB  # that programs take in a second
+_PAUSES_S = (0.1, 1.0)
 
 
-class Slot(NamedTuple):
-    """A task in the fence, or all builds and backups together."""
+class Machine(NamedTuple):
+    """The memory of the machine. `available` includes the caches that the kernel can drop."""
 
-    path: str
-    held: int
-    score: int  # `oom_score_adj`
-    limit: int = 0  # the present one; 0: none
-    reserved: int = 0
-    allowance: int = 0  # what it may hold beyond its reservation, at the cost of the grower
+    total: int = 0
+    available: int = 0
+    swap: Swap = Swap()
 
+    @property
+    def step(self) -> int:
+        """How much a container has to grow to count as the grower."""
+        return max(self.total // 16, 64 * MB)
 
-def headroom(total: int) -> int:
-    """Return what stays free for the code, the caches and the spikes of everything outside."""
-    return min(max(total // 10, 64 * MB), 512 * MB)
+    @property
+    def pause_s(self) -> float:
+        """How long the machine can be left alone."""
+        shortest, longest = _PAUSES_S
+        return min(max(self.available / _FASTEST, shortest), longest)
 
-
-def margin(fence: int) -> int:
-    """Return how much of the fence a growing task leaves for the code of its neighbors."""
-    return max(fence // 32, 32 * MB)
-
-
-def growth_step(fence: int) -> int:
-    """Return how much a container has to grow to count as the grower."""
-    return max(fence // 8, 64 * MB)
+    def differs_from(self, earlier: "Machine") -> bool:
+        """Whether the containers are worth measuring again."""
+        change = abs(self.available - earlier.available) + abs(self.swap.free - earlier.swap.free)
+        return change >= self.step // 4
 
 
-def share_with_swap(fence: int, tasks: int, swap: int) -> int:
-    """Return what each task may hold even in a full fence, if `swap` bytes of swap are free.
+class Limiter:
+    """Follows the size of one slot, and gives it a limit for as long as it grows."""
 
-    At a slot's limit, the kernel swaps out only that slot. A task that came last would then crawl
-    beside the idle pages of its neighbors, which go only when the fence itself is full.
-    """
-    return min(max(fence // max(tasks, 1), growth_step(fence)), swap)
+    def __init__(self) -> None:
+        self.limit: MemoryLimit | None = None  # the caller sets it, once the kernel has accepted it
+        self._high = 0
+        self._grew_at = 0.0
+        self._rooms: deque[tuple[float, int]] = deque()
+
+    def note_kill(self) -> None:
+        """Keep the limit: a pool of workers replaces those that were killed."""
+        self._high = 0
+
+    def next_limit(
+        self, now_s: float, usage: MemoryUsage, machine: Machine, giving_way: int = 0
+    ) -> MemoryLimit | None:
+        """Record a measurement, and return the limit that the slot should have.
+
+        `giving_way` is the memory of containers that the kernel kills first, so it counts as free.
+        """
+        self._follow_growth(now_s, usage, machine.step)
+        if now_s - self._grew_at > RECENT_S:
+            self._rooms.clear()
+            return None
+        # A neighbor may free its memory, and this slot take it, before the next measurement. So the
+        # limit rises at once, and falls late.
+        self._rooms.append((now_s, usage.held + machine.available + giving_way - HEADROOM))
+        while now_s - self._rooms[0][0] > RECENT_S:
+            self._rooms.popleft()
+        room = max(room for _, room in self._rooms)
+        swap = max(usage.swapped + machine.swap.free - machine.swap.total // 10, 0)
+        # While swap is free, the kernel has to be able to move the idle pages of neighbors there.
+        memory = room + max(swap - usage.swapped, 0)
+        present = self.limit or MemoryLimit(0, 0)
+        return MemoryLimit(
+            memory=_not_below_use(memory, usage.held, present.memory),
+            total=_not_below_use(room + swap, usage.total, present.total),
+            swap=swap if machine.swap.total else None,
+        )
+
+    def _follow_growth(self, now_s: float, usage: MemoryUsage, step: int) -> None:
+        if usage.total >= self._high + MB:
+            self._high = usage.total
+            self._grew_at = now_s
+        elif usage.total <= self._high - step:
+            self._high = usage.total
+        # It may be the limit that keeps the slot from growing.
+        if self.limit and usage.total > self.limit.total - _SLACK:
+            self._grew_at = now_s
 
 
-def fence_limit(*, total: int, available: int, held: int, limit: int) -> int:
-    """Return the new limit of a fence that holds `held` and has the limit `limit` (0: none).
-
-    `available` includes all caches, so that a database's cache does not shrink the fence.
-    """
-    return _not_below_use(held + available - headroom(total), held, limit)
-
-
-def slot_limits(fence: int, slots: Sequence[Slot]) -> dict[str, int]:
-    """Return the new limit of each slot, by its path.
-
-    The memory of slots with a higher score counts as free, because the kernel kills them first.
-    """
-    held_up_to = {
-        score: sum(slot.held for slot in slots if slot.score <= score)
-        for score in {slot.score for slot in slots}
-    }
-    limits = {}
-    for slot in slots:
-        wanted = slot.held + fence - held_up_to[slot.score] - margin(fence)
-        wanted = max(wanted, slot.reserved + slot.allowance)
-        limits[slot.path] = _not_below_use(wanted, slot.held, slot.limit)
-    return limits
-
-
-def _not_below_use(wanted: int, held: int, limit: int) -> int:
+def _not_below_use(wanted: int, used: int, limit: int) -> int:
     """Return `wanted`, or more if it would kill. The slack never raises a limit, or it creeps."""
-    floor = held + _SLACK
+    floor = used + _SLACK
     return max(wanted, min(floor, limit or floor))
 
 
@@ -84,7 +107,6 @@ class Grower(NamedTuple):
 
     id: str
     before: int  # what it held before
-    neighbors: frozenset[str]  # the containers that ran when it last grew
 
 
 class Growth(NamedTuple):
@@ -105,19 +127,10 @@ class Growth(NamedTuple):
         before = lows[most]
         if grower and grower.id == most:
             before = min(before, grower.before)
-        return Growth(held, Grower(most, before, frozenset(held) - {most}))
+        return Growth(held, Grower(most, before))
 
     def before(self, name: str) -> int:
         """Return what a container held before it grew."""
         if self.grower and self.grower.id == name:
             return self.grower.before
         return (self.lows or {}).get(name, 0)
-
-    def allowance(self, name: str, step: int) -> int:
-        """Return what a container may hold even if the grower has to die for it.
-
-        With more, it would be the grower itself. One that came after the grower gets nothing.
-        """
-        if self.grower and name not in self.grower.neighbors:
-            return 0
-        return (self.lows or {}).get(name, 0) + step

@@ -1,5 +1,10 @@
-"""When an app or a build takes all memory of a small machine, only the offender is killed."""
+"""When an app or a build takes all memory of a small machine, only the offender is killed.
 
+A task that needs only what is available is never killed.
+"""
+
+import json
+import os
 import subprocess
 import sys
 from functools import partial
@@ -23,12 +28,15 @@ def machine(cluster):
     cluster.up(1)
     cluster.load(greedy.archive(cluster.directory))
     [machine] = cluster.machines
-    create(machine, "app", "exec sleep 999", mounts=[{"Type": "volume", "Target": "/uploads"}])
+    pipes = cluster.directory / "pipes"
+    pipes.mkdir()
+    os.mkfifo(pipes / "result")
+    shared = {"Type": "bind", "Source": str(pipes), "Target": "/pipes", "ReadOnly": True}
+    uploads = {"Type": "volume", "Target": "/uploads"}
+    create(machine, "app", "exec sleep 999", mounts=[uploads, shared])
     for name, size in BYSTANDERS.items():
-        create(machine, name, f"exec eat-memory {size}", stateful=name == "db")
+        create(machine, name, f"exec eat-memory {size}", stateful=name == "db", mounts=[shared])
         wait_until(partial(is_whole, machine, name), f"{name} has its memory", WAIT_S)
-    # Until the daemon has measured the site, that is a grower, too.
-    wait_until(lambda: limits_allow_for_site(machine), "the limits are up to date", WAIT_S)
     return machine
 
 
@@ -65,23 +73,40 @@ def shoal(machine, *words):
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
 
 
-def limits(machine):
-    """Return the limits of the fence and of its slots, as the machine sees them."""
+def limited_slots(machine):
+    """Return the number of slots that have a limit, as the machine sees them."""
     script = (
         "cd /sys/fs/cgroup; cd memory 2>/dev/null; "
-        "find shoal/fence -maxdepth 2 -name memory.max -o -maxdepth 2 -name memory.limit_in_bytes"
+        "cat shoal/task-*/memory.max shoal/task-*/memory.limit_in_bytes 2>/dev/null; true"
     )
-    return machine.exec("sh", "-c", script + " | xargs cat").split()
+    limits = machine.exec("sh", "-c", script).split()
+    assert limits
+    return sum(limit != "max" and int(limit) < 1 << 62 for limit in limits)
 
 
-def limits_allow_for_site(machine):
-    """Whether the app's slot, which is the smallest, ends before the fence is full."""
-    sizes = [int(limit) for limit in limits(machine) if not is_unlimited(limit)]
-    return max(sizes) - min(sizes) > (BYSTANDERS["site"] + 16) * MB
+def available_mb(machine):
+    program = "from worker.runtime.cgroups.machine_memory import *; print(available_memory())"
+    return int(machine.exec(sys.executable, "-c", program)) // MB
 
 
-def is_unlimited(limit):
-    return limit == "max" or int(limit) > 1 << 62
+def run_in(machine, service, script, *flags):
+    """Run `script` in the service's task, and return its exit code."""
+    container = container_of(machine, service)
+    return shoal(machine, "exec", *flags, container, "sh", "-c", script).returncode
+
+
+def test_a_task_can_use_nearly_all_that_is_available(machine):
+    assert run_in(machine, "app", f"ONCE=1 eat-memory {available_mb(machine) - 60}") == 0
+    assert bystanders_are_whole(machine)
+
+
+@pytest.mark.parametrize("neighbor", ["db", "site"])
+def test_a_task_can_take_what_a_neighbor_has_just_freed(machine, neighbor):
+    eat = f"ONCE=1 eat-memory {available_mb(machine) - 80}"
+    for _ in range(3):
+        assert run_in(machine, neighbor, f"{eat}; echo $? >/pipes/result", "-d") == 0
+        assert run_in(machine, "app", f'[ "$(cat /pipes/result)" = 0 ] && {eat}') == 0
+    assert bystanders_are_whole(machine)
 
 
 def test_fifty_small_processes_are_killed_instead_of_a_large_neighbor(machine):
@@ -116,10 +141,28 @@ def test_a_task_that_the_node_has_no_room_for_says_so(machine):
     assert bystanders_are_whole(machine)
 
 
+def test_a_preview_that_calls_itself_stateful_is_killed_like_any_task(machine, tmp_path: Path):
+    service = {"image": greedy.NAME, "command": "eat-memory 2000 1 100", "restart": "no"}
+    service["deploy"] = {"labels": {"shoal.stateful": "on"}}
+    file = tmp_path / "compose.yaml"
+    file.write_text(json.dumps({"services": {"app": service}}))
+    flags = "--resolve-image", "never", "--detach", "--expires", "1d", "-c", str(file)
+    done = shoal(machine, "stack", "deploy", *flags, "pr-9")
+    assert done.returncode == 0, done.stderr
+
+    def errors():
+        tasks = machine.api.get("/tasks", filters={"service": ["pr-9_app"]})
+        return [task["Status"].get("Err", "") for task in tasks]
+
+    wait_until(lambda: any("the node had no more" in e for e in errors()), "it fails", WAIT_S)
+    assert bystanders_are_whole(machine)
+
+
 def test_no_limit_outlasts_the_daemon(machine):
-    assert not any(map(is_unlimited, limits(machine)))
+    create(machine, "slow", "exec eat-memory 300 1 10")
+    wait_until(lambda: held(machine, "slow") > 100 * MB, "it is the grower", WAIT_S)
+    assert limited_slots(machine) == 1
     machine.kill_daemon()
-    wait_until(lambda: all(map(is_unlimited, limits(machine))), "they are lifted", WAIT_S)
+    wait_until(lambda: not limited_slots(machine), "the limit is lifted", WAIT_S)
     machine.start_daemon()
-    assert not any(map(is_unlimited, limits(machine)))
     assert bystanders_are_whole(machine)

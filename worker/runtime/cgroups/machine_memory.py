@@ -5,10 +5,18 @@ has its limit, and contains the daemon and all containers. The top cgroup of a h
 """
 
 import os
+from typing import NamedTuple
 
 from worker.runtime.cgroups.base import ROOT, parse_key_values, parse_limit, read, read_or_default
 
 _PROC = "/proc"
+
+
+class Swap(NamedTuple):
+    """The bytes of a machine's swap."""
+
+    total: int = 0
+    free: int = 0
 
 
 def machine_memory(root: str = ROOT) -> int:
@@ -27,11 +35,18 @@ def available_memory(root: str = ROOT, proc: str = _PROC) -> int:
     return available
 
 
+def swap_space(root: str = ROOT, proc: str = _PROC) -> Swap:
+    """Return the machine's swap. One with a limit has none: what it may use is not known."""
+    if _top_limit(root):
+        return Swap()
+    return Swap(_meminfo(proc, "SwapTotal"), _meminfo(proc, "SwapFree"))
+
+
 def free_swap(root: str = ROOT, proc: str = _PROC) -> int:
-    """Return the bytes that a cgroup at its limit can swap out; 0 if that is not known."""
-    if _top_limit(root) or read_or_default(f"{proc}/sys/vm/swappiness", "").strip() == "0":
+    """Return the bytes that the kernel is ready to swap out; 0 if that is not known."""
+    if read_or_default(f"{proc}/sys/vm/swappiness", "").strip() == "0":
         return 0
-    return _meminfo(proc, "SwapFree")
+    return swap_space(root, proc).free
 
 
 def _physical_memory() -> int:

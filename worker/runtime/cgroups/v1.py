@@ -36,7 +36,7 @@ from worker.runtime.cgroups.base import (
     write,
     write_all,
 )
-from worker.runtime.cgroups.fence import own_slot
+from worker.runtime.cgroups.slots import own_slot
 
 _THROTTLES = {
     "rbps": "read_bps_device",

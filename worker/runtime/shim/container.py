@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from worker.runtime import state_file
-from worker.runtime.cgroups.fence import OomState
+from worker.runtime.cgroups.slots import OomState
 from worker.runtime.init import exec
 from worker.runtime.plan import LogSettings
 from worker.runtime.shim import oom_events

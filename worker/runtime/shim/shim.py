@@ -123,7 +123,7 @@ class Shim:
         return action(request, fds)
 
     def _on_daemon_gone(self) -> None:
-        self._supervisor.lift_fences()
+        self._supervisor.lift_limits()
         for container in self._containers.values():
             container.followed = False
         self._reactor.call_later(_LONELY_S, self._check_lonely)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from worker.runtime import cgroups, state_file
-from worker.runtime.cgroups.fence import MemoryController, OomState, fence_of, own_slot
+from worker.runtime.cgroups.slots import MemoryController, OomState, own_slot, parents_of, slot_of
 from worker.runtime.init import exec
 from worker.runtime.plan import ContainerPlan
 from worker.runtime.reactor import READ, URGENT, Reactor
@@ -47,8 +47,8 @@ class Supervisor:
         self._link = link
         self.containers: dict[str, Container] = {}
         self._memory = MemoryController(hierarchy)
-        self._parents: set[str] = set()  # of the containers' cgroups, or of their fences
-        self._fences: set[str] = set()
+        self._parents: set[str] = set()  # of the containers' cgroups, or of their slots
+        self._shared_slots: set[str] = set()
         self._boot_id = state_file.boot_id()
         self._ends = 0  # number of processes that have ended
         self._oom_log = OomLog()
@@ -135,7 +135,7 @@ class Supervisor:
     def watch_oom(self, container: Container, steps: ContainerPlan) -> None:
         if (steps.resources.get("memory") or {}).get("limit"):
             container.oom = self._hierarchy.watch_oom(steps.cgroup)
-        else:  # it also reports kills at the limit of the fence
+        else:  # it also reports kills at the limit of its slot, or of the machine
             with contextlib.suppress(OSError):  # the memory controller may be off
                 container.oom = self._hierarchy.watch_oom(steps.cgroup)
         if container.oom:
@@ -470,19 +470,19 @@ class Supervisor:
 
     def note_cgroup(self, path: str) -> None:
         """Remember the cgroups above a container's, to clean them up later."""
-        if fence := fence_of(path):
-            self._fences.add(fence)
-        self._parents.add(os.path.dirname(fence or path))
+        if slot_of(path) and not own_slot(path):
+            self._shared_slots.add(slot_of(path))
+        self._parents.update(parents_of(path))
 
-    def lift_fences(self) -> None:
-        """Remove the limits that the daemon has set, because nobody keeps them up to date now."""
-        for fence in self._fences:
-            with contextlib.suppress(OSError):
-                self._memory.lift(fence)
+    def lift_limits(self) -> None:
+        """Remove the limits of the memory guard, because nobody keeps them up to date now."""
+        slots = {slot_of(container.cgroup) for container in self.containers.values()}
+        for slot in filter(None, slots | self._shared_slots):
+            self._memory.lift(slot)
 
     def remove_parent_cgroups(self) -> None:
-        for fence in self._fences:
+        for slot in self._shared_slots:
             with contextlib.suppress(OSError):
-                self._hierarchy.remove(fence)
-        for parent in self._parents:
+                self._hierarchy.remove(slot)
+        for parent in sorted(self._parents, reverse=True):  # children first
             self._hierarchy.remove_unused_parent(parent)

@@ -1,55 +1,96 @@
-"""The limits of the memory fence, and their files in cgroup version 2."""
+"""The limit of the task that grows, and its files in both versions of cgroups."""
 
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from worker.pressure.memory_limits import (
-    MB,
-    Grower,
-    Growth,
-    Slot,
-    fence_limit,
-    headroom,
-    margin,
-    slot_limits,
+from worker.pressure.memory_limits import HEADROOM, MB, RECENT_S, Grower, Growth, Limiter, Machine
+from worker.runtime.cgroups import CgroupV1, CgroupV2
+from worker.runtime.cgroups.machine_memory import Swap
+from worker.runtime.cgroups.slots import (
+    MemoryController,
+    MemoryLimit,
+    MemoryUsage,
+    own_slot,
+    parents_of,
+    slot_of,
 )
-from worker.runtime.cgroups import CgroupV2
-from worker.runtime.cgroups.fence import MemoryController, fence_of, own_slot
 
-SIZES = st.integers(0, 4000 * MB)
 STEP = 64 * MB
+TASK = "task-0123456789abcdef"
 
 
-@given(available=SIZES, held=SIZES, room=SIZES)
-def test_the_fence_leaves_the_headroom_but_never_kills(
-    available: int, held: int, room: int
-) -> None:
-    total = available + held
-    old = held + room + 1
-    new = fence_limit(total=total, available=available, held=held, limit=old)
-    assert new > held
-    assert new <= old or new == total - headroom(total)
+def look(limiter, at_s, held, available, *, swapped=0, swap=(0, 0), giving_way=0):
+    """Give `limiter` a measurement in MiB, and return the limit of its memory in MiB, or None."""
+    machine = Machine(1024 * MB, available * MB, Swap(swap[0] * MB, swap[1] * MB))
+    usage = MemoryUsage(held * MB, swapped * MB)
+    limiter.limit = limiter.next_limit(100 + at_s, usage, machine, giving_way * MB)
+    return limiter.limit and limiter.limit.memory // MB
 
 
-@given(st.lists(SIZES, min_size=1, max_size=8), SIZES)
-def test_a_growing_task_reaches_its_limit_before_the_fence(held: list[int], free: int) -> None:
-    fence = sum(held) + free
-    slots = [Slot(str(n), size, 300, limit=size + 1) for n, size in enumerate(held)]
-    limits = slot_limits(fence, slots)
-    for slot in slots:
-        assert limits[slot.path] - slot.held == max(free - margin(fence), 1)
+@given(st.lists(st.tuples(st.floats(0.1, 20), st.integers(0, 1000), st.integers(0, 1000))))
+def test_a_limit_allows_what_is_available_and_never_kills_by_itself(looks):
+    limiter = Limiter()
+    now_s = 0
+    limit = None
+    for pause_s, wanted, available in looks:
+        now_s += pause_s
+        held = min(wanted, limit or wanted)
+        limit = look(limiter, now_s, held, available)
+        assert limit is None or limit >= max(held, held + available - HEADROOM // MB)
 
 
-def test_a_site_may_take_the_memory_of_builds_but_not_the_reverse() -> None:
-    slots = [Slot("site", 100 * MB, 300), Slot("builds", 200 * MB, 1000)]
-    assert slot_limits(500 * MB, slots) == {"site": 468 * MB, "builds": 368 * MB}
+def test_the_limit_rises_at_once_and_falls_late():
+    limiter = Limiter()
+    assert look(limiter, 0, 100, 200) == 268
+    assert look(limiter, 1, 102, 700) == 770
+    assert look(limiter, 2, 104, 100) == 770
+    assert look(limiter, 1 + RECENT_S, 106, 100) == 770
+    assert look(limiter, 2 + RECENT_S, 108, 100) == 176
 
 
-def test_a_task_can_use_its_reservation_in_a_full_fence() -> None:
-    slots = [Slot("a", 480 * MB, 300), Slot("b", 10 * MB, 300, reserved=200 * MB)]
-    assert slot_limits(500 * MB, slots)["b"] == 200 * MB
+def test_a_task_has_a_limit_only_while_it_grows():
+    limiter = Limiter()
+    assert look(limiter, 0, 500, 300)
+    assert look(limiter, 11, 480, 320) is None
+    assert look(limiter, 12, 500, 300) is None  # as after each garbage collection
+    assert look(limiter, 13, 502, 298) == 768
+    assert look(limiter, 30, 50, 750) is None
+    assert look(limiter, 31, 150, 650) == 768
+
+
+def test_a_leak_that_its_limit_has_stopped_keeps_that_limit():
+    limiter = Limiter()
+    assert look(limiter, 0, 700, 100) == 768
+    assert [look(limiter, at_s, 760, 20) for at_s in (20, 40, 60)] == [768] * 3
+
+
+def test_a_pool_that_replaces_its_killed_workers_keeps_its_limit():
+    limiter = Limiter()
+    look(limiter, 0, 740, 60)
+    limiter.note_kill()
+    assert look(limiter, 20, 720, 80) == 768
+
+
+def test_a_task_may_take_the_memory_of_builds():
+    assert look(Limiter(), 0, 100, 200, giving_way=300) == 568
+
+
+def test_a_leak_leaves_a_tenth_of_the_swap():
+    limiter = Limiter()
+    # The kernel may move 900 MiB there, of this task or of its idle neighbors.
+    assert look(limiter, 0, 700, 100, swap=(1000, 1000)) == 768 + 900
+    assert limiter.limit == MemoryLimit(1668 * MB, 1668 * MB, 900 * MB)
+    look(limiter, 1, 760, 40, swapped=900, swap=(1000, 100))
+    assert limiter.limit == MemoryLimit(776 * MB, 1668 * MB, 900 * MB)
+
+
+def test_swap_that_others_have_filled_takes_no_memory_from_a_task():
+    limiter = Limiter()
+    assert look(limiter, 0, 100, 700, swap=(1000, 0)) == 768
+    assert limiter.limit.total == 768 * MB
 
 
 def test_the_grower_is_the_last_to_grow_and_not_the_largest() -> None:
@@ -57,10 +98,7 @@ def test_the_grower_is_the_last_to_grow_and_not_the_largest() -> None:
     growth = growth.after({"large": 400 * MB, "leak": 20 * MB}, STEP)
     for size in range(20, 200):
         growth = growth.after({"large": 400 * MB, "leak": size * MB}, STEP)
-    assert growth.grower == Grower("leak", 20 * MB, frozenset({"large"}))
-    growth = growth.after({"large": 400 * MB, "leak": 200 * MB, "new": MB}, STEP)
-    allowances = [growth.allowance(name, STEP) for name in ("large", "leak", "new")]
-    assert allowances == [400 * MB + STEP, 0, 0]
+    assert growth.grower == Grower("leak", 20 * MB)
     assert growth.after({"large": 400 * MB}, STEP).grower is None
 
 
@@ -68,29 +106,58 @@ def test_what_a_new_daemon_finds_has_not_grown() -> None:
     assert Growth().after({"large": 400 * MB}, STEP).grower is None
 
 
-def test_only_cgroups_in_a_slot_belong_to_the_fence() -> None:
-    paths = ("a/b/fence/task-1f/1f00", "fence/builds/1f00", "shoal/1f00", "fence/1f00")
-    assert [fence_of(path) for path in paths] == ["a/b/fence", "fence", "", ""]
-    assert [own_slot(path) for path in paths] == ["a/b/fence/task-1f", "", "", ""]
+@pytest.mark.parametrize(
+    ("cgroup", "slot", "is_own", "parents"),
+    [
+        (f"a/b/{TASK}/1f00", f"a/b/{TASK}", True, ["a/b"]),
+        (f"{TASK}/1f00", TASK, True, [""]),
+        ("shoal/all-builds/1f00", "shoal/all-builds", False, ["shoal"]),
+        (f"shoal/fence/{TASK}/1f00", f"shoal/fence/{TASK}", True, ["shoal/fence", "shoal"]),
+        ("shoal/fence/builds/1f00", "shoal/fence/builds", False, ["shoal/fence", "shoal"]),
+        ("shoal/1f00", "", False, ["shoal"]),
+        ("builds/1f00", "", False, ["builds"]),
+        ("ci/task-1/1f00", "", False, ["ci/task-1"]),
+    ],
+)
+def test_a_parent_that_a_user_has_chosen_is_no_slot(cgroup, slot, is_own, parents):
+    assert slot_of(cgroup) == slot
+    assert own_slot(cgroup) == (slot if is_own else "")
+    assert parents_of(cgroup) == parents
+
+
+def write_files(directory: Path, files: dict[str, str]) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, text in files.items():
+        (directory / name).write_text(text)
 
 
 def test_the_files_of_cgroup_v2(tmp_path: Path) -> None:
-    slot = tmp_path / "fence/task-1"
-    slot.mkdir(parents=True)
-    files = {
-        "memory.current": "1000\n",
-        "memory.stat": "file 700\nshmem 100\nactive_file 400\ninactive_file 200\n"
-        "slab_reclaimable 50\n",
-        "memory.events": "max 0\noom 0\noom_kill 1\n",
-        "memory.max": "",
-        "../memory.max": "",
-    }
-    for name, text in files.items():
-        (slot / name).write_text(text)
+    limits = {"memory.max": "", "memory.swap.max": ""}
+    stat = "file 700\nshmem 100\nactive_file 400\ninactive_file 200\nslab_reclaimable 50\n"
+    files = {"memory.current": "1000\n", "memory.swap.current": "70\n", "memory.stat": stat}
+    write_files(tmp_path / TASK, limits | files | {"memory.events": "max 0\noom 0\noom_kill 1\n"})
     memory = MemoryController(CgroupV2(str(tmp_path)))
-    assert memory.held("fence/task-1") == 350
-    assert not memory.oom_state("fence/task-1").at_own_limit
-    memory.set_limit("fence/task-1", 512)
-    assert memory.limit("fence/task-1") == 512
-    memory.lift("fence")
-    assert (slot / "memory.max").read_text() == (slot / "../memory.max").read_text() == "max"
+    assert memory.usage(TASK) == (350, 70)
+    assert not memory.oom_state(TASK).at_own_limit
+    memory.set_limit(TASK, MemoryLimit(memory=512, total=600, swap=100))
+    assert [(tmp_path / TASK / name).read_text() for name in limits] == ["512", "100"]
+    memory.lift(TASK)
+    assert [(tmp_path / TASK / name).read_text() for name in limits] == ["max", "max"]
+
+
+def test_the_files_of_cgroup_v1(tmp_path: Path) -> None:
+    limits = {"memory.limit_in_bytes": "", "memory.memsw.limit_in_bytes": ""}
+    stat = "total_cache 700\ntotal_rss 300\ntotal_shmem 50\ntotal_swap 70\n"
+    slot = tmp_path / "memory" / TASK
+    write_files(slot, limits | {"memory.stat": stat})
+    memory = MemoryController(CgroupV1(str(tmp_path), ("memory", "pids", "freezer")))
+    assert memory.usage(TASK) == (350, 70)
+    memory.set_limit(TASK, MemoryLimit(memory=512, total=600, swap=100))
+    assert [(slot / name).read_text() for name in limits] == ["512", "600"]
+
+
+def test_the_slots_of_the_last_release_are_found_too(tmp_path: Path) -> None:
+    slots = [f"shoal/{name}" for name in ("all-builds", "fence/builds", f"fence/{TASK}", TASK)]
+    for path in (*slots, "shoal/1f00"):
+        (tmp_path / path).mkdir(parents=True)
+    assert sorted(MemoryController(CgroupV2(str(tmp_path))).slots("shoal")) == slots
