@@ -26,7 +26,7 @@ class Reason(enum.StrEnum):
     # The scheduler has found no node.
     NO_ROOM = enum.auto()  # stopping the task that this one replaces may help
     CROWDED_OUT = enum.auto()  # no room even without the task that this one replaces
-    NODES_FULL = enum.auto()  # they have too little free memory or disk space, as measured
+    NODES_FULL = enum.auto()  # other tasks are giving up the memory for a second copy
     NO_ROOM_FOR_TWO = enum.auto()  # it has memory only if the task that it replaces stops first
     NODES_UNFIT = enum.auto()  # each node lacks something, whatever runs on it
     NO_NEIGHBOR = enum.auto()  # the nodes are unfit, or not near a required other service

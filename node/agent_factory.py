@@ -208,7 +208,7 @@ def _handlers(
         sockets=TaskApiSockets(
             config.run_dir / "api", membership.open_task_api_stream, config.api_hosts
         ),
-        resources=ResourceReporter(partial(measure_resources, worker, config, clock)),
+        resources=ResourceReporter(partial(measure_resources, worker, config)),
     )
 
 

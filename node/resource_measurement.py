@@ -1,21 +1,17 @@
 """Collects what the guards of memory and disk have measured, for the node's `ResourceReport`."""
 
-from common.clock import Clock
 from common.config import DaemonConfig
 from common.protocol.node_resources import ResourceReport, TaskMemory
 from node.worker import Worker
 from worker.agent.usage_history import SERVICE
-from worker.pressure.resource_reporter import Measurement
 from worker.runtime.cgroups.machine_memory import free_swap, machine_memory
 
 
-def measure_resources(worker: Worker, config: DaemonConfig, clock: Clock) -> Measurement:
+def measure_resources(worker: Worker, config: DaemonConfig) -> ResourceReport:
     """Return the figures that the guards have now."""
     used = worker.memory.used
     images = worker.images.records()
-    now = clock.now()
     tasks = []
-    ages_s = {}
     for container in worker.engine.list(all=True):
         if container.task_id and container.id in used:
             image = images.get(container.image_id)
@@ -26,9 +22,8 @@ def measure_resources(worker: Worker, config: DaemonConfig, clock: Clock) -> Mea
                 image_size=image.size if image else 0,
             )
             tasks.append(task)
-            ages_s[task.task_id] = max((now - container.started_at).total_seconds(), 0.0)
     disk_total, disk_available = worker.disk_guard.capacity()
-    report = ResourceReport(
+    return ResourceReport(
         memory_total=machine_memory(),
         memory_available=worker.memory.available,
         disk_total=disk_total,
@@ -37,4 +32,3 @@ def measure_resources(worker: Worker, config: DaemonConfig, clock: Clock) -> Mea
         swap_free=free_swap(),
         is_guarded=config.resource_guards,
     )
-    return Measurement(report, ages_s)

@@ -11,9 +11,11 @@ class TaskMemory(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     task_id: str
     service_id: str
     used: int
-    peak: int = 0  # the most that it has held for some seconds, in the last minutes
-    start_peak: int = 0  # the same for the first minutes of its life; 0: not known
-    is_warming_up: bool = False  # these first minutes have not passed yet
+    # Only nodes of 0.6.0 send these three, and only their leaders read them. Without a peak, such a
+    # leader lets no task wait for one, and updates by the present size.
+    peak: int = 0
+    start_peak: int = 0
+    is_warming_up: bool = False
     image_size: int = 0  # on the disk
 
 

@@ -129,7 +129,7 @@ def _find(
         nodes.put_service(service)
     for node in view.all(Node):
         nodes.put_node(node)
-    nodes.put_measurements(view, reports)
+    nodes.put_reports(reports)
     for volume in view.all(ClusterVolume):
         nodes.volumes.put(volume)
     for task in view.all(Task):

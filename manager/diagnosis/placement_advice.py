@@ -17,7 +17,7 @@ from common.model.remedy import (
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import is_bind_record_name
-from common.reason_codes import Reason
+from common.reason_codes import WAITS_FOR_ROOM, Reason
 from manager.diagnosis import (
     cluster_volume_advice,
     constraint_advice,
@@ -88,8 +88,6 @@ def explain_unscheduled(
         return Advice(("the cluster has no node for it",), ("add a node",))
     refusals = [refusal for refusal in refusals if refusal.failed or not task.node_id]
     if not refusals or not refusals[0].failed:
-        if task.status.reason is Reason.NODES_FULL and not survey.has_reports:
-            return Advice((), ("see what the nodes lack: " + command("why", service.spec.name),))
         return Advice((), ("wait: a node can take it now",), passes=True)
     # If some node meets the constraints, it is not they that have to change.
     refusals = [r for r in refusals if r.distance_from_fit[0] == refusals[0].distance_from_fit[0]]
@@ -98,13 +96,11 @@ def explain_unscheduled(
         state = refusal.node.status.state, refusal.node.spec.availability
         groups.setdefault((state, *map(id, refusal.failed)), []).append(refusal)
     found = []
-    room = survey.room_need(task)
     for group in itertools.islice(
         groups.values(), 1 if refusals[0].distance_from_fit[0] else GROUPS_MAX
     ):
         cases = (
-            PlacementFailure(view, service, tasks, group, f, not files_on, room)
-            for f in group[0].failed
+            PlacementFailure(view, service, tasks, group, f, not files_on) for f in group[0].failed
         )
         found.append(combine_advice([ADVISERS[case.filter.need](case) for case in cases]))
     reasons = [reason for each in found for reason in each.reasons]
@@ -166,8 +162,12 @@ def _blocked_by_own_task(survey: PlacementAnalyzer, service: Service, task: Task
         if not old.desired_state.to_run:
             reason = f"the earlier task on {hostname_or_id(node)} is stopping, and then makes room"
             return Advice((reason,), ("wait: it stops by itself",), passes=True)
-        if is_in_progress(service) and task.status.reason is Reason.NO_ROOM_FOR_TWO:
-            return Advice((STOPS_FIRST,), ("wait: the update continues by itself",), passes=True)
+        if is_in_progress(service) and task.status.reason in WAITS_FOR_ROOM:
+            reasons = (STOPS_FIRST,) if task.status.reason is Reason.NO_ROOM_FOR_TWO else ()
+            return Advice(reasons, ("wait: the update continues by itself",), passes=True)
+        if task.status.reason in WAITS_FOR_ROOM:
+            order = service_update_command(service, "--update-order", "stop-first")
+            return Advice((), ("let the old task stop first: " + order,))
         if is_in_progress(service) and is_start_first(service):
             is_back = service.update_status and service.update_status.state == "rollback_started"
             order = service_update_command(
@@ -406,6 +406,4 @@ ADVISERS: Mapping[FilterKind, Callable[[PlacementFailure], Advice]] = {
     FilterKind.MAX_REPLICAS: _max_replicas,
     FilterKind.VOLUMES: cluster_volume_advice.explain_unusable_volumes,
     FilterKind.AFFINITY: _affinity,
-    FilterKind.MEMORY: resource_advice.explain_memory_shortage,
-    FilterKind.DISK: resource_advice.explain_full_disks,
 }

@@ -15,11 +15,9 @@ from manager.diagnosis.advice import format_names
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.queries.nodes import hostname_or_id
 from manager.scheduler.filters import FilterKind, NodeFilter, filters_for_task
-from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.rebalance import plan_moves
-from manager.scheduler.room_need import estimate_room
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 
@@ -61,7 +59,6 @@ class PlacementFailure(NamedTuple):
     refusals: Sequence[NodeRejection]
     filter: NodeFilter
     may_move: bool  # False: the tasks have files that another node would lack
-    room: RoomNeed
 
     @property
     def task(self) -> Task:
@@ -100,10 +97,6 @@ class PlacementAnalyzer:
         """Whether so many nodes were checked that no further service should be examined."""
         return self._checks >= CHECKS_MAX
 
-    @property
-    def has_reports(self) -> bool:
-        return bool(self._reports)
-
     @functools.cached_property
     def _nodes(self) -> NodeSet:
         nodes = NodeSet()
@@ -111,7 +104,7 @@ class PlacementAnalyzer:
             nodes.put_service(service)
         for node in self.view.find(Node):
             nodes.put_node(node)
-        nodes.put_measurements(self.view, self._reports)
+        nodes.put_reports(self._reports)
         for volume in self.view.find(ClusterVolume):
             nodes.volumes.put(volume)
         return nodes
@@ -131,18 +124,13 @@ class PlacementAnalyzer:
             for rule in rules
             if rule.apart or rule.service_id != task.service_id or nodes.tasks_by_zone(rule)
         )
-        room = self.room_need(task)
-        asked = filters_for_task(task, nodes.required_resources(task), nodes, rules, room)
+        asked = filters_for_task(task, nodes.required_resources(task), nodes, rules)
         infos = [info for id in among if (info := nodes.get(id))] if among else nodes.all()
         self._checks += len(infos)
         closest = _apply_filters(asked, infos)[:NODES_MAX]
         for refusal in closest:
             self._record("node_id", refusal.node.id)
         return _apply_filters(asked, (refusal.info for refusal in closest))
-
-    def room_need(self, task: Task) -> RoomNeed:
-        self._record("service_id", task.service_id)
-        return estimate_room(self.view, self._nodes, task)
 
     def fits_in_place_of(self, task: Task, old: Task) -> bool:
         """Whether the node of `old` would take `task` if `old` had stopped."""

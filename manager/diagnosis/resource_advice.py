@@ -4,17 +4,11 @@ import bisect
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from common.model.remedy import Words, command
-from common.model.service import Service
-from common.model.task import Task
-from common.probes.health_rules import is_stateful
 from manager.diagnosis.advice import Advice, format_names, service_update_command
 from manager.diagnosis.placement_analyzer import NodeRejection, PlacementFailure
-from manager.queries.nodes import hostname_or_id, is_placed
-from manager.scheduler.node_room import NodeRoom
+from manager.queries.nodes import hostname_or_id
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.task_resources import ResourceAmount, required_resources
-from manager.specs.defaults import replicas
 
 _MIB = 1 << 20
 _CPU = 10**9
@@ -58,53 +52,6 @@ def explain_resource_shortage(case: PlacementFailure) -> Advice:
     ways = ("reserve less: " + service_update_command(service, *flags),) if flags else ()
     others = f"let other services reserve less on {case.node_names}"
     return Advice(tuple(reasons), (*ways, *case.add_node_remedies, others))
-
-
-def explain_memory_shortage(case: PlacementFailure) -> Advice:
-    """Return what a task is expected to use, what the nodes have free, and who has the rest."""
-    need = case.room
-    rooms = [(r.node, r.info.room) for r in case.refusals if r.info.room is not None]
-    rooms.sort(key=lambda pair: -pair[1].free_for(need))
-    free = format_names(
-        f"{max(room.free_for(need), 0) // _MIB} MiB on {hostname_or_id(node)}"
-        for node, room in rooms
-    )
-    reserved = required_resources(case.task).amount.memory_bytes
-    ways: list[Words] = [*_stop_largest(case, [room for _, room in rooms]), *case.add_node_remedies]
-    if reserved and reserved >= need.memory:
-        what = f"a task reserves {reserved // _MIB} MiB of memory"
-        most = max((room.free for _, room in rooms), default=0) // len(case.tasks)
-        fitting = max(most, 0) // (16 * _MIB) * 16
-        flags = "--reserve-memory", f"{fitting}M" if fitting else "0"
-        ways.insert(0, "reserve less: " + service_update_command(case.service, *flags))
-    elif need.memory:
-        what = f"a task needs about {need.memory // _MIB} MiB of memory, by its recent use"
-        if not any(map(is_placed, case.view.find(Task, service_id=case.service.id))):
-            force = service_update_command(case.service, "--force")
-            ways.append("if it needs less now, let it try: " + force)
-    else:
-        what = "no memory is left for a task"
-    return Advice((f"{what}; free: {free}",), (*ways, f"add memory to {case.node_names}"))
-
-
-def _stop_largest(case: PlacementFailure, rooms: Sequence[NodeRoom]) -> Iterator[Words]:
-    """Yield the way to stop the largest other application on these nodes, if there is one."""
-    tasks = (task for room in rooms for task in room.report.tasks)
-    for memory in sorted(tasks, key=lambda task: -task.used):
-        task = case.view.get(Task, memory.task_id)
-        service = case.view.get(Service, memory.service_id)
-        if task is None or service is None or service.id == case.service.id or is_stateful(task):
-            continue
-        if service.spec.mode.replicated is not None and memory.used >= case.room.memory // 2:
-            name = service.spec.name
-            fewer = command("service", "scale", f"{name}={max(replicas(service.spec) - 1, 0)}")
-            yield f"stop a task of {name}, which uses {memory.used // _MIB} MiB: " + fewer
-            return
-
-
-def explain_full_disks(case: PlacementFailure) -> Advice:
-    look = f"free space there; on {hostname_or_id(case.nodes[0])}, see: " + command("system", "df")
-    return Advice((f"the disk is full on {case.node_names}",), (look, *case.add_node_remedies))
 
 
 def _room(free: Sequence[int], room: Sequence[int], amount: int) -> list[int]:

@@ -15,7 +15,7 @@ from common.model.base import Version
 from common.model.cluster import Cluster
 from common.model.network import Network
 from common.model.node import Node
-from common.model.service import Service
+from common.model.service import Service, ServiceSize
 from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
 from manager.orchestrator.reconcile_state import Slot, SlotKey, is_unassigned, should_run, slot_key
@@ -228,6 +228,8 @@ class Reaper:
             return  # a hidden service: it has the state of a volume's move, until that ends
         if not tx.has(Task, service_id=service_id):
             tx.delete(Service, service_id)
+            if tx.get(ServiceSize, service_id) is not None:
+                tx.delete(ServiceSize, service_id)
             if service.volume_move is not None:
                 preserve_move_state(tx, service.volume_move)
             self._look_at_networks = True

@@ -1,8 +1,9 @@
 """Lets an old task stop first if a start-first update has no room for two copies.
 
-The scheduler reports NO_ROOM_FOR_TWO. The new task is then marked, so that a new leader knows what
-has happened, and continues as in a stop-first update: its node prepares it, the old task stops, and
-it starts. The user has counted on the old task if the new one fails, so the update then goes back.
+The scheduler reports NO_ROOM_FOR_TWO. If that lasts, the new task is marked, so that a new leader
+knows what has happened, and continues as in a stop-first update: its node prepares it, the old task
+stops, and it starts. The user has counted on the old task if the new one fails, so the update then
+goes back.
 
 A release that has grown is killed beside the old task. That is no failure yet: its successor asks
 for the room that it would have alone (`room_need.py`), and so goes to another node or stops first.
@@ -37,6 +38,8 @@ KILLED_BESIDE = "the new task ran out of memory beside the old one, which still 
 STOP_FIRST_SETTING = "deploy.update_config: {order: stop-first, failure_action: rollback}"
 # If a new task has no node after this time, the update's status is given the reason.
 REASON_AFTER = dt.timedelta(seconds=1)
+# Memory has to be short for so long before an old task stops: spikes pass, and reports are late.
+SHORT_FOR = dt.timedelta(seconds=10)
 
 
 def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -48,7 +51,9 @@ def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
     task = next(filter(_lacks_room, tasks), None)
     if task is None:
         return
-    if not any(_is_changing(context, other) for other in tasks):
+    if deadline := unexpired_deadline(context.now, task.status.timestamp, SHORT_FOR):
+        task_plan.schedule_wakeup(deadline)
+    elif not any(_is_changing(context, other) for other in tasks):
         # A restart delay would only prolong the gap.
         marked = replace(task, desired_state=TaskState.READY, stops_first=True, start_after=None)
         task_plan.put(marked)

@@ -13,8 +13,7 @@ from manager.queries.held_specs import held_specs
 from manager.queries.nodes import constraints_allow, is_placed, placement_blocker, was_ever_placed
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
 from manager.scheduler.nodeset import NodeSet, is_ready
-from manager.scheduler.placement import is_replacement_unplaceable, place_tasks
-from manager.scheduler.room_need import estimate_room
+from manager.scheduler.placement import is_replacement_unplaceable, place_tasks, room_for_task
 from manager.specs import local_volumes, update_order
 from manager.specs.local_volumes import HOME, VolumeScope
 from manager.store.view import Tx, View
@@ -234,7 +233,7 @@ def _place_elsewhere(
 def _place(
     view: View, nodes: NodeSet, task: Task, now: dt.datetime, among: list[NodeInfo] | None
 ) -> tuple[dict[str, str], Cause]:
-    return place_tasks(nodes, [task], now, among=among, room=estimate_room(view, nodes, task))
+    return place_tasks(nodes, [task], now, among=among, room=room_for_task(view, nodes, task))
 
 
 def _before(view: View, task: Task) -> Task | None:

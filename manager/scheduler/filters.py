@@ -12,23 +12,19 @@ import msgspec
 
 from common.errors import Invalid
 from common.model import project_mounts, routes
-from common.model.extension_labels import BACKUP_OF, RUN_OF
 from common.model.node import Node
 from common.model.task import Platform, Task
-from common.probes import health_rules
 from common.reason_codes import Cause, Reason
 from common.release_versions import is_older
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule, node_zone
 from manager.scheduler.insufficient_resources import describe_shortfall, exceeds_capacity
-from manager.scheduler.node_room import MIB, NO_NEED, RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet, can_run_proxy, is_ready
 from manager.scheduler.task_resources import TaskResources
 from manager.specs import constraint
 
 LISTED_MAX = 3  # maximum number of constraints in an explanation
-ROOM_REMEDY = "it starts once there is room, so stop other tasks or add a node"
 
 Check = Callable[[NodeInfo, Node], bool]
 
@@ -49,8 +45,6 @@ class FilterKind(enum.Enum):
     MAX_REPLICAS = enum.auto()
     VOLUMES = enum.auto()
     AFFINITY = enum.auto()
-    MEMORY = enum.auto()  # as measured, unlike RESOURCES
-    DISK = enum.auto()
 
 
 class NodeFilter(msgspec.Struct, frozen=True):
@@ -77,15 +71,11 @@ class NodeFilter(msgspec.Struct, frozen=True):
 
 
 def filters_for_task(
-    task: Task,
-    need: TaskResources,
-    nodes: NodeSet,
-    rules: Iterable[AffinityRule] = (),
-    room: RoomNeed = NO_NEED,
+    task: Task, need: TaskResources, nodes: NodeSet, rules: Iterable[AffinityRule] = ()
 ) -> list[NodeFilter]:
     """Return the filters that apply to `task`, in the order in which they are checked.
 
-    The placement `rules` and the measured `room` are checked last.
+    The placement `rules` are checked last.
     """
     is_open = can_run_proxy if routes.is_proxy_task(task) else is_ready
     made = (
@@ -105,7 +95,6 @@ def filters_for_task(
         _max_replicas(task),
         _volumes(task, nodes),
         *(_affinity(task, rule, nodes) for rule in rules),
-        *(() if room is NO_NEED else (_memory(task, room), _disk(task, room))),
     )
     return [each for each in made if each is not None]
 
@@ -138,8 +127,6 @@ def explain_no_suitable_node(filters: Sequence[NodeFilter], infos: Iterable[Node
     codes = {one.reason(info) for one, some in zip(filters, refused, strict=True) for info in some}
     if not codes or Reason.NO_ROOM in codes:
         return Cause(Reason.NO_ROOM, text)
-    if Reason.NODES_FULL in codes:
-        return Cause(Reason.NODES_FULL, f"{text}; {ROOM_REMEDY}")
     return Cause(Reason.NO_NEIGHBOR if Reason.NO_NEIGHBOR in codes else Reason.NODES_UNFIT, text)
 
 
@@ -156,49 +143,6 @@ def _resources(need: TaskResources) -> NodeFilter | None:
             Reason.NODES_UNFIT if exceeds_capacity(wanted, at.capacity) else Reason.NO_ROOM
         ),
     )
-
-
-def _memory(task: Task, need: RoomNeed) -> NodeFilter:
-    def check(info: NodeInfo, node: Node) -> bool:
-        if info.room is None:
-            return not (need.has_waited and info.is_unheard)
-        return info.room.has_memory(need, info.id) or (not need.runs_beside and _never_waits(task))
-
-    # The text has no free amounts, because each new text has to be stored.
-    return NodeFilter(
-        FilterKind.MEMORY,
-        check,
-        "insufficient memory on {}",
-        lambda _: f"a task needs about {_coarse_mib(need.memory)} MiB" if need.memory else "",
-        reason=lambda _: Reason.NODES_FULL,
-    )
-
-
-def _coarse_mib(size: int) -> int:
-    """Return `size` in MiB, rounded up to two digits and at least to tens."""
-    mib = -(-size // MIB)
-    step = max(10 ** (len(str(mib)) - 2), 10)
-    return int(-(-mib // step) * step)
-
-
-def _disk(task: Task, need: RoomNeed) -> NodeFilter:
-    """Keep a task from full disks, but not from that of its predecessor, which it may relieve.
-
-    Nor is a command of `stack run` kept away, with which users delete files.
-    """
-    is_exempt = _never_waits(task) or RUN_OF in task.service_annotations.labels
-
-    def check(info: NodeInfo, node: Node) -> bool:
-        is_full = info.room is not None and info.room.is_disk_full
-        return not is_full or info.id == need.home or is_exempt
-
-    return NodeFilter(FilterKind.DISK, check, "full disk on {}", reason=lambda _: Reason.NODES_FULL)
-
-
-def _never_waits(task: Task) -> bool:
-    """Whether `task` comes before applications, and usually has no choice of nodes."""
-    is_backup = BACKUP_OF in task.service_annotations.labels
-    return is_backup or routes.is_proxy_task(task) or health_rules.is_stateful(task)
 
 
 def _constraints(task: Task) -> NodeFilter | None:

@@ -51,7 +51,6 @@ class NodeInfo:
         # The tasks on the node by id, including those that should stop
         self.tasks: dict[str, TaskResources] = {}
         self.room: NodeRoom | None = None  # None: the node does not report what it has left
-        self.is_unheard = False  # it has not connected to this leader, so it may still report
         self._failures: dict[SpecKey, deque[dt.datetime]] = {}
 
     def has_capacity(self, need: ResourceAmount) -> bool:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.model.node import Availability, Node, NodeState
-from common.model.service import Service, ServiceSize
+from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport
 from common.reason_codes import Reason
@@ -24,7 +24,6 @@ from manager.scheduler.affinity import Affinities, AffinityRule, PlacementRules,
 from manager.scheduler.node_room import NodeRoom
 from manager.scheduler.nodeinfo import FAILURES_MAX, NodeInfo, service_version_key
 from manager.scheduler.ranked_set import RankedSet
-from manager.scheduler.resource_reports import are_reports_used
 from manager.scheduler.task_resources import (
     HostPort,
     TaskResources,
@@ -32,11 +31,12 @@ from manager.scheduler.task_resources import (
     required_resources,
     resource_amount,
 )
+from manager.scheduler.task_sizes import TaskSizes
 from manager.scheduler.volume_set import VolumeSet
-from manager.store.view import View
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
 _READY, _UNKNOWN, _ACTIVE = NodeState.READY, NodeState.UNKNOWN, Availability.ACTIVE
+_RUNNING = TaskState.RUNNING
 
 RETURN_MAX = dt.timedelta(seconds=2)  # most nodes connect to a new leader within this time
 
@@ -95,7 +95,8 @@ class NodeSet:
         # The cluster volumes, with the tasks that use them. `Scheduler` updates this object;
         # `NodeSet` does not.
         self.volumes = VolumeSet()
-        self.sizes: dict[str, ServiceSize] = {}  # by service id
+        self.sizes = TaskSizes()
+        self._starting: set[str] = set()  # ids of the recorded tasks that do not run yet
         self.has_reports = False  # whether a node has ever reported its room
 
     def put_service(self, service: Service) -> bool:
@@ -162,42 +163,51 @@ class NodeSet:
         info.set_capacity(resource_amount(node.description.resources))
         self._touch(node.id)
 
-    def put_report(
-        self, node_id: str, report: ResourceReport | None, *, is_unheard: bool = False
+    def put_reports(
+        self, reports: Mapping[str, ResourceReport | None], *, is_current: bool = True
     ) -> None:
-        """Replace the measured room of a known node."""
-        if (info := self._infos.get(node_id)) is None:
-            return
-        info.is_unheard = is_unheard
-        info.room = None
-        if report is not None and report.is_guarded:
-            self.has_reports = True
+        """Replace the reports of known nodes. Those of lost nodes give only sizes."""
+        guarded = {}
+        for node_id, report in reports.items():
+            if (info := self._infos.get(node_id)) is None:
+                continue
+            info.room = None
+            self.sizes.forget(node_id)
+            self._touch(node_id)
+            if report is not None and report.is_guarded:
+                self.has_reports = True
+                self.sizes.put(node_id, report.tasks, is_current=is_current)
+                guarded[node_id] = report
+        # Only now are the sizes known with which starting tasks count.
+        for node_id, report in guarded.items() if is_current else ():
+            info = self._infos[node_id]
             info.room = NodeRoom(report)
-            for task_id, need in info.tasks.items():
-                info.room.charge(task_id, need, self.sizes.get(need.service_id))
-        self._touch(node_id)
+            for task_id in info.tasks:
+                self._charge(info, task_id)
 
-    def put_size(self, service_id: str, size: ServiceSize | None) -> None:
-        """Replace the size to which the service's new tasks are expected to grow."""
-        if size is None:
-            self.sizes.pop(service_id, None)
-        else:
-            self.sizes[service_id] = size
-        for info in self._infos.values():
-            if info.room is not None and service_id in info.active_of:
-                self.put_report(info.id, info.room.report)
+    def mark_running(self, task_id: str) -> None:
+        """Count a task with its own size from now on."""
+        if task_id not in self._starting:
+            return
+        self._starting.remove(task_id)
+        info = self._infos[self._entries[task_id].node_id]
+        if info.room is not None:
+            info.room.release(task_id)
+            self._charge(info, task_id)
+            self._touch(info.id)
 
-    def put_measurements(self, view: View, reports: Mapping[str, ResourceReport]) -> None:
-        """Add the sizes of all services and the reports of all nodes, after the nodes."""
-        self.sizes = {size.id: size for size in view.all(ServiceSize)}
-        for node_id, report in reports.items() if are_reports_used(view) else ():
-            self.put_report(node_id, report)
+    def _charge(self, info: NodeInfo, task_id: str) -> None:
+        if info.room is not None:
+            need = info.tasks[task_id]
+            expected = need.within_limit(self.sizes.of(need.service_id).memory)
+            info.room.charge(task_id, expected, is_starting=task_id in self._starting)
 
     def remove_node(self, node_id: str) -> None:
         info = self._infos.get(node_id)
         if info is not None:
             self._census.update_node(info.node, None, info.active_of)
             info.node = None
+            self.sizes.forget(node_id)
             self._unknown.pop(node_id, None)
             self._touch(node_id)
             self._tidy(info)
@@ -266,7 +276,7 @@ class NodeSet:
         if old is not None:
             self.remove_task(task.id)
         if entry is not None:
-            self._enter(task.id, entry)
+            self._enter(task.id, entry, is_starting=task.status.state < _RUNNING)
         return old is not None
 
     def has_task(self, task_id: str) -> bool:
@@ -311,7 +321,7 @@ class NodeSet:
     def add_task(self, task_id: str, node_id: str, need: TaskResources) -> None:
         """Record a task that was just placed on a node."""
         if task_id not in self._entries:
-            self._enter(task_id, _Entry(node_id, need, True))
+            self._enter(task_id, _Entry(node_id, need, True), is_starting=True)
 
     @contextlib.contextmanager
     def ignore_replaced_tasks(
@@ -377,6 +387,7 @@ class NodeSet:
         info = self._infos[entry.node_id]
         info.adjust_reserved(entry.need, -1)
         del info.tasks[task_id]
+        self._starting.discard(task_id)
         if info.room is not None:
             info.room.release(task_id)
         if entry.active:
@@ -432,13 +443,14 @@ class NodeSet:
             if info.forget_failures(service_id):
                 self._touch(info.id)
 
-    def _enter(self, task_id: str, entry: _Entry) -> None:
+    def _enter(self, task_id: str, entry: _Entry, *, is_starting: bool) -> None:
         info = self._info(entry.node_id)
         self._entries[task_id] = entry
         info.adjust_reserved(entry.need, 1)
         info.tasks[task_id] = entry.need
-        if info.room is not None:
-            info.room.charge(task_id, entry.need, self.sizes.get(entry.need.service_id))
+        if is_starting:
+            self._starting.add(task_id)
+        self._charge(info, task_id)
         if entry.active:
             self._count_active(info, entry.need.service_id, 1)
         self._touch(info.id)

@@ -2,12 +2,13 @@
 
 import datetime as dt
 import functools
+import sys
 from collections.abc import Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
-from common.model.task import Task, TaskState
+from common.model.task import Task
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule
@@ -19,12 +20,13 @@ from manager.scheduler.filters import (
     passes_filters,
 )
 from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedNodes
-from manager.scheduler.node_room import NO_NEED, NodeRoom, RoomNeed
+from manager.scheduler.node_room import NO_NEED, SHORTAGE_MAX, RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.room_need import estimate_room, is_room_coming, predecessor
+from manager.scheduler.room_need import estimate_room, serving_predecessor
 from manager.scheduler.spread import (
     BestNodeQueue,
+    Fits,
     PreferenceBranch,
     Rank,
     build_preference_tree,
@@ -39,6 +41,12 @@ from manager.store.view import View
 NEAR_MAX = 256
 
 _HELD_BY_TASKS = (FilterKind.RESOURCES, FilterKind.HOST_PORTS, FilterKind.MAX_REPLICAS)
+_FAILURE_RISK = SHORTAGE_MAX + 1  # failures that have happened count more than any estimate
+_WORST_RISK = sys.maxsize
+
+ROOM_IS_COMING = Cause(
+    Reason.NODES_FULL, "it has the memory to start beside the old task once others have stopped"
+)
 
 
 def place_tasks(
@@ -57,7 +65,7 @@ def place_tasks(
     All tasks must belong to one service and one version of its spec. Tasks that get a node are
     added to the records of `nodes`. `choices` keeps sorted nodes for later calls with the same
     `nodes`. Preferred placement rules are met as far as possible, the most important first. With
-    `among`, only these nodes are considered. `room` is what each task needs of their measured room.
+    `among`, only these nodes are considered. `room` is what each task is expected to take.
     """
     first = tasks[0]
     placing = nodes.placement_rules(first.service_id)
@@ -108,8 +116,11 @@ def place_tasks(
                 rules = (*rules, rule)
         found = group(rules=rules).place(left)
         if not found:
-            asked = filters_for_task(first, nodes.required_resources(first), nodes, must, room)
-            return placed, explain_no_suitable_node(asked, nodes.all() if among is None else among)
+            asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
+            infos = nodes.all() if among is None else among
+            if room.must_fit and any(passes_filters(asked, info) for info in infos):
+                return placed, ROOM_IS_COMING  # if it is not, the scheduler says so
+            return placed, explain_no_suitable_node(asked, infos)
         placed |= found
         left = left[len(found) :]
     return placed, NO_CAUSE
@@ -147,22 +158,19 @@ def _ranking(spec: SpecKey, now: dt.datetime, need: RoomNeed, *, pack: bool) -> 
     """Return the function that ranks nodes for one version of a service."""
     service_id, _ = spec
 
-    def is_short(info: NodeInfo, room: NodeRoom) -> bool:
-        takes_its_place = info.id == need.home and need.at_home == 0 and need.is_peak
-        return not (takes_its_place or room.is_preferred(need, service_id))
+    def risk(info: NodeInfo, now: dt.datetime) -> int:
+        if need.runs_beside and not _fits(need, info):
+            return _WORST_RISK  # a release that keeps failing must not crowd tasks out elsewhere
+        shortage = info.room.shortage(need, service_id, info.id) if info.room else 0
+        return info.recent_failure_count(spec, now) * _FAILURE_RISK + shortage
 
     def packing(info: NodeInfo, now: dt.datetime = now) -> Rank:
-        risk = info.recent_failure_count(spec, now)
-        if info.room is not None:
-            risk += is_short(info, info.room)
-        return risk, 0, 0, -info.active, -info.load
+        return risk(info, now), 0, 0, -info.active, -info.load
 
     def spreading(info: NodeInfo, now: dt.datetime = now) -> Rank:
-        risk = info.recent_failure_count(spec, now)
         of_service = info.active_of.get(service_id, 0)
-        if (room := info.room) is None:
-            return risk, of_service, 0, info.active, info.load
-        return risk + is_short(info, room), of_service, room.tightness, info.active, info.load
+        tightness = info.room.tightness(need) if info.room else 0
+        return risk(info, now), of_service, tightness, info.active, info.load
 
     return packing if pack else spreading
 
@@ -187,7 +195,7 @@ class _Group:
     ) -> None:
         self._nodes, self._now, self._choices, self._pack = nodes, now, choices, pack
         self._need = nodes.required_resources(first)
-        self._filters = filters_for_task(first, self._need, nodes, rules, room)
+        self._filters = filters_for_task(first, self._need, nodes, rules)
         self._service_id, self._spec = first.service_id, service_version_key(first)
         self._order: OrderKey = (self._spec, rules, pack, room)
         self._keys = spread_descriptors(first.spec.placement)
@@ -195,7 +203,9 @@ class _Group:
         self._is_one_of_many = bool(first.service_id and first.spec_version is not None)
         self._among = among
         self._rank = _ranking(self._spec, now, room, pack=pack)
-        self._fits = functools.partial(passes_filters, self._filters)
+        self._fits: Fits = functools.partial(passes_filters, self._filters)
+        if room.must_fit:
+            self._fits = lambda info: passes_filters(self._filters, info) and _fits(room, info)
 
     def _chooser(self) -> BestNodeQueue | PreferenceBranch | SortedNodes:
         nodes, among = self._nodes, self._among
@@ -277,7 +287,7 @@ def check_preassigned_task(view: View, nodes: NodeSet, task: Task) -> Cause:
     If it can, record the task there and return NO_CAUSE. Otherwise, return why not.
     """
     need = nodes.required_resources(task)
-    asked = filters_for_task(task, need, nodes, room=estimate_room(view, nodes, task))
+    asked = filters_for_task(task, need, nodes)
     info = nodes.get(task.node_id)
     if info is None or info.node is None:
         return Cause(Reason.NODES_UNFIT, f"no suitable node (node {task.node_id} does not exist)")
@@ -287,6 +297,8 @@ def check_preassigned_task(view: View, nodes: NodeSet, task: Task) -> Cause:
             text = "waiting for the earlier task of the service to stop: it has the host-mode port"
             return Cause(Reason.PREDECESSOR_STOPPING, text)
         return explain_no_suitable_node(asked, [info])
+    if room_for_task(view, nodes, task).must_fit:
+        return ROOM_IS_COMING
     nodes.add_task(task.id, info.id, need)
     return NO_CAUSE
 
@@ -300,10 +312,7 @@ def is_replacement_unplaceable(view: View, nodes: NodeSet, task: Task) -> bool:
     need = nodes.required_resources(task)
     rules = () if task.node_id else nodes.placement_rules(task.service_id).must
     own = [rule for rule in rules if rule.service_id == task.service_id]
-    room = estimate_room(
-        view, nodes, replace(task, desired_state=TaskState.READY, stops_first=True)
-    )
-    asked = filters_for_task(task, need, nodes, (rule for rule in rules if rule not in own), room)
+    asked = filters_for_task(task, need, nodes, (rule for rule in rules if rule not in own))
     asked = [each for each in asked if each.need is not FilterKind.VOLUMES]
     asked.append(
         NodeFilter(
@@ -324,18 +333,39 @@ def is_replacement_unplaceable(view: View, nodes: NodeSet, task: Task) -> bool:
     return not (blocks_others and any(passes_filters(asked, info) for info in nodes.ready_nodes()))
 
 
-def fits_only_after_predecessor(view: View, nodes: NodeSet, task: Task) -> bool:
-    """Whether `task` should start beside the old task, but has memory only in its place."""
+def room_for_task(view: View, nodes: NodeSet, task: Task) -> RoomNeed:
+    """Return the estimate for `task`, which is binding only if stopping its old task is a way out.
+
+    So no measurement leaves a slot without a task.
+    """
     need = estimate_room(view, nodes, task)
-    info = nodes.get(need.home)
-    old = predecessor(view, task) if need.runs_beside else None
-    if info is None or info.room is None or old is None:
-        return False
-    if old.leaving or not old.desired_state.to_run:
-        return False
+    home = nodes.get(need.home)
+    if home is None or _fits(need, home):
+        return need
+    return replace(need, must_fit=_can_take_its_place(view, nodes, task))
+
+
+def fits_only_after_predecessor(view: View, nodes: NodeSet, task: Task, need: RoomNeed) -> bool:
+    """Whether `task` should start beside the old task, but has memory only in its place.
+
+    That is so for two copies of the present size, and for two reservations.
+    """
+    if need.must_fit:
+        return True
+    home = nodes.get(need.home)
     reserved = ResourceAmount(memory_bytes=nodes.required_resources(task).amount.memory_bytes)
-    if info.room.has_memory(need, info.id) and info.has_capacity(reserved):
+    if home is None or home.has_capacity(reserved):
         return False
-    if is_room_coming(view, info.room, info.id, need):
+    return _can_take_its_place(view, nodes, task)
+
+
+def _can_take_its_place(view: View, nodes: NodeSet, task: Task) -> bool:
+    old = serving_predecessor(view, task)
+    if old is None or old.leaving:
         return False
     return not is_replacement_unplaceable(view, nodes, task)
+
+
+def _fits(need: RoomNeed, info: NodeInfo) -> bool:
+    """Whether the node has the memory for a second copy. Swap will do for so short a time."""
+    return info.room is None or info.room.free_with_swap >= need.memory

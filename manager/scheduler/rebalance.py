@@ -18,7 +18,7 @@ from manager.control.chunked_iteration import by_age
 from manager.scheduler.filters import NodeFilter, filters_for_task, passes_filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.room_need import room_for_copy
+from manager.scheduler.room_need import need_of_service
 from manager.scheduler.spread import spread_descriptors
 from manager.scheduler.task_resources import TaskResources, required_resources
 from manager.specs.constraint import node_label
@@ -85,9 +85,8 @@ class _Search:
         self._need: TaskResources = required_resources(first)
         placing = nodes.placement_rules(first.service_id)
         rules = (*placing.must, *placing.should)
-        room = room_for_copy(nodes, first)
-        self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules, room)
-        self._room = room
+        self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules)
+        self._room = need_of_service(nodes, first)
         self._targets = targets
         self._keys = spread_descriptors(first.spec.placement)
         # Node id -> tasks on it that may be moved, the newest last
@@ -143,12 +142,12 @@ class _Search:
         return min(fitting, key=self._rank, default=None)
 
     def _rank(self, info: NodeInfo) -> tuple[int, int, int]:
-        return self._own(info), info.room.tightness if info.room else 0, info.active
+        return self._own(info), info.room.tightness(self._room) if info.room else 0, info.active
 
     def _takes(self, info: NodeInfo) -> bool:
         wanted = self._targets is None or info.id in self._targets
         if info.room is not None:  # or the scheduler would prefer other nodes
-            wanted &= info.room.is_preferred(self._room, self._service_id)
+            wanted &= not info.room.shortage(self._room, self._service_id, info.id)
         return wanted and passes_filters(self._filters, info)
 
     def _own(self, info: NodeInfo) -> int:

@@ -2,18 +2,7 @@
 
 from collections.abc import Mapping
 
-from common.model.cluster import Cluster
-from common.model.node import Node
 from common.protocol.node_resources import ResourceReport
-from common.release_versions import is_older
-from manager.store.view import View
-
-_RELEASE = "0.6.0"
-
-
-def are_reports_used(view: View) -> bool:
-    """Whether tasks are placed by measured room, which needs fields that older managers drop."""
-    return not any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster))
 
 
 class ResourceReports:
@@ -22,41 +11,48 @@ class ResourceReports:
     def __init__(self) -> None:
         # None: the node has connected, but sends no reports.
         self._reports: dict[str, ResourceReport | None] = {}
+        # Those of nodes that are down. They tell how large the tasks were that need another node.
+        self._lost: dict[str, ResourceReport] = {}
         self._unread: set[str] = set()
-        self.version = 0  # grows with each change
 
     @property
     def by_node(self) -> Mapping[str, ResourceReport]:
-        """Return a copy of the table, which another thread may read."""
+        """Return a copy of the reports of connected nodes, which another thread may read."""
         return {id: report for id, report in self._reports.items() if report is not None}
 
     def copy(self) -> "ResourceReports":
         """Return the table as it is now, for a dry run."""
         table = ResourceReports()
         table._reports = dict(self._reports)
+        table._lost = dict(self._lost)
         return table
 
     def get(self, node_id: str) -> ResourceReport | None:
         return self._reports.get(node_id)
 
+    def last_before_loss(self, node_id: str) -> ResourceReport | None:
+        return self._lost.get(node_id)
+
     def has_heard(self, node_id: str) -> bool:
-        """Whether the node has connected to this leader, with a report or without."""
+        """Whether the node is connected to this leader, with a report or without."""
         return node_id in self._reports
 
     def put(self, node_id: str, report: ResourceReport | None) -> None:
+        self.forget(node_id)
         self._reports[node_id] = report
-        self._mark(node_id)
+
+    def on_node_down(self, node_id: str) -> None:
+        if report := self._reports.pop(node_id, None):
+            self._lost[node_id] = report
+            self._unread.add(node_id)
 
     def forget(self, node_id: str) -> None:
         self._reports.pop(node_id, None)
-        self._mark(node_id)
-
-    def forget_removed(self, view: View) -> None:
-        for node_id in [id for id in self._reports if view.get(Node, id) is None]:
-            self.forget(node_id)
+        self._lost.pop(node_id, None)
+        self._unread.add(node_id)
 
     def clear(self) -> None:
-        for node_id in list(self._reports):
+        for node_id in [*self._reports, *self._lost]:
             self.forget(node_id)
 
     def take_changed(self) -> list[str]:
@@ -64,7 +60,3 @@ class ResourceReports:
         changed = sorted(self._unread)
         self._unread.clear()
         return changed
-
-    def _mark(self, node_id: str) -> None:
-        self._unread.add(node_id)
-        self.version += 1

@@ -11,17 +11,18 @@ they write the tasks. This saves a write to the Raft log.
 
 import datetime as dt
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
 from common.model.base import ZERO_TIME, Object
 from common.model.cluster import Cluster
-from common.model.node import Node
-from common.model.service import Service, ServiceSize
+from common.model.node import Node, NodeState
+from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
-from common.reason_codes import NO_CAUSE, Cause, Reason
+from common.reason_codes import NO_CAUSE, WAITS_FOR_ROOM, Cause, Reason
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
@@ -35,9 +36,15 @@ from manager.scheduler.placement import (
     fits_only_after_predecessor,
     is_replacement_unplaceable,
     place_tasks,
+    room_for_task,
 )
-from manager.scheduler.resource_reports import ResourceReports, are_reports_used
-from manager.scheduler.room_need import estimate_room, estimate_rooms, largest
+from manager.scheduler.resource_reports import ResourceReports
+from manager.scheduler.room_need import (
+    estimate_rooms,
+    largest,
+    outgoing_memory,
+    serving_predecessor,
+)
 from manager.scheduler.vacant_slots import VacantSlots, task_slot_key
 from manager.specs.local_volumes import has_data_binds, has_local_data, volume_mounts
 from manager.store.change import Event
@@ -50,7 +57,7 @@ TASKS_PER_TX = 500
 # For so long after a task has stopped, its successor goes before tasks that are bound to a node.
 # This outlasts the waits for nodes and for the replacements of crashed tasks.
 SUCCESSOR_FIRST = dt.timedelta(seconds=10)
-# Reports of nodes cause no events. While tasks wait for room, they are read this often.
+# Reports of nodes cause no events. While an update lacks memory, they are read this often.
 REPORTS_POLL = dt.timedelta(seconds=1)
 NO_ROOM_FOR_TWO = "no node has the memory to start it beside the old task"
 ASSIGNED_MESSAGE = "scheduler assigned task to node"
@@ -59,8 +66,10 @@ CLOSED_MESSAGE = "no longer wanted before it had a node"
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
 _PENDING = TaskState.PENDING
+_RUNNING = TaskState.RUNNING
 _SHUTDOWN = TaskState.SHUTDOWN
 _FAILED = frozenset((TaskState.FAILED, TaskState.REJECTED))
+_LACKS_ROOM = (Reason.NO_ROOM, Reason.NO_NEIGHBOR)
 
 # Service and spec version, and the id of a task that is alone in its group ("" for other tasks)
 GroupKey = tuple[SpecKey, str]
@@ -77,7 +86,7 @@ class Scheduler:
         self._reports = reports
         self._polls = polls
         self._poll_at: dt.datetime | None = None
-        self._uses_reports = False
+        self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass
         self._short_of_room: set[str] = set()  # ids of those in `_stuck` that a report may help
         self._nodes = NodeSet()
         self._choices = NodeOrderCache()
@@ -99,7 +108,6 @@ class Scheduler:
         )
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Node))), nodes.put_node)
         yield from for_each_in_chunks(view.find(ClusterVolume), nodes.volumes.put)
-        nodes.put_measurements(view, {})
         self._dirty, self._stuck, self._placed = {}, {}, set()
         self._vacancies = VacantSlots()
 
@@ -114,25 +122,17 @@ class Scheduler:
 
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(Task))), learn)
         self._nodes, self._choices, self._knows = nodes, NodeOrderCache(), True
-        self._uses_reports = False
-        self._read_reports(view)
+        self._read_reports(info.id for info in nodes.all())
 
-    def _read_reports(self, view: View) -> None:
-        """Bring the measured room of the nodes up to date."""
+    def _read_reports(self, more: Iterable[str] = ()) -> None:
+        """Bring the measured room up to date, for the nodes that have reported and for `more`."""
         reports = self._reports
         if reports is None:
             return
-        changed = reports.take_changed()
-        if not self._uses_reports:
-            if not are_reports_used(view):
-                return
-            self._uses_reports = True
-            changed = [info.id for info in self._nodes.all()]
-        for id in changed:
-            self._nodes.put_report(id, reports.get(id), is_unheard=not reports.has_heard(id))
-        if changed:
-            for id in sorted(self._short_of_room & self._stuck.keys()):
-                self._dirty[id] = self._stuck.pop(id)
+        ids = [*reports.take_changed(), *more]
+        lost = {id: last for id in ids if (last := reports.last_before_loss(id))}
+        self._nodes.put_reports(lost, is_current=False)
+        self._nodes.put_reports({id: reports.get(id) for id in ids if id not in lost})
 
     def on_event(self, event: Event) -> None:
         match event.object:
@@ -144,6 +144,8 @@ class Scheduler:
                         self._placed.remove(task.id)
                 elif event.action != "update" or not _stays(event.old, task):
                     self._observe_task(task, event)
+                if task.status.state is _RUNNING:
+                    self._nodes.mark_running(task.id)
             case Node() as node:
                 self._observe_node(node, event)
             case Service() as service if event.action == "remove":
@@ -153,9 +155,6 @@ class Scheduler:
                 has_data = has_local_data(service.spec.task_template)
                 if self._nodes.put_service(service) or has_data:
                     self._retry()
-            case ServiceSize() as size:
-                self._nodes.put_size(size.id, None if event.action == "remove" else size)
-                self._retry()
             case ClusterVolume() as volume:
                 self._observe_volume(volume, event)
             case VolumeRecord() | VolumeHome() | Cluster():
@@ -172,10 +171,12 @@ class Scheduler:
         if event.action == "remove":
             self._nodes.remove_node(node.id)
             self._nodes.volumes.on_node_removed(node.id)
+            if self._reports is not None:
+                self._reports.forget(node.id)
         else:
             self._nodes.put_node(node)
-            if self._reports is not None and self._uses_reports and event.action == "create":
-                self._nodes.put_report(node.id, self._reports.get(node.id))
+            if event.action == "create":
+                self._read_reports([node.id])
         self._retry()
 
     def _observe_task(self, task: Task, event: Event) -> None:
@@ -243,7 +244,12 @@ class Scheduler:
         return min((moment for moment in moments if moment is not None), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
-        self._read_reports(tx)
+        self._read_reports()
+        self._outgoing = {}
+        if self._poll_at is not None and not now < self._poll_at <= now + REPORTS_POLL:
+            self._poll_at = None
+            for id in sorted(self._short_of_room & self._stuck.keys()):
+                self._dirty[id] = self._stuck.pop(id)
         if self._vacancies.drop_settled(tx, now):
             self._retry()
         waited, self._resume_at = self._resume_at, self._nodes.node_wait_deadline(now)
@@ -254,7 +260,8 @@ class Scheduler:
             self._retry()
         self._place_all(tx, now)
         self._short_of_room = {id for id in self._short_of_room if id in self._stuck}
-        self._poll_at = now + REPORTS_POLL if self._short_of_room and self._polls else None
+        if self._short_of_room and self._polls:
+            self._poll_at = self._poll_at or now + REPORTS_POLL
         self._nodes.volumes.write_publish_status(tx, now, self._node)
 
     def _place_all(self, tx: Tx, now: dt.datetime) -> None:
@@ -278,6 +285,9 @@ class Scheduler:
             elif task.status.err and self._vacancies.slots and not cluster_mounts(task.spec):
                 # A task with a cluster volume is not held, or the volume would leave its node.
                 self._stuck[task.id] = None
+            elif self._awaits_report(tx, task):
+                self._stuck[task.id] = None
+                self._short_of_room.add(task.id)
             elif task.node_id:
                 self._check(tx, task, now)
             elif has_local_data(task.spec) and self._place_with_data(tx, task, now):
@@ -301,6 +311,18 @@ class Scheduler:
                         self._retry_later(tx, task, reason, now)
                 else:
                     reason = self._place(tx, piece, now)
+                    if reason.reason is Reason.NODES_FULL:  # that depends on the predecessor
+                        reason = NO_CAUSE
+
+    def _awaits_report(self, view: View, task: Task) -> bool:
+        """Whether `task` has lacked memory beside an old task, whose node has yet to connect."""
+        if task.status.reason not in WAITS_FOR_ROOM or self._reports is None:
+            return False
+        old = serving_predecessor(view, task)
+        node = self._node(old.node_id) if old is not None else None
+        if node is None or node.status.state is NodeState.DOWN:
+            return False
+        return not self._reports.has_heard(node.id)
 
     def place_new_tasks(self, tx: Tx, tasks: Sequence[Task], now: dt.datetime) -> dict[str, Task]:
         """Choose nodes for tasks that the caller will write in `tx`.
@@ -314,7 +336,7 @@ class Scheduler:
         found: dict[str, Task] = {}
         if not self._knows or self._nodes.node_wait_deadline(now) is not None:
             return found
-        self._read_reports(tx)
+        self._read_reports()
         arrivals = self._nodes.zone_arrival_count
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:
@@ -383,30 +405,29 @@ class Scheduler:
     def _place_by_room(
         self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
     ) -> tuple[dict[str, str], Cause]:
-        """Place `tasks` together, but singly if what their predecessors give back matters."""
+        """Place `tasks` together, but singly if the nodes of their predecessors are tight."""
         nodes = self._nodes
         if not nodes.has_reports:
-            room = estimate_room(view, nodes, tasks[0])
-            return place_tasks(nodes, tasks, now, choices, room=room)
+            return place_tasks(nodes, tasks, now, choices)
         needs = estimate_rooms(view, nodes, tasks)
+        together = largest(needs)
+        homes = Counter(need.home for need in needs)
+        if not any(self._lacks(id, count * together.memory) for id, count in homes.items()):
+            return place_tasks(nodes, tasks, now, choices, room=together)
         placed: dict[str, str] = {}
-        cause = NO_CAUSE
-        if not any(map(self._is_home_tight, needs)):
-            placed, cause = place_tasks(nodes, tasks, now, choices, room=largest(needs))
         refused: dict[RoomNeed, Cause] = {}
-        for task, need in zip(tasks, needs, strict=True):
-            if task.id not in placed and need not in refused:
+        for task in tasks:
+            need = room_for_task(view, nodes, task)
+            if need not in refused:
                 more, why = place_tasks(nodes, [task], now, room=need)
                 placed |= more
                 if why:
-                    refused[need] = cause = why
-        return placed, cause if len(placed) < len(tasks) else NO_CAUSE
+                    refused[need] = why
+        return placed, next(iter(refused.values()), NO_CAUSE)
 
-    def _is_home_tight(self, need: RoomNeed) -> bool:
-        info = self._nodes.get(need.home)
-        if info is None or info.room is None:
-            return False
-        return info.room.free_at_peak <= need.peak or info.room.is_disk_full
+    def _lacks(self, node_id: str, memory: int) -> bool:
+        info = self._nodes.get(node_id)
+        return info is not None and info.room is not None and info.room.free <= memory
 
     def _node(self, id: str) -> Node | None:
         info = self._nodes.get(id)
@@ -488,16 +509,31 @@ class Scheduler:
         If the reason has changed, write it to the task's status.
         """
         self._stuck[task.id] = None
-        self._short_of_room.discard(task.id)
-        lacks_room = cause.reason in (Reason.NO_ROOM, Reason.NO_NEIGHBOR)
-        if cause.reason in (Reason.NO_ROOM, Reason.NODES_FULL) and self._uses_reports:
-            self._short_of_room.add(task.id)
-        if task.id in self._short_of_room and fits_only_after_predecessor(tx, self._nodes, task):
+        if self._stops_first(tx, task, cause):
             cause = Cause(Reason.NO_ROOM_FOR_TWO, NO_ROOM_FOR_TWO)
-        elif lacks_room and is_replacement_unplaceable(tx, self._nodes, task):
+        elif cause.reason in _LACKS_ROOM and is_replacement_unplaceable(tx, self._nodes, task):
             cause = Cause(Reason.CROWDED_OUT, cause.text + CROWDED_OUT, cause.subject)
+        if cause.reason in WAITS_FOR_ROOM:
+            self._short_of_room.add(task.id)
+        else:
+            self._short_of_room.discard(task.id)
         if (task.status.err, task.status.reason) != (cause.text, cause.reason):
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
+
+    def _stops_first(self, view: View, task: Task, cause: Cause) -> bool:
+        """Whether the old task has to make room for `task`, because no other one is doing so."""
+        if cause.reason not in (Reason.NO_ROOM, Reason.NODES_FULL):
+            return False
+        need = room_for_task(view, self._nodes, task)
+        home = self._nodes.get(need.home)
+        if home is None or home.room is None:
+            return False
+        if not fits_only_after_predecessor(view, self._nodes, task, need):
+            return False
+        if home.id not in self._outgoing:
+            self._outgoing[home.id] = outgoing_memory(view, home.room, home.id)
+        coming = self._outgoing[home.id]
+        return not coming or home.room.free_with_swap + coming < need.memory
 
 
 def _group(task: Task) -> GroupKey:

@@ -25,8 +25,9 @@ from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL, node_label
 SCAN_THRESHOLD = 32
 
 # The rank of a node; the lowest is the best.
-# To spread tasks: recent failures, tasks of the service, tightness, all tasks, load.
-# To pack them onto few nodes: recent failures, 0, 0, -all tasks, -load.
+# To spread tasks: risk (recent failures, then too little room), tasks of the service, tightness,
+# all tasks, load.
+# To pack them onto few nodes: risk, 0, 0, -all tasks, -load.
 Rank = tuple[int, int, int, int, int]
 RankOf = Callable[[NodeInfo], Rank]
 Fits = Callable[[NodeInfo], bool]

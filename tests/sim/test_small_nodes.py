@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from common.model.mounts import Mount
 from common.model.service import ServiceSize
-from common.model.task import ContainerSpec
-from common.reason_codes import Reason
+from common.model.task import ContainerSpec, Placement
+from common.reason_codes import Cause, Reason
 from manager.api.rebalance import RebalanceApi
 from manager.orchestrator.tight_updates import STOPPED_FIRST, STOPS_FIRST
 from manager.verdicts import progress
@@ -29,10 +29,10 @@ async def watch(cluster: SmallNodes, name: str, seconds: int) -> int:
     return min(counts)
 
 
-async def release_unmeasured(cluster: SmallNodes, name: str, image: str) -> None:
-    await cluster.release(name, image)
-    while set(images(cluster, name)) != {image}:
-        await cluster.wait(1)
+async def spike(cluster: SmallNodes, name: str, mib: int, seconds: int) -> None:
+    cluster.extra[name] = mib
+    await cluster.wait(seconds)
+    del cluster.extra[name]
 
 
 async def test_large_and_small_services_in_turn_do_not_overfill_one_node() -> None:
@@ -45,48 +45,125 @@ async def test_large_and_small_services_in_turn_do_not_overfill_one_node() -> No
 
 
 @pytest.mark.parametrize("leader_dies", [False, True])
-async def test_after_a_nodes_death_a_task_waits_until_there_is_room(leader_dies: bool) -> None:
-    async with SmallNodes(a=640, b=640) as cluster:
+@pytest.mark.parametrize(("size", "small", "large"), [(400, 300, 500), (900, 700, 1500)])
+async def test_after_a_nodes_death_a_task_goes_to_where_it_fits(
+    leader_dies: bool, size: int, small: int, large: int
+) -> None:
+    async with SmallNodes(a=1000) as cluster:
+        await cluster.create("web", f"app:{size}")
+        await cluster.wait(15)
+        await cluster.add_node("c", large)
+        await cluster.create("other", "app:10", constraints=["node.id==c"])
+        for name in "bd":
+            await cluster.add_node(name, small)
+        await cluster.power("a", on=False)
+        if leader_dies:
+            cluster.new_leader()
+            for name in "bcd":
+                cluster.report(name)
+        await cluster.wait(20)
+        assert [task.node_id for task in cluster.serving("web")] == ["c"]
+        assert not cluster.kills
+
+
+async def test_the_tasks_of_a_dead_node_do_not_all_go_to_the_emptiest_one() -> None:
+    async with SmallNodes(a=1000) as cluster:
         for name in ("first", "second"):
             await cluster.create(name, "app:400")
-            await cluster.wait(130)
-        await cluster.power(cluster.serving("second")[0].node_id, on=False)
-        await cluster.wait(0)
-        for _ in range(3):
-            if leader_dies:
-                cluster.new_leader()
-            await cluster.wait(300)
-        [task] = cluster.waiting("second")
-        assert task.status.reason is Reason.NODES_FULL
-        await cluster.services.remove("first")
         await cluster.wait(10)
+        await cluster.add_node("b", 450)
+        await cluster.add_node("c", 750)
+        await cluster.power("a", on=False)
+        await cluster.wait(20)
+        assert cluster.serving("first")
         assert cluster.serving("second")
         assert not cluster.kills
 
 
-@pytest.mark.parametrize(("swap", "running"), [(0, 0), (1000, 1)])
-async def test_after_a_crash_a_task_returns_to_a_node_that_needs_its_swap(
-    swap: int, running: int
-) -> None:
-    async with SmallNodes(a=640) as cluster:
-        cluster.swap = swap
-        await cluster.create("web", "app:400")
-        await cluster.wait(130)
+async def test_a_task_that_fits_nowhere_gets_a_node_all_the_same() -> None:
+    async with SmallNodes(a=640, b=640) as cluster:
+        for name in ("first", "second"):
+            await cluster.create(name, "app:400")
+            await cluster.wait(10)
+        await cluster.power(cluster.serving("second")[0].node_id, on=False)
+        while not cluster.kills:
+            await cluster.wait(1)
+            assert not cluster.waiting("second")
+
+
+async def test_a_large_first_start_does_not_delay_a_restart() -> None:
+    async with SmallNodes(a=700) as cluster:
+        await cluster.create("web", "app:55")
+        await spike(cluster, "web", 545, 30)
+        await cluster.create("other", "app:237")
+        await cluster.wait(10)
         await cluster.crash(cluster.serving("web")[0])
-        cluster.memory["a"] = 200
-        cluster.report("a")
-        await cluster.wait(30)
-        assert len(cluster.serving("web")) == running
+        await cluster.wait(10)
+        assert cluster.serving("web")
+
+
+@pytest.mark.parametrize("calm_s", [0, 10])
+async def test_a_spike_does_not_delay_a_failover(calm_s: int) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:70")
+        await cluster.add_node("b", 459)
+        await spike(cluster, "web", 450, 6)
+        await cluster.wait(calm_s)
+        await cluster.power("a", on=False)
+        await cluster.wait(5)
+        assert cluster.serving("web")
+
+
+@pytest.mark.parametrize(("disks", "chosen"), [((0,), "n0"), ((0, 900), "n1"), ((100, 0), "n0")])
+async def test_a_full_disk_is_the_last_choice(disks: tuple[int, ...], chosen: str) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:70")
+        await cluster.wait(5)
+        for number, free in enumerate(disks):
+            await cluster.add_node(f"n{number}", 640)
+            cluster.disk[f"n{number}"] = free
+        await cluster.wait(1)
+        await cluster.power("a", on=False)
+        await cluster.wait(5)
+        assert [task.node_id for task in cluster.serving("web")] == [chosen]
+
+
+async def test_a_full_disk_comes_before_too_little_memory() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:400")
+        await cluster.wait(10)
+        await cluster.add_node("b", 300)
+        await cluster.add_node("c", 640)
+        cluster.disk["c"] = 0
+        await cluster.wait(1)
+        await cluster.power("a", on=False)
+        await cluster.wait(10)
+        assert cluster.serving("web")
         assert not cluster.kills
 
 
-async def test_replicas_that_have_not_grown_yet_count_with_their_peak() -> None:
-    async with SmallNodes(a=640, b=640) as cluster:
+async def test_a_full_node_gets_new_services_and_replicas() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:640")
+        await cluster.wait(10)
+        cluster.disk["a"] = 0
+        await cluster.wait(1)
+        await cluster.scale("web", 2)
+        await cluster.create("new", "app:10")
+        await cluster.create("agent", "app:10", global_=True)
+        await cluster.wait(0)
+        assert not [task for name in ("web", "new", "agent") for task in cluster.waiting(name)]
+
+
+async def test_replicas_that_have_not_grown_yet_count_with_the_size_of_the_others() -> None:
+    async with SmallNodes(a=300) as cluster:
         await cluster.create("web", "app:260")
         await cluster.wait(10)
+        await cluster.add_node("b", 300)
+        await cluster.add_node("c", 1100)
         await cluster.scale("web", 6)
-        await cluster.wait(30)
-        assert (len(cluster.serving("web")), len(cluster.waiting("web"))) == (4, 2)
+        await cluster.wait(10)
+        assert len(cluster.serving("web")) == 6
         assert not cluster.kills
 
 
@@ -99,102 +176,99 @@ async def test_a_leak_that_was_killed_does_not_keep_its_service_from_running(rat
             assert not cluster.waiting("web")
 
 
-async def test_the_peak_of_a_leak_on_a_dead_node_is_soon_forgotten() -> None:
+async def test_a_reservation_waits_for_other_reservations_and_not_for_their_use() -> None:
     async with SmallNodes(a=640) as cluster:
-        await cluster.create("web", "leak:1")
-        await cluster.wait(600)
-        await cluster.add_node("b", 300)
-        await cluster.power("a", on=False)
-        await cluster.wait(60)
-        assert cluster.waiting("web")
-        await cluster.wait(600)
-        assert cluster.serving("web")
-
-
-async def test_the_peak_of_an_older_release_makes_no_task_wait() -> None:
-    async with SmallNodes(a=640) as cluster:
-        await cluster.create("web", "app:500")
-        await cluster.wait(130)
-        await cluster.add_node("b", 300)
-        await cluster.power("a", on=False)
-        await cluster.wait(5)
-        assert cluster.waiting("web")
-        await cluster.release("web", "app:100")
+        await cluster.create("large", "app:600")
         await cluster.wait(10)
-        assert images(cluster, "web") == ["app:100"]
+        await cluster.create("web", "app:10", replicas=2, memory=500 * MIB)
+        await cluster.wait(5)
+        assert len(cluster.serving("web")) == 1
+        assert cluster.waiting("web")[0].status.reason is Reason.NO_ROOM
 
 
-@pytest.mark.parametrize(("image", "in_the_end"), [("app:401", 1), ("app:100", 2)])
-async def test_a_replica_beside_an_unmeasured_release_waits_until_it_is_measured(
-    image: str, in_the_end: int
-) -> None:
+async def test_what_0_6_0_has_stored_makes_no_task_wait_and_goes_with_its_service() -> None:
     async with SmallNodes(a=640) as cluster:
-        await cluster.create("web", "app:400")
-        await cluster.wait(130)
-        await release_unmeasured(cluster, "web", image)
-        await cluster.scale("web", 2)
-        await cluster.wait(140)
-        assert len(cluster.serving("web")) == in_the_end
-        assert not cluster.kills
-
-
-async def test_the_successor_of_an_unmeasured_release_prefers_room_for_the_earlier_peak() -> None:
-    async with SmallNodes(a=1000) as cluster:
-        await cluster.create("web", "app:900")
-        await cluster.wait(130)
-        await release_unmeasured(cluster, "web", "app:901")
-        for name, memory in (("b", 700), ("c", 1500), ("d", 700)):
-            await cluster.add_node(name, memory)
         await cluster.power("a", on=False)
-        await cluster.wait(140)
-        assert cluster.serving("web")
-        assert not cluster.kills
-
-
-async def test_the_successor_of_an_unmeasured_release_waits_beside_another_replica() -> None:
-    async with SmallNodes(a=640, b=640) as cluster:
-        await cluster.create("web", "app:400")
-        await cluster.wait(130)
-        await cluster.scale("web", 2)
-        await cluster.wait(130)
-        await release_unmeasured(cluster, "web", "app:401")
-        await cluster.power("a", on=False)
-        await cluster.wait(140)
-        assert len(cluster.waiting("web")) == 1
-        assert not cluster.kills
-
-
-async def test_a_database_waits_for_no_app_and_an_app_for_a_full_disk() -> None:
-    async with SmallNodes(a=640) as cluster:
-        cluster.disk["a"] = 0
+        await cluster.create("web", "app:55")
         await cluster.wait(1)
-        await cluster.create("db", "app:100", labels={"shoal.stateful": "on"})
-        await cluster.create("web", "app:100")
+        [task] = cluster.waiting("web")
+        status = task.status.with_cause(Cause(Reason.NODES_FULL, "insufficient memory on 1 node"))
+        size = ServiceSize(id=task.service_id, peak=900 * MIB, start_peak=900 * MIB)
+        await cluster.store.update(lambda tx: [tx.put(size), tx.put(replace(task, status=status))])
+        await cluster.power("a", on=True)
+        cluster.new_leader()
         await cluster.wait(5)
-        assert cluster.serving("db")
-        assert "full disk on 1 node" in cluster.waiting("web")[0].status.err
-        cluster.disk["a"] = 100
-        await cluster.wait(8)
-        assert cluster.serving("web")
-
-
-async def test_a_reservation_needs_memory_that_the_node_can_give() -> None:
-    async with SmallNodes(a=640) as cluster:
-        await cluster.create("web", "app:10", memory=950 * MIB)
-        await cluster.wait(5)
-        assert cluster.waiting("web")[0].status.reason is Reason.NODES_FULL
-
-
-async def test_a_steady_service_causes_no_writes_and_leaves_no_size_behind() -> None:
-    async with SmallNodes(a=640) as cluster:
-        await cluster.create("web", "app:300")
-        await cluster.wait(130)
-        [size] = cluster.store.view().find(ServiceSize)
-        await cluster.wait(700)
-        assert cluster.store.view().find(ServiceSize) == [size]
+        assert [one.id for one in cluster.serving("web")] == [task.id]
         await cluster.services.remove("web")
         await cluster.wait(5)
         assert not cluster.store.view().find(ServiceSize)
+
+
+@pytest.mark.parametrize("spiking", ["web", "other"])
+@pytest.mark.parametrize("release_at", [1, 5, 6, 16])
+async def test_a_spike_does_not_stop_the_old_task_first(spiking: str, release_at: int) -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:130", update=START_FIRST)
+        await cluster.create("other", "app:50")
+        await cluster.wait(10)
+        for second in range(40):
+            cluster.extra[spiking] = 380 if second < 6 else 0
+            if second == release_at:
+                await cluster.release("web", "app:131")
+            assert await watch(cluster, "web", 1) >= 1
+        assert images(cluster, "web") == ["app:131"]
+        assert not cluster.kills
+
+
+@pytest.mark.parametrize(
+    ("memory", "swap", "disk"), [(801, 0, 4000), (640, 200, 4000), (900, 0, 0)]
+)
+async def test_a_release_starts_first_if_two_copies_just_fit(
+    memory: int, swap: int, disk: int
+) -> None:
+    async with SmallNodes(a=memory) as cluster:
+        cluster.swap = swap
+        cluster.disk["a"] = disk
+        await cluster.create("web", "app:400", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "app:401")
+        assert await watch(cluster, "web", 8) == 1
+        assert images(cluster, "web") == ["app:401"]
+
+
+async def test_services_of_one_release_take_turns_with_the_room_for_a_second_copy() -> None:
+    async with SmallNodes(a=640) as cluster:
+        for name in ("web", "api"):
+            await cluster.create(name, "app:200", update=START_FIRST)
+        await cluster.wait(10)
+        for name in ("web", "api"):
+            await cluster.release(name, "heavy:199")
+        for _ in range(30):
+            assert await watch(cluster, "web", 1) >= 1
+            assert cluster.serving("api")
+        assert images(cluster, "web") == images(cluster, "api") == ["heavy:199"]
+        assert not cluster.kills
+
+
+async def test_a_release_does_not_wait_if_stopping_the_old_task_would_not_help() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:400", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.add_node("b", 200)
+        await cluster.release("web", "app:100", placement=Placement(constraints=("node.id==b",)))
+        assert await watch(cluster, "web", 8) == 1
+        assert images(cluster, "web") == ["app:100"]
+
+
+async def test_a_global_service_without_room_for_two_copies_stops_first() -> None:
+    async with SmallNodes(a=640, b=900) as cluster:
+        await cluster.create("web", "app:400", global_=True, update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "app:401")
+        await cluster.wait(40)
+        assert images(cluster, "web") == ["app:401"] * 2
+        assert [task.node_id for task in cluster.serving("web") if task.stops_first] == ["a"]
+        assert not cluster.kills
 
 
 @pytest.mark.parametrize(("memory", "moves"), [(200, 0), (300, 1)])
@@ -378,7 +452,7 @@ async def test_the_old_release_comes_back_if_the_new_one_answers_500(new_leader_
         assert not cluster.serving("web")[0].stops_first
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(12), 43, 95])
 async def test_random_releases_kill_no_task_and_stop_one_replica_at_most(seed: int) -> None:
     rng = random.Random(seed)
     replicas = rng.randint(1, 3)

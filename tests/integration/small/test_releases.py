@@ -1,4 +1,4 @@
-"""A release on a machine that has no memory for two copies, and a replica that has none at all."""
+"""A release on a machine that has no memory for two copies."""
 
 import subprocess
 import sys
@@ -72,14 +72,11 @@ def assert_site_runs(cluster, machine, release):
     assert "shortage: node-memory" not in machine.log_tail(1000)
 
 
-def test_a_second_replica_waits_with_a_reason(cluster, machine):
-    """It comes first, because a peak counts only for the release that was measured."""
-    assert shoal(cluster, "service", "scale", "--detach", "shop_web=2").returncode == 0
-    tasks = ("service", "ps", "--no-trunc", "shop_web")
-    wait_until(lambda: "insufficient memory" in shoal(cluster, *tasks).stdout, "it waits", WAIT_S)
-    assert "by its recent use" in shoal(cluster, "why").stdout
+def test_a_reservation_does_not_wait_for_memory_that_others_only_use(cluster, machine):
+    flags = "--no-resolve-image", "--stop-grace-period", "1s", "--reserve-memory", "600M"
+    assert shoal(cluster, "service", "create", "--name", "idle", *flags, "greedy:1").returncode == 0
+    assert shoal(cluster, "service", "rm", "idle").returncode == 0
     assert_site_runs(cluster, machine, 1)
-    assert shoal(cluster, "service", "scale", "shop_web=1").returncode == 0
 
 
 def test_the_old_task_stops_first_and_the_command_says_so(cluster, machine):

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.protocol.node_resources import ResourceReport
 from tests.support.simulation.agents_world import AgentsWorld
-from worker.pressure.resource_reporter import Measurement, ResourceReporter
+from worker.pressure.resource_reporter import ResourceReporter
 
 MIB = 1 << 20
 REPORT = ResourceReport(
@@ -21,16 +21,16 @@ async def test_the_leader_has_the_report_of_a_ready_node_and_gets_its_changes(
     world = AgentsWorld(tmp_path, seed=1, nodes=2)
     new, old = world.machines
     reports = [REPORT]
-    new.resources = ResourceReporter(lambda: Measurement(reports[-1], {}))
+    new.resources = ResourceReporter(lambda: reports[-1])
     async with world.running():
         table = world.dispatcher.resources
         await world.until(lambda: table.has_heard(new.id) and table.has_heard(old.id))
         assert table.by_node == {new.id: REPORT}
 
-        version = table.version
+        table.take_changed()
         reports.append(replace(REPORT, memory_available=599 * MIB))
         await asyncio.sleep(60)
-        assert table.version == version
+        assert not table.take_changed()
 
         reports.append(replace(REPORT, memory_available=100 * MIB))
         await world.until(lambda: table.get(new.id) == reports[-1])
@@ -39,5 +39,8 @@ async def test_the_leader_has_the_report_of_a_ready_node_and_gets_its_changes(
         await world.until(lambda: table.get(new.id) is None)
         assert new.in_session
 
+        reports.append(REPORT)
+        await world.until(lambda: table.get(new.id) == REPORT)
         await new.stop()
-        await world.until(lambda: not table.has_heard(new.id))
+        await world.until(lambda: not table.by_node)
+        assert table.last_before_loss(new.id) == REPORT

@@ -23,7 +23,6 @@ from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport, TaskMemory
 from common.reason_codes import NODE_MEMORY, Cause, Reason
 from manager.api.services import Services
-from manager.dispatcher.size_recorder import record_sizes
 from manager.dry_run.planner import DryRunPlan, Planner
 from manager.leader_loops import service_loops
 from manager.orchestrator.task_reaper import Reaper
@@ -35,7 +34,7 @@ from tests.support.fakes.fake_agents import image_of
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.support.simulation.loops import Loops
 from worker.agent import http_error_grace
-from worker.pressure.resource_reporter import Measurement, ResourceReporter
+from worker.pressure.resource_reporter import ResourceReporter
 from worker.proxy.http_status_check import BadResponse
 
 MIB = 1 << 20
@@ -57,7 +56,7 @@ class SmallNodes:
         self.services = Services(self.store, self._ids, LoopClock())
         self._ages: dict[str, int] = {}  # of the tasks that have a process
         self._reporters = {id: ResourceReporter(partial(self._measure, id)) for id in memory}
-        self._recorder: asyncio.Task[None] | None = None
+        self.extra: dict[str, int] = {}  # MiB that each task of a service takes on top, by its name
 
     async def __aenter__(self) -> "SmallNodes":
         sizes = enumerate(self.memory.items(), 1)
@@ -68,17 +67,12 @@ class SmallNodes:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        assert self._recorder is not None
-        assert self._recorder.cancel(), self._recorder.exception()
+        pass
 
     def new_leader(self) -> None:
-        if self._recorder is not None:
-            assert self._recorder.cancel(), self._recorder.exception()
         self.reports = ResourceReports()
         loops = service_loops(self._ids, Scheduler(self.reports))
         self.loops = Loops(self.store, *loops, Reaper())
-        recording = record_sizes(self.store, LoopClock(), self.reports)
-        self._recorder = asyncio.get_running_loop().create_task(recording)
 
     async def create(self, name: str, image: str, **settings: Any) -> None:
         await self.services.create(build.service(name, image=image, **settings).spec)
@@ -86,16 +80,16 @@ class SmallNodes:
     def service(self, name: str) -> Service:
         return self.services.get(name)
 
-    def _released(self, name: str, image: str) -> Any:
+    def _released(self, name: str, image: str, **changes: Any) -> Any:
         spec = self.service(name).spec
         template = spec.task_template
         assert template.container_spec is not None
         container = replace(template.container_spec, image=image)
-        return replace(spec, task_template=replace(template, container_spec=container))
+        return replace(spec, task_template=replace(template, container_spec=container, **changes))
 
-    async def release(self, name: str, image: str) -> None:
+    async def release(self, name: str, image: str, **changes: Any) -> None:
         version = self.service(name).version.index
-        await self.services.update(name, version, self._released(name, image))
+        await self.services.update(name, version, self._released(name, image, **changes))
 
     async def scale(self, name: str, replicas: int) -> None:
         service = self.service(name)
@@ -130,7 +124,7 @@ class SmallNodes:
         state = NodeState.READY if on else NodeState.DOWN
         status = replace(node.status, state=state, down_since=None if on else self.loops.now)
         await self.store.update(lambda tx: tx.put(replace(node, status=status)))
-        self.reports.forget(node_id)
+        self.reports.on_node_down(node_id)
         for task in self.store.view().find(Task, node_id=node_id):
             self._ages.pop(task.id, None)
 
@@ -208,16 +202,17 @@ class SmallNodes:
         age = self._ages[task.id]
         if kind == "bursts":
             return MIB * (int(size) if 150 <= age % 300 < 155 else 100)
-        return MIB * (age * int(size) if kind == "leak" else min(age * _GROWTH_MIB, int(size)))
+        own = age * int(size) if kind == "leak" else min(age * _GROWTH_MIB, int(size))
+        return MIB * (own + self.extra.get(task.service_annotations.name, 0))
 
-    def _measure(self, node_id: str) -> Measurement:
+    def _measure(self, node_id: str) -> ResourceReport:
         tasks = tuple(
             TaskMemory(task_id=task.id, service_id=task.service_id, used=self._used(task))
             for task in self.store.view().find(Task, node_id=node_id)
             if task.id in self._ages
         )
         left = self.memory[node_id] * MIB - sum(task.used for task in tasks)
-        report = ResourceReport(
+        return ResourceReport(
             memory_total=self.memory[node_id] * MIB,
             memory_available=max(left, 0),
             swap_free=self.swap * MIB + min(left, 0),
@@ -226,4 +221,3 @@ class SmallNodes:
             tasks=tasks,
             is_guarded=self.is_guarded,
         )
-        return Measurement(report, {task.task_id: self._ages[task.task_id] for task in tasks})

@@ -16,13 +16,11 @@ from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
-from common.protocol.node_resources import ResourceReport, TaskMemory
 from manager.allocator.allocator import Allocator
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
-from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
@@ -47,13 +45,12 @@ class Cluster:
         self.timeline = self._daemon.manager.history.timeline
         self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
         self.stops = True
-        self._reports = ResourceReports()
         loops = (
             Orchestrator(ids),
             ConstraintEnforcer(),
             VolumeHomeReconciler(),
             Allocator(),
-            Scheduler(self._reports),
+            Scheduler(),
         )
         self._loops = Loops(self.store, CronJobs(), *loops)
         nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
@@ -66,20 +63,6 @@ class Cluster:
     async def describe(self, name: str, **description: Any) -> None:
         node = self.store.view().get(Node, name)
         await self.put(replace(node, description=replace(node.description, **description)))
-
-    async def measure(self, *, free: int, each: int) -> None:
-        """Let all nodes report `free` bytes of memory, and that each task uses `each`."""
-        view = self.store.view()
-        for node in view.find(Node):
-            tasks = tuple(
-                TaskMemory(task_id=task.id, service_id=task.service_id, used=each, peak=each)
-                for task in view.find(Task, node_id=node.id)
-            )
-            report = ResourceReport(
-                memory_total=0, memory_available=free, disk_total=0, disk_available=0, tasks=tasks
-            )
-            self._reports.put(node.id, report)
-        self._daemon.manager.resource_reports = self._reports.by_node
 
     async def power(self, name: str, *, on: bool) -> None:
         node = self.store.view().get(Node, name)

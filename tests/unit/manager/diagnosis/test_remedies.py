@@ -6,12 +6,10 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.model.node import Availability, EngineDescription, EnginePlugin, Node, VolumeInventory
-from common.model.service import Service, ServiceSize
 from common.model.task import Platform, TaskState
 from manager.diagnosis.placement_advice import ADVISERS
 from manager.history.timeline import TimelineEntry
 from manager.scheduler.filters import FilterKind
-from manager.scheduler.room_need import release_of
 from tests.support import build
 from tests.unit.manager.diagnosis.situations import (
     CURED,
@@ -39,15 +37,6 @@ def put(*objects):
 
 def describe(name, **description):
     return lambda cluster: cluster.describe(name, **description)
-
-
-def has_used(peak):
-    def step(cluster):
-        [web] = cluster.store.view().find(Service, name="web")
-        release = release_of(web.spec.task_template)
-        return cluster.put(ServiceSize(id=web.id, release=release, peak=peak))
-
-    return step
 
 
 GPU = replace(
@@ -315,26 +304,6 @@ SITUATIONS = {
         ],
         "its last run has failed | the last task that failed, on m",
         1,
-    ),
-    "reservation above the free memory": (
-        [
-            "service create --name big --replicas 3 big:1",
-            lambda cluster: cluster.measure(free=200 << 20, each=400 << 20),
-            f"{WEB} --reserve-memory 500M web:1",
-        ],
-        "a task reserves 500 MiB of memory; free: 200 MiB on m1",
-        2,
-    ),
-    "peak above the free memory": (
-        [
-            "service create --name big --replicas 3 big:1",
-            f"{WEB} --replicas 0 web:1",
-            lambda cluster: cluster.measure(free=200 << 20, each=400 << 20),
-            has_used(500 << 20),
-            "service scale --detach web=1",
-        ],
-        "a task needs about 500 MiB of memory, by its recent use",
-        2,
     ),
     "job without a node": (
         [f"{WEB} --mode replicated-job --reserve-cpu 5 web:1"],

@@ -1,11 +1,9 @@
-"""Tests the peaks in a node's report, and when a report is worth sending."""
-
-from collections.abc import Iterable
+"""Tests what a node reports, and when that is worth sending."""
 
 from msgspec.structs import replace
 
 from common.protocol.node_resources import ResourceReport, TaskMemory
-from worker.pressure.resource_reporter import Measurement, ResourceReporter, has_changed
+from worker.pressure.resource_reporter import ResourceReporter, has_changed
 
 MIB = 1 << 20
 
@@ -20,31 +18,12 @@ def report(used: int, available: int = 500) -> ResourceReport:
     )
 
 
-def follow(uses: Iterable[int], first_age_s: int = 0) -> TaskMemory:
-    """Return what is reported of a task that has used so many MiB in each second."""
-    samples = [Measurement(report(used), {"t": age}) for age, used in enumerate(uses, first_age_s)]
+def test_a_spike_leaves_no_peak_for_which_a_leader_of_0_6_0_would_wait() -> None:
+    samples = [report(used) for used in [600] * 10 + [55]]
     reporter = ResourceReporter(iter(samples).__next__)
     for _ in samples:
         reporter.sample()
-    assert reporter.latest is not None
-    return reporter.latest.tasks[0]
-
-
-def test_a_peak_is_what_a_task_has_held_and_not_its_highest_sample() -> None:
-    assert follow([100, 100, 100, 300, 600]).peak == 100 * MIB
-    assert follow([600]).peak == 0
-
-
-def test_a_peak_is_recent_for_ten_minutes() -> None:
-    assert follow([400] * 10 + [100] * 580).peak == 400 * MIB
-    later = follow([400] * 10 + [100] * 600)
-    assert (later.peak, later.start_peak) == (100 * MIB, 400 * MIB)
-
-
-def test_only_the_first_minutes_count_for_the_start() -> None:
-    task = follow([100] * 120 + [400] * 10)
-    assert (task.peak, task.start_peak, task.is_warming_up) == (400 * MIB, 100 * MIB, False)
-    assert follow([400] * 10, first_age_s=3600).start_peak == 0
+    assert reporter.latest == report(55)
 
 
 def test_only_a_change_that_matters_is_sent() -> None:
