@@ -36,7 +36,7 @@ from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
-from common.model.service import RouteMaintenance, Service
+from common.model.service import RouteMaintenance, Service, ServiceSize
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume, CopyState, VolumeHome, VolumeRecord
@@ -358,11 +358,12 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
     assert sent == [b"hello"]
 
 
-def test_sandboxes_and_local_networks_can_be_read(state: Path) -> None:
+def test_sandboxes_and_local_networks_can_be_read(release: Path, state: Path) -> None:
     journal = JsonFileStore(state / "network")
     sandboxes = journal.load_all("sandboxes", SandboxRecord)
     addresses = {one.spec.name: one.legs[0].address for one in sandboxes.values()}
-    assert (addresses["keep"], addresses["far"]) == ("172.17.0.2/16", "10.0.0.7/24")
+    on_overlay = "10.80.0.7/24" if release in RELEASES[5:] else "10.0.0.7/24"
+    assert (addresses["keep"], addresses["far"]) == ("172.17.0.2/16", on_overlay)
     local = LocalNetworkStore(journal).load(sandboxes.values())
     assert [(network.name, network.labels) for network in local] == [("front", {"tier": "front"})]
     configs = ConfigOnlyNetworks(journal)
@@ -402,13 +403,14 @@ async def test_cluster_volumes_can_be_unpublished_and_unstaged(state: Path, tmp_
     assert storage.requests["NodeUnpublishVolume"]["volume_id"] == volume.info.volume_id
 
 
-@pytest.fixture(params=RELEASES[4:], ids=lambda path: path.name)
-def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+@pytest.fixture
+def project(release: Path, tmp_path: Path) -> Path:
     """Return the state directory of a manager that runs the Compose project `site`."""
-    unpack(request.param / "project.tar.xz", tmp_path)
+    unpack(release / "project.tar.xz", tmp_path)
     return tmp_path / "state"
 
 
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
 async def test_the_variables_of_a_stack_can_be_read(project: Path) -> None:
     [stack] = (await stored_objects(project)).find(Stack)
     variables = {
@@ -426,10 +428,9 @@ async def test_the_variables_of_a_stack_can_be_read(project: Path) -> None:
 
 @pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
 async def test_only_a_stack_that_was_stored_with_an_expiry_has_one(
-    release: Path, tmp_path: Path
+    release: Path, project: Path
 ) -> None:
-    unpack(release / "project.tar.xz", tmp_path)
-    [stack] = (await stored_objects(tmp_path / "state")).find(Stack)
+    [stack] = (await stored_objects(project)).find(Stack)
     if release not in RELEASES[5:]:
         assert stack.expiry is None
         return
@@ -439,14 +440,59 @@ async def test_only_a_stack_that_was_stored_with_an_expiry_has_one(
     assert (expiry.volumes, expiry.is_over) == (("site_uploads",), False)
 
 
-async def test_incidents_can_be_read(project: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES[5:], ids=lambda path: path.name)
+async def test_the_origins_of_variables_and_the_options_can_be_read(project: Path) -> None:
+    [stack] = (await stored_objects(project)).find(Stack)
+    origins = {
+        variable.name: (variable.source.partition("/laptop/")[2], variable.stored_by)
+        for file in stack.inputs.files
+        for variable in file.variables
+    }
+    assert origins == {
+        "COLOR": ("site/.env", "user:root"),
+        "SIZE": ("", "user:root"),
+        "TOKEN": ("site/app.env", "user:root"),
+    }
+    assert stack.inputs.options.files == ("compose.yaml",)
+
+
+@pytest.mark.parametrize("release", RELEASES[5:], ids=lambda path: path.name)
+async def test_the_origins_of_files_can_be_read(project: Path) -> None:
+    [stack] = (await stored_objects(project)).find(Stack)
+    origins = stack.file_origins
+    assert origins.has_git
+    assert origins.in_git == ("./app.conf", "./uploads/logo.txt", "./uploads/terms/en.txt")
+    [checkout] = origins.checkouts
+    assert checkout.sender
+    assert origins.senders == {"./uploads/invoice.txt": checkout.sender}
+
+
+@pytest.mark.parametrize("release", RELEASES[5:], ids=lambda path: path.name)
+async def test_the_dns_servers_of_a_node_can_be_read(project: Path) -> None:
+    [node] = (await stored_objects(project)).find(Node)
+    assert node.description.dns_servers == ("192.168.231.53",)
+
+
+@pytest.mark.parametrize("release", RELEASES[5:6], ids=lambda path: path.name)
+async def test_the_size_of_a_service_can_be_read(project: Path) -> None:
+    """Only release 0.6.0 stores sizes."""
+    view = await stored_objects(project)
+    [size] = view.find(ServiceSize)
+    assert view.get(Service, size.id).spec.name == "large"
+    assert (size.peak, size.start_peak, size.is_settled) == (64 << 20, 64 << 20, False)
+
+
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
+async def test_incidents_can_be_read(release: Path, project: Path) -> None:
+    detail = "exited with code 137" if release in RELEASES[5:] else "task: non-zero exit (137)"
     incidents = (await stored_objects(project)).find(Incident)
     assert {(incident.stack, incident.kind, incident.detail) for incident in incidents} == {
-        ("site", IncidentKind.TASK_FAILED, "task: non-zero exit (137)"),
+        ("site", IncidentKind.TASK_FAILED, detail),
         ("site", IncidentKind.NO_TASK, ""),
     }
 
 
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
 async def test_the_paths_and_files_of_each_deployment_can_be_read(project: Path) -> None:
     view = await stored_objects(project)
     [stack] = view.find(Stack)
@@ -464,15 +510,21 @@ async def test_the_paths_and_files_of_each_deployment_can_be_read(project: Path)
     assert uploads == {1: first, 2: later, 3: later}
 
 
-def test_marked_files_get_edits_and_the_applications_files_stay(project: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
+def test_marked_files_get_edits_and_the_applications_files_stay(
+    release: Path, project: Path
+) -> None:
     volume = project / "volumes/site_uploads/_data"
-    assert os.listxattr(volume / "invoice.txt") == ["user.shoal.project"]
+    record = volume.with_name("project-files.json")
+    assert record.exists() == (release in RELEASES[5:])
+    wrong_marks = [] if release in RELEASES[5:] else ["user.shoal.project"]
+    assert os.listxattr(volume / "invoice.txt") == wrong_marks
     edited = [
         project_mounts.ProjectFile("logo.txt", b"a new logo"),
         project_mounts.ProjectFile("photo.txt", b"another photo"),
         project_mounts.ProjectFile("terms/en.txt", b"new terms"),
     ]
-    project_file_sync.sync(volume, "", edited, (0, 0), record=volume.with_name("record"))
+    project_file_sync.sync(volume, "", edited, (0, 0), record=record)
     assert {name: (volume / name).read_text() for name in files(volume)} == {
         "logo.txt": "a new logo",
         "terms/en.txt": "new terms",
