@@ -29,7 +29,6 @@ from worker.agent.image_peers import ImagePeerLookup
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskSecrets
-from worker.backups.writable_layer_data import find_data_paths
 from worker.engine.ended_task_cleanup import remove_ended_tasks_on_volume
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
@@ -96,7 +95,8 @@ def make_agent(
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)
-    worker.reclaimer.tasks = TaskFiles(worker.engine, tasks, partial(find_data_paths, whole=True))
+    worker.reclaimer.tasks = TaskFiles(worker.engine, tasks)
+    worker.images.service_images = None
     worker.route_counters = handlers.proxy.route_counters
     return agent
 
@@ -135,6 +135,7 @@ class _Description(msgspec.Struct):
             warnings=(
                 *self.membership.warnings,
                 *worker.networks.warnings,
+                *worker.disk_guard.warnings,
                 *worker.disk.warnings,
                 *self.proxy.warnings,
                 *worker.engine.warnings,
@@ -167,7 +168,7 @@ def _handlers(
         from worker.backups.task_runner import BackupTaskRunner
 
         cluster = ClusterBackupFiles(lambda: membership.manager, worker.images.shared, clock)
-        restic = ResticRunner(worker.engine, worker.images, config, worker.reclaimer.make_room)
+        restic = ResticRunner(worker.engine, worker.images, config, worker.disk_guard.make_room)
         runner = BackupTaskRunner(restic, cluster)
         worker.reclaimer.delete_kept_copies = runner.kept.delete_each
         return runner

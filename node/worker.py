@@ -96,7 +96,6 @@ class Worker:
             shortages=self.shortages,
             clock=clock,
         )
-        self.images.incoming.reserve.make_room = self.reclaimer.make_room
         self.disk_guard = DiskGuard(
             state_dir=config.state_dir,
             directories=lambda: self.disk.directories,
@@ -105,6 +104,7 @@ class Worker:
             shortages=self.shortages,
             clock=clock,
         )
+        self.images.incoming.reserve.make_room = self.disk_guard.make_room
         # Replaced when an agent is created.
         self.task_needs: Callable[[], ResourcesUsedByTasks] = ResourcesUsedByTasks
         # Replaced when an agent is created.
@@ -138,6 +138,7 @@ class Worker:
             stack.push_async_callback(self.reclaimer.close)
             background = BackgroundTasks()
             stack.push_async_callback(background.close)
+            self.images.service_images = None if in_cluster else ()
             background.start(self.cleaner.run(), "removing old images")
             background.start(self.log_archive.run_cleanup(), "removing old logs")
             background.start(self.disk.run(), "watching the disk")
@@ -145,7 +146,7 @@ class Worker:
                 await self.disk_guard.open()
                 background.start(self.disk_guard.run(), "guarding the disk")
             else:
-                background.start(self.disk_guard.clean_up(), "removing the disk's ballast")
+                background.start(self.disk_guard.clean_up(), "ending the guard of the disk")
             background.start(self.memory.run(), "watching the memory")
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
@@ -200,6 +201,7 @@ class Worker:
         self.images.managers = None
         self.shortages.entries.clear()  # they are no incidents of the next cluster
         self.reclaimer.tasks = None
+        self.images.service_images = ()
         self.task_needs, self.route_counters = ResourcesUsedByTasks, None
         await self.images.shared.clear()
         await run_in_thread_shielded(shutil.rmtree, self.agent_directory, ignore_errors=True)

@@ -29,6 +29,7 @@ class Record:
     killed: collections.Counter[str] = field(default_factory=collections.Counter)  # processes
     has_kills: bool = False  # unlike `killed`, this is known during the row
     leaders: set[str] = field(default_factory=set)
+    offenders: list[str] = field(default_factory=list)  # services that the row has chosen
     unmet: list[str] = field(default_factory=list)  # promises of this row alone
     notes: list[str] = field(default_factory=list)
     outputs: list[str] = field(default_factory=list)  # of commands
@@ -45,7 +46,8 @@ class Record:
 
 def broken(record: Record, offenders: Collection[str]) -> list[str]:
     """Return the broken promises. Only processes of `offenders` may have been killed."""
-    lines = [f"{name} was killed" for name in sorted(record.killed) if name not in offenders]
+    innocent = record.killed.keys() - {*offenders, *record.offenders}
+    lines = [f"{name} was killed" for name in sorted(innocent)]
     if record.database_restarts:
         lines.append("the database restarted")
     if len(record.leaders) > 1:

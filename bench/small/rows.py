@@ -20,6 +20,7 @@ from lab.size import MB
 
 SHORTAGE_S = 8.0  # how long the shop has to endure an offender
 MEASURED_S = 12.0  # how long a service runs before its use of memory has to be known
+SUCCESSORS_S = 30.0  # in this time, three successors of a writer could fill the disk
 ALL_MB = 2000  # more than the machine has
 ROOM_MB = 900  # what is free on the disk when a writer starts
 RELEASES = 200
@@ -130,16 +131,16 @@ def _placement(site: Site, record: Record, stack: str) -> None:
     home = site.home.api.get("/info")["Swarm"]["NodeID"]
     name, task = next((n, t) for n in large for t in site.tasks(n) if t["NodeID"] != home)
     hostname = site.home.api.get(f"/nodes/{task['NodeID']}")["Description"]["Hostname"]
+    record.offenders.append(name)  # its successor fits nowhere, and gets its try
     site.cluster.machine(hostname).kill()
 
-    def successors() -> list[dict[str, str]]:
-        return [new["Status"] for new in site.tasks(name) if new["ID"] != task["ID"]]
+    def has_started() -> bool:
+        tasks = site.home.api.get("/tasks", filters={"service": [name]})
+        states = {new["Status"]["State"] for new in tasks if new["ID"] != task["ID"]}
+        return bool(states & {"running", "failed"})
 
-    wait_until(lambda: bool(successors()), "the task has a successor", 60, POLL_S)
-    time.sleep(SHORTAGE_S / 2)
-    record.notes += [f"the successor: {new['State']} {new.get('Err', '')}" for new in successors()]
-    unexplained = [new for new in successors() if new["State"] != "running" and not new.get("Err")]
-    record.expect(not unexplained, "the successor waits without a reason")
+    _soon(record, has_started, "no successor was started", 60)
+    time.sleep(SHORTAGE_S)
 
 
 def _fill_disk(site: Site, record: Record, stack: str, *, service: stacks.Service) -> None:
@@ -153,6 +154,8 @@ def _fill_disk(site: Site, record: Record, stack: str, *, service: stacks.Servic
         tasks = site.home.api.get("/tasks", filters={"service": [f"{stack}_app"]})
         return any(task["Status"]["State"] == "failed" for task in tasks)
 
+    if site.is_shoal and "volumes" in service:
+        service = service | {"deploy": {"labels": {"shoal.route": f"{stack}.test:80"}}}
     with site.disk_with_room(ROOM_MB * MB):
         site.deploy(stack, project(app=dict(service)), detach=True).check()
         wait_until(is_over, "the disk is full, or the writer was stopped", 120, POLL_S)
@@ -160,8 +163,22 @@ def _fill_disk(site: Site, record: Record, stack: str, *, service: stacks.Servic
         record.expect(is_stopped(), "the writer was not stopped")
         _check_diagnosis(site, record, f"{stack}_app", "disk")
         if "volumes" in service:
-            files = site.home.state_dir.glob(f"volumes/{stack}_uploads/**/export")
-            record.expect(any(files), "the volume's file was deleted")
+            _check_successor(site, record, stack)
+
+
+def _check_successor(site: Site, record: Record, stack: str) -> None:
+    """Expect that the service answers beside its full volume, and writes when there is room."""
+    time.sleep(SUCCESSORS_S - SHORTAGE_S)
+    files = list(site.home.state_dir.glob(f"volumes/{stack}_uploads/**/export"))
+    record.expect(files, "the volume's file was deleted")
+    if not site.is_shoal or not files:
+        return
+    tasks = site.home.api.get("/tasks", filters={"service": [f"{stack}_app"]})
+    record.expect(len(tasks) == 2, f"the writer had {len(tasks) - 1} successors")
+    _soon(record, lambda: site.ask(stack).status == 200, "the service does not answer", 1)
+    record.expect("read-only" in site.run("why").output, "`why` does not say that it cannot write")
+    files[0].unlink()
+    _soon(record, files[0].exists, "the service does not write again", 15)
 
 
 def _flood_log(site: Site, record: Record, stack: str) -> None:
@@ -229,6 +246,8 @@ _UPLOADS = ["uploads:/uploads"]
 _ONE = offender(f"eat-memory {ALL_MB}")
 _WORKERS = offender(f"eat-memory {ALL_MB} 50", volumes=_UPLOADS, environment={"RESPAWN": "1"})
 _JOB = offender(f"eat-memory {ALL_MB} 50", restart="no")
+_UPLOADER = offender("sh -c", volumes=_UPLOADS)
+_UPLOADER["command"].append("fill-disk /uploads/export & exec /bin/entry")
 ROWS = {
     "one": Row("an app takes all memory in one process", partial(_eat_memory, service=_ONE)),
     "fifty": Row("an app with a volume does so in fifty", partial(_eat_memory, service=_WORKERS)),
@@ -243,7 +262,7 @@ ROWS = {
     ),
     "volume": Row(
         "an app fills the disk through its volume",
-        partial(_fill_disk, service=offender("fill-disk /uploads/export", volumes=_UPLOADS)),
+        partial(_fill_disk, service=_UPLOADER),
     ),
     "inodes": Row(
         "an app uses up the inodes", partial(_fill_disk, service=offender("use-inodes /tmp/cache"))

@@ -2,6 +2,7 @@
 
 If that node is lost, the successors get the image from the copy, whatever the registry does.
 Nothing is stored: nodes report their copies in each session, and all leaders rank nodes alike.
+All nodes also learn which images the services name, so that their clean-ups keep these.
 """
 
 import asyncio
@@ -70,7 +71,6 @@ class SpareImages:
         self._asked: dict[str, set[str]] = {}  # image -> nodes that should keep it
         self._refused: dict[_Attempt, float] = {}  # until when
         self._sent: dict[str, tuple[str, KeepImages]] = {}  # node id -> session id and request
-        self._reporters: set[str] = set()  # nodes with copies, which an earlier leader may have had
         self._is_outdated = True
 
     def holders(self, image: str) -> list[str]:
@@ -89,7 +89,6 @@ class SpareImages:
 
     def on_report(self, node_id: str, report: KeptImages) -> None:
         """Note a node's copies. Names that no service uses are dropped by the next pass."""
-        self._reporters.add(node_id)
         self._is_outdated = True
         for image, is_kept in report.is_kept.items():
             if is_kept:
@@ -116,7 +115,10 @@ class SpareImages:
         considered = {image: set(node_ids) for image, node_ids in self._holders.items()}
         stacks: dict[str, set[str]] = {}
         asked: dict[str, set[str]] = {}
+        named = set()
         for service in list(view.all(Service)):
+            if container := service.spec.task_template.container_spec:
+                named.add(container.image)
             for need in _needs(view, service, self._index):
                 stacks.setdefault(need.image, set()).add(need.task.stack)
                 asked.setdefault(need.image, set()).update(self._choose(view, need))
@@ -126,7 +128,7 @@ class SpareImages:
         for image, node_ids in asked.items():
             node_ids |= self._holders.get(image, set()) - considered.get(image, set())
         self._holders = {name: ids & self._holders.get(name, set()) for name, ids in asked.items()}
-        self._send(stacks)
+        self._send(stacks, tuple(sorted(named)))
 
     def _choose(self, view: View, need: _Need) -> set[str]:
         """Return the nodes that should keep an image. A copy stays until a better one is made."""
@@ -158,18 +160,17 @@ class SpareImages:
             return True
         return abs(self._clock.now() - service.updated_at) < SETTLE
 
-    def _send(self, stacks: dict[str, set[str]]) -> None:
+    def _send(self, stacks: dict[str, set[str]], named: tuple[str, ...]) -> None:
         """Send each node its list, unless it has got the same one in this session."""
-        lists: dict[str, list[SpareImage]] = {id: [] for id in (*self._sent, *self._reporters)}
+        lists: dict[str, list[SpareImage]] = {id: [] for id in (*self._sent, *self._nodes.records)}
         for image, node_ids in sorted(self._asked.items()):
             spare = SpareImage(
                 name=image, stacks=tuple(sorted(stacks[image])), nodes=self._peers(image)
             )
             for node_id in node_ids:
                 lists.setdefault(node_id, []).append(spare)
-        self._reporters.clear()
         for node_id, images in lists.items():
-            request = KeepImages(images=tuple(images))
+            request = KeepImages(images=tuple(images), of_services=named)
             connection = self._nodes.connection(node_id)
             if connection is None:
                 self._sent.pop(node_id, None)

@@ -1,4 +1,4 @@
-"""Decides whether a node restarts an ended task itself, for want of a leader. Does no I/O.
+"""Decides whether a node restarts an ended task itself, as for want of a leader. Does no I/O.
 
 The same container starts again, so the cluster is as if it had never ended. If the leader has
 replaced the task meanwhile, it is stopped like any other task of a node that returns.
@@ -6,6 +6,7 @@ replaced the task meanwhile, it is stopped like any other task of a node that re
 
 from collections.abc import Sequence
 
+from common.model.extension_labels import ROUTE
 from common.model.task import RESTART_DELAY_NS, SECOND, RestartPolicy, Task, TaskState
 
 DELAY_MIN_S = 3.0  # an election takes less, and then the leader decides
@@ -29,3 +30,16 @@ def restart_delay_s(task: Task, state: TaskState, ages_s: Sequence[float]) -> fl
     if policy.max_attempts and attempts >= policy.max_attempts:
         return None
     return max((RESTART_DELAY_NS if policy.delay is None else policy.delay) / SECOND, DELAY_MIN_S)
+
+
+def restarts_after_eviction(task: Task) -> bool:
+    """Whether a task that its node has stopped starts again, since it might get no successor.
+
+    Jobs do not, nor does what may run only once and has no visitors, such as a migration.
+    """
+    if task.job_iteration is not None or task.desired_state is not TaskState.RUNNING:
+        return False
+    policy = task.spec.restart_policy or RestartPolicy()
+    if policy.condition != "none":
+        return bool(policy.max_attempts)
+    return ROUTE in task.service_annotations.labels or bool(task.ports)

@@ -29,7 +29,7 @@ from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
 from common.waiting import at_most, wait_for_event
 from worker.agent import http_error_grace
 from worker.agent.executor import Executor
-from worker.agent.offline_task_restart import restart_delay_s
+from worker.agent.offline_task_restart import restart_delay_s, restarts_after_eviction
 from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
 from worker.agent.task_states import (
     ObservedContainer,
@@ -57,10 +57,8 @@ _STEPS_TO_START = (TaskStep.PREPARE, TaskStep.REPORT_READY, TaskStep.START)
 class Evictions(Protocol):
     """Knows the tasks that their node has stopped because they filled its disk."""
 
-    def was_evicted(self, task_id: str) -> bool: ...
-
-    def start_blocker(self, task: Task) -> str:
-        """Return why the successor of such a task must not start yet, or ""."""
+    async def take_eviction(self, task_id: str) -> bool:
+        """Return whether the task's last end was such a stop, once the node has cleaned up."""
         ...
 
 
@@ -235,9 +233,11 @@ class TaskManager:
                 await self._executor.keep_journals(self.task)
                 state, err = final_task_state(seen)
                 message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
-                if err and self._evictions and self._evictions.was_evicted(self.task.id):
+                if err and self._evictions and await self._evictions.take_eviction(self.task.id):
                     reason = Reason.DISK_EVICTED
-                self._set_state(state, message, seen, err, reason)
+                    self._revive = restarts_after_eviction(self.task)
+                if not self._revive:
+                    self._set_state(state, message, seen, err, reason)
             case TaskStep.REPORT_MISSING:
                 err = "task: the container has vanished"
                 self._set_state(TaskState.FAILED, "", None, err, Reason.CRASHED)
@@ -322,25 +322,10 @@ class TaskManager:
             self._report_wait(reason, seen)
             await self._unless(self._news, poll_until(has_changed))
             return
-        if text := self._disk_blocker():
-            await self._wait_for_disk(text, seen)
-            return
         has_waited = self.status.reason in (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK)
         if self.status.state < TaskState.STARTING or has_waited:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
-
-    def _disk_blocker(self) -> str:
-        return self._evictions.start_blocker(self.task) if self._evictions else ""
-
-    async def _wait_for_disk(self, text: str, seen: ObservedContainer | None) -> None:
-        async def has_changed() -> bool:
-            return self._disk_blocker() != text
-
-        if text != self.status.err:
-            message = "waiting for disk space"
-            self._set_state(self.status.state, message, seen, text, Reason.AWAITING_DISK)
-        await self._unless(self._news, poll_until(has_changed))
 
     async def _start_once(self) -> None:
         await self._unless(self._stopping, self._executor.wait_dependencies(self.task))

@@ -38,14 +38,11 @@ async def data_paths_by_task(
     return found
 
 
-def find_data_paths(layer: Path, *, whole: bool = False) -> dict[str, bool]:
-    """Return paths in the container, and whether each is a database. This function blocks.
-
-    `whole` searches any number of files, as is due before the layer is emptied.
-    """
+def find_data_paths(layer: Path) -> dict[str, bool]:
+    """Return paths in the container, and whether each is a database. This function blocks."""
     found = {}
     with contextlib.suppress(OSError):  # the container deletes files, or is removed
-        for path, parent in islice(_entries(layer), None if whole else ENTRIES_MAX):
+        for path, parent in islice(_entries(layer), ENTRIES_MAX):
             if (header := _header(path.name, parent)) == SQLITE_HEADER:
                 found[str(path)] = True
             elif header and (named := [one for one in path.parents if one.name.lower() in _DATA]):

@@ -158,6 +158,7 @@ class Engine:
         self._lifecycle.on_started, self._lifecycle.on_ended = self._on_started, self._on_ended
         self.freezer = self._lifecycle.freezer
         self.slots = self._bundles.slots
+        self.write_bans = self._bundles.write_bans
 
     def _init_creation(
         self, config: DaemonConfig, images: Images, networks: Networks, ids: IdGenerator

@@ -27,6 +27,7 @@ from worker.engine.config.oci_runtimes import OciRuntimes, init_binary_path
 from worker.engine.config.userns_remap import UsernsMap
 from worker.engine.container_table import ContainerTable
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
+from worker.engine.filesystem.write_bans import WriteBans
 from worker.engine.memory_slots import MemorySlots
 from worker.engine.model.container import Container, TmpfsFile
 from worker.engine.model.container_store import CONFIG, ContainerStore, replace_atomically
@@ -58,6 +59,7 @@ class BundleBuilder:
         self._users = users
         self._filters = FilterCache(config.state_dir / "seccomp")
         self.apparmor = AppArmor()
+        self.write_bans = WriteBans()
         # The cgroup that contains all containers without a `--cgroup-parent`.
         self.parent = config.cgroup_parent.strip("/")
         self.slots = MemorySlots(config, hierarchy)
@@ -100,6 +102,7 @@ class BundleBuilder:
         if sandbox is not None:
             etc_files.write(directory, container, sandbox)
         configuration = self.build_oci_spec(container, layers, donors)
+        self.write_bans.apply(container, configuration)
         replace_atomically(directory / CONFIG, msgspec.json.encode(configuration), sync=False)
         self.slots.prepare(self.cgroup_path(container))
 

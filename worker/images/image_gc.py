@@ -102,7 +102,7 @@ class ImageCleaner:
     def _choose(self, excess: int) -> list[str]:
         """Return the ids of the images to remove. Also records which images are in use now."""
         records, now = self._images.records(), self._now()
-        used = {id for id in records if self._users(id)} | self._images.spare_ids()
+        used = {id for id in records if self._users(id)} | self._images.service_image_ids()
         since = self._last_use.update(records, used, now)
         cached = self._images.build_cache_layers()
         layers = {id: frozenset(one.diff_id for one in each.layers) for id, each in records.items()}

@@ -84,6 +84,8 @@ class ImageService:
         self.on_full: Callable[[int], None] = _nothing
         # The images that this node keeps for the services of other nodes (`spare_images.py`)
         self.spare_names: frozenset[str] = frozenset()
+        # The images in the specs of the cluster's services. None: the leader has not said yet.
+        self.service_images: tuple[str, ...] | None = ()
 
     async def open(self) -> None:
         """Read the images from disk, and clean up after a crash. Raises Unavailable."""
@@ -118,11 +120,22 @@ class ImageService:
         """Return the store's records of all images, by id."""
         return dict(self._store.index.images)
 
-    def spare_ids(self) -> set[str]:
-        """Return the ids of the spare copies, which automatic clean-ups should keep."""
-        digests = self._store.index.digests
-        keys = (parse(name).full_name for name in self.spare_names)
-        return {digests[key] for key in keys if key in digests}
+    def service_image_ids(self) -> set[str]:
+        """Return the ids of the images that services may need, which automatic clean-ups keep."""
+        if self.service_images is None:
+            return set(self._store.index.images)
+        ids = set()
+        for name in (*self.service_images, *self.spare_names):
+            with contextlib.suppress(NotFound, Invalid, Conflict):  # it is not on this node
+                ids.add(self.get_record(name).id)
+        return ids
+
+    def name_of(self, image_id: str) -> str:
+        """Return a name by which users know an image, or "" if it is gone or has none."""
+        with contextlib.suppress(ShoalError):
+            image = self.get(image_id)
+            return next(iter((*image.repo_tags, *image.repo_digests)), "")
+        return ""
 
     def build_cache_layers(self) -> frozenset[str]:
         """Return the diff ids of the layers that the build cache or a running build needs."""

@@ -38,6 +38,7 @@ class SpareImageKeeper:
         self._wanted = request.images
         names = frozenset(image.name for image in request.images)
         self._images.spare_names = names
+        self._images.service_images = request.of_services
         self._is_kept = {name: True for name in names if self._is_kept.get(name)}
         self._has_request.set()
 

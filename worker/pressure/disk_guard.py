@@ -10,22 +10,25 @@ import os
 from collections import deque
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
+from common.config import SWARM_DIRECTORY
 from common.disk.disk_space import DiskSpace, read_disk_space
+from common.disk.reserve import DISK_FULL
 from common.disk.usage_breakdown import format_size
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.alert import Consumer, Shortage, ShortageKind
 from worker.background_tasks import BackgroundTasks
 from worker.engine.engine import Engine
+from worker.engine.filesystem.write_bans import ROOT
 from worker.engine.model.container import Container
-from worker.pressure import disk_policy, disk_writers, log_tail
+from worker.pressure import disk_policy, disk_writers
 from worker.pressure.disk_ballast import Ballast
 from worker.pressure.disk_holds import Hold, Holds, spec_digest
-from worker.pressure.disk_policy import LOG, OWN_FILES, Growth, Level, Place, Sample, Writer
-from worker.pressure.disk_reclaim import DiskReclaimer
+from worker.pressure.disk_policy import OWN_FILES, Growth, Level, Place, Sample, Writer
+from worker.pressure.disk_reclaim import TEMPORARY_FILES, DiskReclaimer, show_freed_space
 from worker.pressure.shortage_log import ShortageLog
 
 if TYPE_CHECKING:
@@ -33,11 +36,18 @@ if TYPE_CHECKING:
 
 RECLAIM_AGAIN_S = 10.0  # pause after a clean-up that has not freed enough
 COUNT_AGAIN_S = 60.0
-_LOG_TAIL_MAX = 8 << 20
-_SAMPLES = 8
+_SAMPLES = 64
 _EVICTED_MAX = 100
 
 log = logging.getLogger(__name__)
+
+
+class _Stopped(NamedTuple):
+    """A runaway that was killed, and what it has filled."""
+
+    container: Container
+    task: "Task"
+    place: Place
 
 
 class _Disk:
@@ -51,12 +61,13 @@ class _Disk:
         self.was_judged = {False: False, True: False}  # whether a stop was due at the last sample
         self.scanned: set[Place] = set()  # see `disk_policy.places_to_scan`
         self.measuring_s = 0.0
+        self.is_urgent = False
         self.is_reclaiming = False
         self.reclaim_at = 0.0
 
 
 class DiskGuard:
-    """Frees space when a disk gets full, and stops the task that fills it if that is not enough."""
+    """Frees space when a disk gets full, and stops a runaway if that is not enough."""
 
     def __init__(
         self,
@@ -85,6 +96,7 @@ class DiskGuard:
         self._disks: dict[Path, _Disk] = {}
         self._holds = Holds(state_dir / "disk-holds.json")
         self._evicted = deque[str](maxlen=_EVICTED_MAX)  # ids of tasks
+        self._evicting = asyncio.Lock()
 
     def capacity(self) -> tuple[int, int]:
         """Return the size of the images' disk, and what tasks can get of it. (0, 0): unknown."""
@@ -103,24 +115,66 @@ class DiskGuard:
             self._count_at = now + COUNT_AGAIN_S
         return room.total, max(room.free - room.reserved_bytes + self._reclaimable, 0)
 
-    def was_evicted(self, task_id: str) -> bool:
-        return task_id in self._evicted
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A text for each service with a task that must not write."""
+        tasks = self._reclaimer.tasks
+        if tasks is None or not self._holds.by_service:
+            return ()
+        holds = filter(None, map(self._hold_of, tasks.unfinished()))
+        return tuple(sorted({hold.text for hold in holds}))
 
-    def start_blocker(self, task: "Task") -> str:
-        """Return why a task must not start yet: it would go on where its predecessor stopped."""
-        hold = self._holds.by_service.get(task.service_id)
-        return hold.text if hold is not None and hold.spec == spec_digest(task.spec) else ""
+    async def take_eviction(self, task_id: str) -> bool:
+        async with self._evicting:
+            if task_id not in self._evicted:
+                return False
+            self._evicted.remove(task_id)
+            return True
+
+    async def make_room(self, directory: Path, size: int) -> None:
+        """Like `DiskReclaimer.make_room`, but the ballast must not be why something is refused."""
+        await self._reclaimer.make_room(directory, size)
+        if self._ballast.exists:
+            room = await read_in_thread(read_disk_space, directory)
+            if room._replace(free=room.free - size).is_full:
+                await run_in_thread_shielded(self._ballast.release)
 
     async def clean_up(self) -> None:
-        """Give back the ballast of an earlier daemon, on a node whose guards are off."""
+        """Undo what an earlier daemon has done, on a node whose guards are off."""
         await read_in_thread(self._ballast.open)
         if self._ballast.exists:
             await run_in_thread_shielded(self._ballast.release)
+        await self._holds.load()
+        await self._lift_holds(list(self._holds.by_service))
 
     async def open(self) -> None:
         """Take over from an earlier daemon. Call this before a task can start."""
         await read_in_thread(self._ballast.open)
         await self._holds.load()
+        self._engine.write_bans.paths_of = self._banned_paths
+
+    def _hold_of(self, task: "Task") -> Hold | None:
+        hold = self._holds.by_service.get(task.service_id)
+        return hold if hold is not None and hold.spec == spec_digest(task.spec) else None
+
+    def _banned_paths(self, container: Container) -> tuple[str, ...]:
+        tasks = self._reclaimer.tasks
+        task = tasks.task_of(container) if tasks else None
+        hold = self._hold_of(task) if task else None
+        return hold.paths if hold else ()
+
+    async def _lift_holds(self, service_ids: Collection[str]) -> None:
+        """Let these services write again. Until the holds are saved, a new daemon repeats that."""
+        for service_id in service_ids:
+            hold = self._holds.by_service.pop(service_id)
+            for container in self._engine.list(all=True):
+                labels = container.config.labels or {}
+                if container.task_id and labels.get("com.docker.swarm.service.id") == service_id:
+                    try:
+                        await self._engine.write_bans.lift(container, hold.paths)
+                    except OSError as error:
+                        log.warning("%s writes only after a restart: %s", container.name, error)
+        await self._holds.save()
 
     async def run(self) -> None:
         """Watch the disks until cancelled."""
@@ -137,13 +191,14 @@ class DiskGuard:
         held = (Path(hold.directory) for hold in holds.values())
         rooms = await read_in_thread(_read_rooms, {self._state_dir, *self._directories(), *held})
         self._disks = {at: self._disks.get(at) or _Disk(at, room) for at, room in rooms.items()}
-        self._holds.by_service = {id: hold for id, hold in holds.items() if hold.is_needed(rooms)}
-        await self._holds.save()
+        await self._lift_holds([id for id, hold in holds.items() if not hold.is_needed(rooms)])
         for directory, room in rooms.items():
             try:
                 await self._check(self._disks[directory], room)
             except (ShoalError, OSError) as error:
                 log.warning("cannot guard the disk of %s: %s", directory, error)
+        if any(disk.is_urgent for disk in self._disks.values()):
+            return disk_policy.LOOK_URGENT_S
         return min(map(disk_policy.next_look_s, rooms.values()), default=disk_policy.LOOK_MAX_S)
 
     async def _check(self, disk: _Disk, room: DiskSpace) -> None:
@@ -151,15 +206,22 @@ class DiskGuard:
         of_bytes, of_inodes = disk_policy.levels(room, disk.room, now - disk.seen_at)
         disk.room = room
         disk.seen_at = now
+        disk.is_urgent = of_bytes.is_urgent or of_inodes.is_urgent
         needs_space = of_bytes.needs_space or of_inodes.needs_space
         if needs_space and not disk.is_reclaiming and now >= disk.reclaim_at:
             disk.is_reclaiming = True
             expected = int(of_bytes.rate * disk_policy.RECLAIM_S)
             self._background.start(self._reclaim(disk, expected), "free disk space")
+        if disk.directory == self._state_dir:
+            if self._ballast.exists and (of_bytes.needs_ballast or of_inodes.needs_ballast):
+                await run_in_thread_shielded(self._ballast.release)
+                disk.room = await read_in_thread(read_disk_space, disk.directory)
+                of_bytes = of_bytes._replace(free=disk.room.free)
+                of_inodes = of_inodes._replace(free=disk.room.free_files)
+            elif not needs_space:
+                await self._create_ballast(disk, now)
         await self._check_writers(disk, of_bytes, inodes=False)
         await self._check_writers(disk, of_inodes, inodes=True)
-        if disk.directory == self._state_dir:
-            await self._adjust_ballast(disk, now)
 
     async def _reclaim(self, disk: _Disk, expected: int) -> None:
         has_room = False
@@ -173,48 +235,41 @@ class DiskGuard:
             if not has_room:
                 disk.reclaim_at = asyncio.get_running_loop().time() + RECLAIM_AGAIN_S
 
-    async def _adjust_ballast(self, disk: _Disk, now: float) -> None:
-        room = disk.room
-        if self._ballast.exists:
-            if room.free < room.reserved_bytes // 2 or room.free_files < room.reserved_files // 2:
-                await run_in_thread_shielded(self._ballast.release)
-                for samples in disk.samples.values():
-                    samples.clear()  # the disk's gain would hide what others have written
-        elif self._ballast.is_wanted(room) and now >= self._ballast_at:
+    async def _create_ballast(self, disk: _Disk, now: float) -> None:
+        if self._ballast.is_wanted(disk.room) and now >= self._ballast_at:
             self._ballast_at = now + disk_policy.LOOK_MAX_S
             tasks = self._reclaimer.tasks
             if tasks is not None and any(map(tasks.is_stateful, self._engine.list())):
-                await run_in_thread_shielded(self._ballast.create, room)
+                await run_in_thread_shielded(self._ballast.create, disk.room)
                 disk.room = await read_in_thread(read_disk_space, disk.directory)
 
     async def _check_writers(self, disk: _Disk, level: Level, *, inodes: bool) -> None:
         samples = disk.samples[inodes]
-        step = disk_policy.sample_step(level.reserve)
         if not level.needs_measuring or self._reclaimer.tasks is None:
-            samples.clear()
             if not inodes:
                 disk.scanned.clear()
             return
+        while samples and disk.seen_at - samples[0].at > disk_policy.RUNAWAY_S:
+            samples.popleft()
         free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
-        if samples and free > samples[-1].free + step:
-            samples.clear()  # something was deleted, which would hide what others have written
-        needs_stop = level.needs_stop(
-            is_reclaiming=disk.is_reclaiming, measuring_s=disk.measuring_s
-        )
-        is_news = needs_stop and not disk.was_judged[inodes]
-        if samples and samples[-1].free - free < step and not is_news:
+        is_running_out = level.is_running_out(disk.measuring_s)
+        is_news = is_running_out and not disk.was_judged[inodes]
+        if samples and abs(samples[-1].free - free) < level.step and not is_news:
+            samples[-1] = samples[-1]._replace(at=disk.seen_at)
             return
-        disk.was_judged[inodes] = needs_stop
+        disk.was_judged[inodes] = is_running_out
         writers, sample = await self._measure(disk, inodes=inodes)
-        before = disk_policy.baseline(samples, sample.free, level.reserve)
+        before = disk_policy.baseline(samples, sample.free, level.step)
         samples.append(sample)
-        if before is None or not self._has_data(disk, writers):
+        if before is None or not await self._is_needed_by_data(disk, writers):
             return
-        offender = disk_policy.find_offender(writers, before, sample, inodes=inodes)
-        if offender and needs_stop:
-            with contextlib.suppress(NotFound, Conflict):  # it has ended by itself
-                await self._evict(disk, offender, before, sample, inodes=inodes)
-        elif not offender and (places := disk_policy.places_to_scan(writers, before, sample)):
+        growers = disk_policy.find_growers(writers, before, sample, inodes=inodes)
+        if growers and is_running_out:
+            runaways = disk_policy.find_runaways(growers, writers, samples, level, inodes=inodes)
+            if runaways:
+                async with self._evicting:
+                    await self._evict(disk, runaways, sample, inodes=inodes)
+        elif not growers and (places := disk_policy.places_to_scan(writers, before, sample)):
             disk.scanned |= places
             _, sample = await self._measure(disk, inodes=inodes)
             samples.append(sample)  # the next one shows whether these places grow
@@ -234,9 +289,9 @@ class DiskGuard:
             )
 
         began = asyncio.get_running_loop().time()
-        result = await read_in_thread(measure)
+        writers, sample = await read_in_thread(measure)
         disk.measuring_s = asyncio.get_running_loop().time() - began
-        return result
+        return writers, sample._replace(at=began)
 
     def _writer(self, container: Container) -> Writer:
         tasks = self._reclaimer.tasks
@@ -247,40 +302,73 @@ class DiskGuard:
             service_id=task.service_id if task else "",
             may_stop=tasks is not None and tasks.may_stop(container),
             places=tuple(disk_writers.places_of(container, directory)),
+            is_stateful=tasks is not None and tasks.is_stateful(container),
         )
 
-    def _has_data(self, disk: _Disk, writers: list[Writer]) -> bool:
-        """Whether a full disk would harm Shoal, or a container that is never stopped."""
-        if disk.directory.is_relative_to(self._state_dir):
+    async def _is_needed_by_data(self, disk: _Disk, writers: list[Writer]) -> bool:
+        """Whether a stateful task or the Raft log is on the disk."""
+        if any(writer.is_stateful and writer.places for writer in writers):
             return True
-        return any(writer.places and not writer.may_stop for writer in writers)
+        raft = self._state_dir / SWARM_DIRECTORY / "raft"
+        return await read_in_thread(_is_on_disk, raft, disk.directory)
 
     async def _evict(
-        self, disk: _Disk, offender: Growth, before: Sample, now: Sample, *, inodes: bool
+        self, disk: _Disk, runaways: list[Growth], now: Sample, *, inodes: bool
     ) -> None:
-        """Kill a task, delete what may go, and hold its successor back unless that has helped."""
-        container = self._engine.find(offender.writer.id)
+        """Stop the tasks of one service. Unless that frees the space, the next ones only read."""
         tasks = self._reclaimer.tasks
-        task = tasks.task_of(container) if tasks else None
-        if tasks is None or task is None or not container.has_process:
+        kills = (self._kill(runaway, now, inodes=inodes) for runaway in runaways)
+        stopped = list(filter(None, await asyncio.gather(*kills)))
+        if tasks is None or not stopped:
             return
-        place = offender.place
-        size = now.sizes.get(place) or offender.amount
-        amount = f"{size} inodes" if inodes else format_size(size)
-        container.current.error = (
-            f"stopped because it was filling the disk: {amount} in {place.name}"
-        )
-        self._evicted.append(task.id)
-        await self._engine.kill(container.id)  # in a grace period, it would take the rest
-        name = task.service_annotations.name
-        room = await read_in_thread(read_disk_space, disk.directory)
-        self._holds.by_service[task.service_id] = _hold(task, place, disk.directory, room, inodes)
+        for one in stopped:
+            if one.place.kind != OWN_FILES:
+                continue
+            if await tasks.empty_temporary_directories(one.container):
+                name = one.task.service_annotations.name
+                self._reclaimer.record(f"{TEMPORARY_FILES}: {name}", inodes=inodes)
+        await run_in_thread_shielded(show_freed_space, disk.directory)
+        free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
+        disk.room = await read_in_thread(read_disk_space, disk.directory)
+        taken = disk_policy.total(runaways)
+        if free - now.free > taken // 2:
+            return
+        level = disk_policy.levels(disk.room, disk.room, 0)[inodes]
+        needed = disk_policy.room_to_write_again(level, taken)
+        for one in stopped:
+            earlier = self._holds.by_service.get(one.task.service_id)
+            self._holds.by_service[one.task.service_id] = Hold(
+                spec=spec_digest(one.task.spec),
+                directory=str(disk.directory),
+                inodes=inodes,
+                free=needed,
+                text=_warning(one, _amount(needed, inodes)),
+                paths=tuple(sorted({*_paths(one), *(earlier.paths if earlier else ())})),
+            )
         await self._holds.save()
+
+    async def _kill(self, runaway: Growth, now: Sample, *, inodes: bool) -> _Stopped | None:
+        """Kill a task and record that. Return None if it has ended by itself."""
+        tasks = self._reclaimer.tasks
+        place = runaway.place
+        size = now.sizes.get(place) or runaway.amount
+        try:
+            container = self._engine.find(runaway.writer.id)
+            task = tasks.task_of(container) if tasks else None
+            if task is None or not container.has_process:
+                return None
+            container.current.error = (
+                f"stopped because it was filling the disk: {_amount(size, inodes)} in {place.name}"
+            )
+            self._evicted.append(task.id)
+            await self._engine.kill(container.id)  # in a grace period, it would take the rest
+        except (NotFound, Conflict):
+            return None
         victim = Consumer(
-            name=name,
+            name=task.service_annotations.name,
             service_id=task.service_id,
             task_id=task.id,
-            before=max(size - offender.amount, 0),
+            before=max(size - runaway.amount, 0),
             now=size,
         )
         shortage = Shortage(
@@ -292,31 +380,35 @@ class DiskGuard:
             detail=place.name,
         )
         self._shortages.record(shortage)
-        if place.kind == LOG:
-            tail = min(room.reserved_bytes // 8, _LOG_TAIL_MAX)
-            now_ns = int(self._clock.now().timestamp() * 1e9)
-            await run_in_thread_shielded(log_tail.keep_tail, Path(place.path), tail, now_ns)
-        elif place.kind == OWN_FILES:
-            await tasks.delete_files(container, disk_policy.runaway_file(offender, before, now))
-        free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
-        if place.kind in (LOG, OWN_FILES) and free - now.free > offender.amount // 2:
-            del self._holds.by_service[task.service_id]
-            await self._holds.save()
-        disk.room = await read_in_thread(read_disk_space, disk.directory)
+        return _Stopped(container, task, place)
 
 
-def _hold(task: "Task", place: Place, directory: Path, room: DiskSpace, inodes: bool) -> Hold:
-    free = room.free_files if inodes else room.free
-    reserve = room.reserved_files if inodes else room.reserved_bytes
-    way = "give them up" if place.kind == OWN_FILES else "run"
-    return Hold(
-        spec=spec_digest(task.spec),
-        directory=str(directory),
-        inodes=inodes,
-        free=max(free, reserve) + reserve // 2,
-        text=f"waiting for disk space, because the last task filled {place.name}; make room on "
-        f"this node, or {way}: shoal service update --force {task.service_annotations.name}",
+def _paths(stopped: _Stopped) -> list[str]:
+    """Return where the container has the place that it has filled."""
+    if stopped.place.kind == OWN_FILES:
+        return [ROOT]
+    mounts = stopped.container.record.mounts
+    return [mount.destination for mount in mounts if mount.source == stopped.place.path]
+
+
+def _warning(stopped: _Stopped, free: str) -> str:
+    name = stopped.task.service_annotations.name
+    text = (
+        f"{DISK_FULL}: {name} has filled {stopped.place.name}, and has only read-only access now; "
+        f"it writes again by itself when {free} are free, or at once after "
+        f"`shoal service update --force {name}`"
     )
+    if stopped.place.kind == OWN_FILES:
+        text += f"; to delete those files, run there: shoal rm {stopped.container.id[:12]}"
+    return text
+
+
+def _amount(count: int, inodes: bool) -> str:
+    return f"{count} inodes" if inodes else format_size(count)
+
+
+def _is_on_disk(path: Path, directory: Path) -> bool:
+    return path.exists() and os.stat(path).st_dev == os.stat(directory).st_dev
 
 
 def _read_rooms(directories: Collection[Path]) -> dict[Path, DiskSpace]:

@@ -1,4 +1,4 @@
-"""Keeps the successor of an evicted task from filling the disk again, also after a restart."""
+"""Remembers what is read-only for the successors of a runaway, also after a restart."""
 
 import hashlib
 import logging
@@ -15,17 +15,20 @@ log = logging.getLogger(__name__)
 
 
 class Hold(msgspec.Struct, frozen=True, kw_only=True):
-    """Keeps tasks with a spec from starting, until a disk has `free` bytes or inodes again."""
+    """Keeps tasks with a spec from writing, until a disk has `free` bytes or inodes again."""
 
     spec: str  # see `spec_digest`
     directory: str
     inodes: bool
     free: int
-    text: str
+    text: str  # the node's warning
+    paths: tuple[str, ...] = ()  # mount points in the container, or "/"; 0.6.0 has stored none
 
     def is_needed(self, rooms: Mapping[Path, DiskSpace]) -> bool:
         room = rooms.get(Path(self.directory))
-        return room is not None and (room.free_files if self.inodes else room.free) < self.free
+        if room is None or not self.paths:
+            return False
+        return (room.free_files if self.inodes else room.free) < self.free
 
 
 def spec_digest(spec: object) -> str:

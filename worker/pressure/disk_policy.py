@@ -1,11 +1,11 @@
 """Decides when a disk needs space, and which task is filling it. Does no I/O.
 
-free space   what happens
-2 reserves   the node deletes what it can make again (`disk_reclaim.py`), and measures its writers
-1 reserve    it stops the task that has used up the space (`disk_guard.py`)
+free space     what happens
+2 reserves     the node deletes what it can make again (`disk_reclaim.py`), and measures its writers
+1/2 reserve    it gives back its ballast
+1/4 reserve    it stops a runaway (`disk_guard.py`)
 
-Both happen earlier if the disk fills so fast that there would be no time left. Bytes and inodes
-follow the same rules, so each is a `Level`.
+Bytes and inodes follow the same rules, so each is a `Level`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,10 +15,13 @@ from common.disk.disk_space import DiskSpace
 
 FASTEST_BYTES, FASTEST_FILES = 1e9, 100_000  # per second; what a writer is assumed to manage
 LOOK_MIN_S, LOOK_MAX_S = 0.1, 10.0
+LOOK_URGENT_S = 0.03  # while a writer is about to take the rest
 RECLAIM_S = 1.0  # time that is allowed for deleting
 MEASURE_S = 4.0  # writers are measured from this time before the reserve is reached
-STOP_S = 0.5  # time that is allowed for the next look, and for a kill
-OWN_FILES, LOG, VOLUME, BIND = "own files", "log", "volume", "bind mount"
+STOP_S = 0.25  # time that is allowed for the next look, and for a kill
+RUNAWAY_S = 300.0  # what a task took before this time is old data
+RUNAWAY_FACTOR = 4  # a runaway has taken so many times what is left
+OWN_FILES, VOLUME, BIND = "own files", "volume", "bind mount"
 
 
 class Level(NamedTuple):
@@ -40,24 +43,37 @@ class Level(NamedTuple):
     def needs_measuring(self) -> bool:
         return self.needs_space or self.after(MEASURE_S) < self.reserve
 
-    def needs_stop(self, *, is_reclaiming: bool, measuring_s: float) -> bool:
-        """Whether a writer has to stop now. While the node deletes, it may go on a little."""
-        if self.after(STOP_S + measuring_s) < self.reserve // 2:
-            return True
-        return self.free < self.reserve and not is_reclaiming
+    @property
+    def needs_ballast(self) -> bool:
+        return self.after(STOP_S) < self.reserve // 2
+
+    @property
+    def is_urgent(self) -> bool:
+        return self.after(RECLAIM_S) < 0
+
+    @property
+    def step(self) -> int:
+        """By how much the free space has to change before the writers are measured again."""
+        return max(min(self.free, self.reserve) // 8, self.reserve // 64, 1)
+
+    def is_running_out(self, measuring_s: float) -> bool:
+        """Whether hardly anything is left, or a later stop would come too late."""
+        return self.free < self.reserve // 4 or self.after(STOP_S + measuring_s) < 0
+
+    def is_runaway(self, taken: int) -> bool:
+        """Whether those who took `taken` within RUNAWAY_S are why the space is running out."""
+        return taken >= max(RUNAWAY_FACTOR * self.after(STOP_S), self.reserve // 8)
 
 
 def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, Level]:
     """Return the levels of bytes and of inodes. `before` was read `seconds` earlier."""
-    # A short burst between two quick looks is no trend.
-    seconds = max(seconds, LOOK_MIN_S)
+    seconds = max(seconds, LOOK_URGENT_S)
+    # A file that is allocated at once is no trend, so the rates have a limit.
+    byte_rate = min(max(before.free - room.free, 0) / seconds, FASTEST_BYTES)
+    file_rate = min(max(before.free_files - room.free_files, 0) / seconds, FASTEST_FILES)
     return (
-        Level(room.free, room.reserved_bytes, max(before.free - room.free, 0) / seconds),
-        Level(
-            room.free_files,
-            room.reserved_files,
-            max(before.free_files - room.free_files, 0) / seconds,
-        ),
+        Level(room.free, room.reserved_bytes, byte_rate),
+        Level(room.free_files, room.reserved_files, file_rate),
     )
 
 
@@ -67,6 +83,11 @@ def next_look_s(room: DiskSpace) -> float:
     if room.reserved_files:
         seconds = min(seconds, (room.free_files - room.reserved_files) / FASTEST_FILES)
     return min(max(seconds / 2, LOOK_MIN_S), LOOK_MAX_S)
+
+
+def room_to_write_again(level: Level, taken: int) -> int:
+    """Return the free space at which a service that was stopped at `level` may write again."""
+    return level.free + min(taken // 2, level.reserve)
 
 
 def missing_bytes(room: DiskSpace, size: int) -> int:
@@ -95,6 +116,7 @@ class Writer(NamedTuple):
     service_id: str
     may_stop: bool
     places: tuple[Place, ...]
+    is_stateful: bool = False
 
 
 class Sample(NamedTuple):
@@ -103,7 +125,7 @@ class Sample(NamedTuple):
     free: int  # of the disk, with the part that only root may use
     sizes: Mapping[Place, int | None]  # None: it has too many files for a quick look
     written: Mapping[str, int]  # bytes that each running container has sent to any disk
-    large_files: Mapping[str, int] = {}  # bytes of the containers' own large files, by path
+    at: float = 0.0  # until when the disk was about like this
 
 
 class Growth(NamedTuple):
@@ -114,28 +136,58 @@ class Growth(NamedTuple):
     place: Place
 
 
-def baseline(samples: Sequence[Sample], free: int, reserve: int) -> Sample | None:
+def baseline(samples: Sequence[Sample], free: int, step: int) -> Sample | None:
     """Return the latest sample since which the disk has lost enough to tell who took it."""
-    return next((old for old in reversed(samples) if old.free - free >= sample_step(reserve)), None)
+    return next((old for old in reversed(samples) if old.free - free >= step), None)
 
 
-def sample_step(reserve: int) -> int:
-    """Return by how much free space has to drop before containers' disk usage is measured again."""
-    return max(reserve // 8, 1)
-
-
-def find_offender(
+def find_growers(
     writers: Sequence[Writer], before: Sample, now: Sample, *, inodes: bool
-) -> Growth | None:
-    """Return the task to stop, or None if something else has taken most of the lost space."""
+) -> list[Growth]:
+    """Return the tasks that have grown much, if tasks have taken most of the lost space."""
     growths = [
         _growth(writer, writers, before, now, inodes=inodes)
         for writer in writers
         if writer.may_stop and writer.places
     ]
     if 2 * sum(growth.amount for growth in growths) <= before.free - now.free:
-        return None
-    return max(growths, key=lambda growth: growth.amount, default=None)
+        return []
+    most = max(growth.amount for growth in growths)
+    return [growth for growth in growths if 4 * growth.amount >= most]
+
+
+def find_runaways(
+    growers: Sequence[Growth],
+    writers: Sequence[Writer],
+    samples: Sequence[Sample],
+    level: Level,
+    *,
+    inodes: bool,
+) -> list[Growth]:
+    """Return those of `growers` to stop, with what they took lately. Replicas count together."""
+    now = samples[-1]
+    first = _first_sizes([sample for sample in samples if now.at - sample.at <= RUNAWAY_S])
+    by_service: dict[str, list[Growth]] = {}
+    for grower in growers:
+        taken = _growth(grower.writer, writers, first, now, inodes=inodes).amount
+        by_service.setdefault(grower.writer.service_id, []).append(grower._replace(amount=taken))
+    largest = max(by_service.values(), key=total, default=[])
+    return largest if level.is_runaway(total(largest)) else []
+
+
+def total(growths: Sequence[Growth]) -> int:
+    return sum(growth.amount for growth in growths)
+
+
+def _first_sizes(samples: Sequence[Sample]) -> Sample:
+    """Return the first sample, with the first known size of each mount that came later."""
+    sizes = {
+        place: size
+        for sample in reversed(samples)
+        for place, size in sample.sizes.items()
+        if size is not None and (place.kind != OWN_FILES or place in samples[0].sizes)
+    }
+    return samples[0]._replace(sizes=sizes)
 
 
 def places_to_scan(writers: Sequence[Writer], before: Sample, now: Sample) -> set[Place]:
@@ -153,24 +205,13 @@ def places_to_scan(writers: Sequence[Writer], before: Sample, now: Sample) -> se
     }
 
 
-def runaway_file(offender: Growth, before: Sample, now: Sample) -> str:
-    """Return the own file of a task that was seen to make most of its growth, or ""."""
-    if offender.place.kind != OWN_FILES:
-        return ""
-    for path, size in now.large_files.items():
-        added = size - before.large_files.get(path, size)
-        if path.startswith(f"{offender.place.path}/") and 2 * added > offender.amount:
-            return path
-    return ""
-
-
 def _growth(
     writer: Writer, writers: Sequence[Writer], before: Sample, now: Sample, *, inodes: bool
 ) -> Growth:
     grown: dict[Place, int] = {}
     for place in writer.places:
         added = _added(place, before, now)
-        if place.kind in (OWN_FILES, LOG):
+        if place.kind == OWN_FILES:
             grown[place] = added
         elif not inodes:
             # Others can write there, too. So the container must have written that much itself.
@@ -189,6 +230,6 @@ def _written(writer: Writer, before: Sample, now: Sample) -> int:
 
 def _added(place: Place, before: Sample, now: Sample) -> int:
     # A new container's own files were empty. What a volume had before it was mounted is unknown.
-    old = before.sizes.get(place, 0 if place.kind in (OWN_FILES, LOG) else now.sizes.get(place))
+    old = before.sizes.get(place, 0 if place.kind == OWN_FILES else now.sizes.get(place))
     new = now.sizes.get(place)
     return 0 if old is None or new is None else max(new - old, 0)

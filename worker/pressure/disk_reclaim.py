@@ -1,7 +1,7 @@
 """Frees disk space when it is needed, and only as much as is needed.
 
-The steps come in the order of what their loss costs. Volumes, standalone containers, and images
-that exist only on this node are never among them.
+The steps come in the order of what their loss costs. Volumes, standalone containers, images that a
+service names, and those that exist only on this node are never among them.
 """
 
 import asyncio
@@ -13,11 +13,12 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from common.asyncio_tasks import read_in_thread
+from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
+from common.disk.atomic_files import sync_file_system
 from common.disk.disk_space import read_disk_space
-from common.disk.usage_breakdown import format_size
+from common.disk.mount_table import find_containing_mount, read_mounts
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.alert import Shortage, ShortageKind
 from worker.background_tasks import BackgroundTasks
@@ -32,9 +33,12 @@ if TYPE_CHECKING:
     from worker.pressure.disk_tasks import TaskFiles
 
 NEW_IMAGE_S = 300.0
+TEMPORARY_FILES = "temporary files of ended tasks"
+_FREES_LATE = ("btrfs", "zfs")  # they show freed space only after their next commit
 
-# A step takes the number of missing bytes, and yields after each thing that it has deleted.
-Deletions = AsyncGenerator[None, None]
+# A step takes the number of missing bytes, and yields after each thing that it has deleted: its
+# name, if users know one.
+Deletions = AsyncGenerator[str | None, None]
 Step = Callable[[int], Deletions]
 
 log = logging.getLogger(__name__)
@@ -103,87 +107,79 @@ class DiskReclaimer:
             ("releases that no rollback needs", images, self._unneeded_releases),
             ("unpacked copies of old releases", images, self._unpacked_releases),
             build_cache,
-            ("files of ended tasks", containers, self._files_of_dead_tasks),
+            (TEMPORARY_FILES, containers, self._files_of_dead_tasks),
             ("images that can be pulled again", images, self._pulled_images),
             ("releases before the last two", images, self._old_releases),
-            ("spare copies of images", images, self._spare_images),
         ]
 
     async def _reclaim(self, directory: Path, size: int) -> None:
         async with self._turn:
-            before = await read_in_thread(read_disk_space, directory)
-            deleted = []
             for what, place, step in self._steps():
                 try:
-                    is_there = await read_in_thread(_is_same_disk, directory, place)
-                    if is_there and await self._run_step(step, directory, size):
-                        deleted.append(what)
+                    if await read_in_thread(_is_same_disk, directory, place):
+                        await self._run_step(what, step, directory, size)
                 except (ShoalError, OSError) as error:  # the next step may work
                     log.warning("cannot delete %s: %s", what, error)
-            after = await read_in_thread(read_disk_space, directory)
-        if deleted and self._config.resource_guards:
-            detail = ", ".join(deleted)
-            if after.free > before.free:  # something else may have written more meanwhile
-                detail += f": {format_size(after.free - before.free)}"
-            shortage = Shortage(
-                kind=ShortageKind.DISK_RECLAIMED,
-                at=self._clock.now(),
-                inodes=before.is_low_on_inodes,
-                detail=detail,
-            )
-            self._shortages.record(shortage)
 
-    async def _run_step(self, step: Step, directory: Path, size: int) -> bool:
-        """Run a step until there is room. Return whether it has deleted anything."""
-        missing = missing_bytes(await read_in_thread(read_disk_space, directory), size)
+    async def _run_step(self, what: str, step: Step, directory: Path, size: int) -> None:
+        """Run a step until there is room, and record an incident if it has deleted anything."""
+        before = await read_in_thread(read_disk_space, directory)
+        missing = missing_bytes(before, size)
         if not missing:
-            return False
-        has_deleted = False
-        async with contextlib.aclosing(step(missing)) as deletions:
-            async for _ in deletions:
-                has_deleted = True
-                await self._images.incoming.collect_garbage(urgent=True)
-                if not missing_bytes(await read_in_thread(read_disk_space, directory), size):
-                    break
-        return has_deleted
+            return
+        deleted = []
+        try:
+            async with contextlib.aclosing(step(missing)) as deletions:
+                async for name in deletions:
+                    deleted.append(name)
+                    await self._images.incoming.collect_garbage(urgent=True)
+                    await run_in_thread_shielded(show_freed_space, directory)
+                    if not missing_bytes(await read_in_thread(read_disk_space, directory), size):
+                        break
+        finally:
+            if deleted:
+                names = ", ".join(sorted(set(filter(None, deleted))))
+                self.record(f"{what}: {names}" if names else what, inodes=before.is_low_on_inodes)
+
+    def record(self, deleted: str, *, inodes: bool) -> None:
+        """Make an incident of a deletion."""
+        if self._config.resource_guards:
+            kind = ShortageKind.DISK_RECLAIMED
+            now = self._clock.now()
+            self._shortages.record(Shortage(kind=kind, at=now, inodes=inodes, detail=deleted))
 
     # --- the steps
 
     async def _unneeded_releases(self, missing: int) -> Deletions:
         for digest in (await self._images.shared.expendable()).unneeded:
             if await self._remove_release(digest):
-                yield
+                yield None
 
     async def _unpacked_releases(self, missing: int) -> Deletions:
         for image_id in self._unused_images(shared=True):
             if await self._remove_image(image_id):
-                yield
+                yield None
 
     async def _build_cache(self, missing: int) -> Deletions:
         while await self._builds.free_cache(missing):
-            yield
+            yield None
 
     async def _files_of_dead_tasks(self, missing: int) -> Deletions:
         tasks = self.tasks
         for container in tasks.dead_containers() if tasks else ():
-            if tasks and await tasks.delete_files(container):
-                yield
+            if tasks and await tasks.empty_temporary_directories(container):
+                yield (container.config.labels or {}).get("com.docker.swarm.service.name")
 
     async def _pulled_images(self, missing: int) -> Deletions:
         for image_id in await self._expendable_pulls(missing):
-            if image_id not in self._images.spare_ids() and await self._remove_image(image_id):
-                yield
+            name = self._images.name_of(image_id)
+            if await self._remove_image(image_id):
+                yield name
 
     async def _old_releases(self, missing: int) -> Deletions:
         for digest in (await self._images.shared.expendable()).old:
             if await self._remove_release(digest):
-                yield
-
-    async def _spare_images(self, missing: int) -> Deletions:
-        # Those that are left. A copy comes back only if the disk then is not nearly full.
-        for image_id in await self._expendable_pulls(missing):
-            if await self._remove_image(image_id):
-                yield
+                yield None
 
     # --- images
 
@@ -197,8 +193,7 @@ class DiskReclaimer:
         if room.is_full or missing > room.reserved_bytes:
             return unused
         new_since = self._clock.now().timestamp() - NEW_IMAGE_S
-        spares = self._images.spare_ids()
-        return [id for id in unused if self._last_use(id) < new_since or id in spares]
+        return [id for id in unused if self._last_use(id) < new_since]
 
     def _unused_images(self, *, shared: bool) -> list[str]:
         """Return the ids of images that can be fetched again, the longest unused first.
@@ -223,7 +218,7 @@ class DiskReclaimer:
         return sorted(useful, key=self._last_use)
 
     def _used_images(self) -> set[str]:
-        """Return the ids of the images of unfinished tasks, and of containers that have to stay."""
+        """Return the ids of the images of services, of tasks, and of containers that stay."""
         dead = set()
         names: set[str] | None = set()
         if self.tasks is not None:
@@ -236,7 +231,7 @@ class DiskReclaimer:
         for name in names:
             with contextlib.suppress(NotFound, Invalid, Conflict):  # it is not pulled yet
                 used.add(self._images.get_record(name).id)
-        return used
+        return used | self._images.service_image_ids()
 
     async def _remove_image(self, image_id: str) -> bool:
         """Remove an image, with the dead containers and the build steps that hold its layers."""
@@ -278,3 +273,11 @@ class DiskReclaimer:
 
 def _is_same_disk(directory: Path, other: Path) -> bool:
     return os.stat(directory).st_dev == os.stat(other).st_dev
+
+
+def show_freed_space(directory: Path) -> None:
+    """Wait until the disk of `directory` counts deleted files as free. This blocks."""
+    # Elsewhere, a sync would only wait for the gigabytes of a runaway.
+    mount = find_containing_mount(os.path.realpath(directory), read_mounts())
+    if mount is not None and mount.kind in _FREES_LATE:
+        sync_file_system(directory)

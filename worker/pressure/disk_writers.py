@@ -6,22 +6,19 @@ import stat
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from common.disk import local_disks, usage_breakdown
+from common.disk import local_disks
 from common.disk.mount_table import read_mounts
 from worker.engine.model.container import Container
-from worker.pressure.disk_policy import BIND, LOG, OWN_FILES, VOLUME, Place, Sample, Writer
+from worker.pressure.disk_policy import BIND, OWN_FILES, VOLUME, Place, Sample, Writer
 
 ENTRIES_MAX = 20_000  # of a quick look; more would delay the stop of a fast writer elsewhere
-_LARGE_FILE = 1 << 20
 _BLOCK = 512  # the unit of st_blocks
 
 
 def places_of(container: Container, directory: Path) -> list[Place]:
     """Return where a container, which has its files in `directory`, can write."""
-    places = [
-        Place(OWN_FILES, str(directory / "upper"), "its own files"),
-        Place(LOG, str(directory), "its log"),
-    ]
+    # Logs stop at the reserve by themselves.
+    places = [Place(OWN_FILES, str(directory / "upper"), "its own files")]
     for mount in container.record.mounts:
         if mount.type == "volume" and not mount.read_only:
             places.append(Place(VOLUME, mount.source, f"volume {mount.name}"))
@@ -65,8 +62,7 @@ def take_sample(
         # A bind mount can hold the whole disk, and its new files cannot be traced to a container.
         counts = {place: _count(place, mounts) for place in places if place.kind != BIND}
         return Sample(free, counts, {})
-    large_files: dict[str, int] = {}
-    sizes = {place: _size(place, mounts, large_files, whole=place in scanned) for place in places}
+    sizes = {place: _size(place, mounts, whole=place in scanned) for place in places}
     written = {}
     for writer in writers:
         processes = list(pids(writer.id))
@@ -74,19 +70,15 @@ def take_sample(
         for place in writer.places:
             if place.kind == OWN_FILES and (size := sizes[place]) is not None:
                 sizes[place] = size + _deleted_bytes(processes)
-    return Sample(free, sizes, written, large_files)
+    return Sample(free, sizes, written)
 
 
 def _count(place: Place, mounts: Collection[str]) -> int:
-    return 0 if place.kind == LOG else sum(1 for _ in _entries(place.path, mounts))
+    return sum(1 for _ in _entries(place.path, mounts))
 
 
-def _size(
-    place: Place, mounts: Collection[str], large_files: dict[str, int], *, whole: bool
-) -> int | None:
-    """Return the bytes in `place`, and add a container's own large files to `large_files`."""
-    if place.kind == LOG:
-        return usage_breakdown.log_size(Path(place.path))
+def _size(place: Place, mounts: Collection[str], *, whole: bool) -> int | None:
+    """Return the bytes in `place`, or None if it has too many files for a quick look."""
     size = 0
     with contextlib.suppress(OSError):
         size = os.stat(place.path).st_blocks * _BLOCK  # a single file can be mounted, too
@@ -94,10 +86,7 @@ def _size(
         if number == ENTRIES_MAX and not whole:
             return None
         with contextlib.suppress(OSError):  # the file was deleted during the scan
-            used = entry.stat(follow_symlinks=False).st_blocks * _BLOCK
-            size += used
-            if used >= _LARGE_FILE and place.kind == OWN_FILES:
-                large_files[entry.path] = used
+            size += entry.stat(follow_symlinks=False).st_blocks * _BLOCK
     return size
 
 

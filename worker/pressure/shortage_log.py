@@ -65,6 +65,6 @@ def _repeats(new: Shortage, last: Shortage) -> bool:
     if new.kind is not last.kind:
         return False
     if new.kind is ShortageKind.DISK_RECLAIMED:
-        return new.at - last.at < _REPEATED_RECLAIM
+        return new.detail == last.detail and new.at - last.at < _REPEATED_RECLAIM
     names = {shortage.victim.name if shortage.victim else "" for shortage in (new, last)}
     return len(names) == 1 and new.at - last.at < REPEAT

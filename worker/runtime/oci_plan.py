@@ -7,6 +7,7 @@ Settings for which OCI has no field are annotations:
     org.shoal.overlay.upper   directory for the container's changes
     org.shoal.overlay.work    directory that the kernel needs for an overlay with changes
     org.shoal.overlay.nodev   "true": no device file in the root works
+    org.shoal.writable        directories that stay writable in a read-only root, as a JSON list
     org.shoal.user            "user[:group]", resolved in the image's own passwd and group files
     org.shoal.groups          more groups, names or numbers, as a JSON list
     org.shoal.seccomp         a file with the seccomp filter in the kernel's form
@@ -96,6 +97,7 @@ def plan_container(config: dict[str, Any]) -> ContainerPlan:
         work=notes.get(f"{PREFIX}overlay.work", ""),
         root_attributes=_root_attributes(notes),
         root_read_only=bool(root.get("readonly")),
+        writable=tuple(json.loads(notes.get(f"{PREFIX}writable", "[]"))),
         mounts=tuple(plan_mount(entry) for entry in config.get("mounts") or ()),
         devices=tuple(_device(entry) for entry in linux.get("devices") or ()),
         masked=tuple(linux.get("maskedPaths") or ()),

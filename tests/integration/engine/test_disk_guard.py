@@ -55,7 +55,7 @@ class SmallDisk:
         self._tasks: dict[str, Task] = {}
         self.waiting: list[Task] = []
         agent = AgentTasks(self._tasks.get, self._unfinished, self._remove)
-        self.reclaimer.tasks = TaskFiles(self.engine, agent, lambda _: ())
+        self.reclaimer.tasks = TaskFiles(self.engine, agent)
         self.guard = self.new_guard()
         backups.restic.make_room = self.reclaimer.make_room
         self.reclaimer.delete_kept_copies = backups.kept.delete_each
@@ -73,9 +73,10 @@ class SmallDisk:
     def _images(self) -> Mock:
         image_id = self.backups.node.images.get("busybox").id
         record = Mock(id=image_id, pulled=True, layers=[Mock(diff_id="layer")])
-        images = Mock(directory=self.directory, shared_names=dict, spare_ids=set)
+        images = Mock(directory=self.directory, shared_names=dict, service_image_ids=set)
         images.records.return_value = {image_id: record}
         images.get_record.return_value = record
+        images.name_of.return_value = "busybox"
         images.remove = AsyncMock()
         images.shared.expendable = AsyncMock(return_value=Mock(unneeded=[], old=[]))
         images.incoming = Mock(collect_garbage=AsyncMock(), is_pinned=lambda _: False)
@@ -88,13 +89,17 @@ class SmallDisk:
     async def _remove(self, task_id: str) -> None:
         await self.engine.remove(task_id, force=True, volumes=True)  # as the agent does
 
-    async def start(self, name: str, script: str, *, stateful: str = "off") -> Container:
+    async def start(
+        self, name: str, script: str, *, stateful: str = "off", like: Task | None = None
+    ) -> Container:
         """Start a task with an anonymous volume at /uploads."""
-        task = build.task(build.service(name), id=name)
+        task = replace(like, id=name) if like else build.task(build.service(name), id=name)
         annotations = replace(task.service_annotations, labels={"shoal.stateful": stateful})
         self._tasks[name] = replace(task, service_annotations=annotations)
         host = HostConfig(mounts=(Mount(type="volume", target="/uploads"),))
-        body = ContainerCreate(image="busybox", cmd=("sh", "-c", script), host_config=host)
+        labels = {"com.docker.swarm.service.id": task.service_id}
+        command = ("sh", "-c", script)
+        body = ContainerCreate(image="busybox", cmd=command, host_config=host, labels=labels)
         await self.engine.start(await self.engine.create(body, name, owner=name))
         return self.engine.find(name)
 
@@ -118,6 +123,17 @@ class SmallDisk:
         """Take space as a program of the host does."""
         with (self.directory / "filler").open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, read_disk_space(self.directory).free - leaving)
+
+    async def run_away(self, path: str) -> Container:
+        """Let a task beside a database append to a file until it is stopped."""
+        await self.guard.open()
+        await self.start("db", "exec sleep 999", stateful="on")
+        app = await self.start("app", f"{PHOTO}; exec sleep 999")
+        self.fill(leaving=3 * RESERVE)
+        while app.has_process:
+            append(f"/proc/{app.pid}/root{path}", bytes(MIB // 4))
+            await self.look()
+        return app
 
     def has_export(self, container: Container) -> bool:
         return (self.engine.files.upper_dir(container.id) / "tmp/export").exists()
@@ -154,6 +170,10 @@ def append(path: str, data: bytes) -> None:
         file.write(data)
 
 
+def can_write(container: Container, path: str) -> bool:
+    return not os.statvfs(f"/proc/{container.pid}/root{path}").f_flag & os.ST_RDONLY
+
+
 def photo(container: Container) -> str:
     [volume] = container.record.mounts
     return Path(volume.source, "photo").read_text()
@@ -178,19 +198,15 @@ async def test_an_anonymous_volume_survives_all_steps(disk: SmallDisk) -> None:
 
 
 async def test_an_anonymous_volume_survives_an_eviction(disk: SmallDisk) -> None:
-    app = await disk.start("app", "exec sleep 999")
-    append(f"/proc/{app.pid}/root/uploads/photo", b"photo\n")
-    disk.fill(leaving=3 * RESERVE)
-    while app.has_process:
-        append(f"/proc/{app.pid}/root/tmp/export", bytes(MIB))
-        await disk.look()
+    app = await disk.run_away("/tmp/export")
     assert not disk.has_export(app)
     assert ShortageKind.DISK_EVICTION in [entry.latest.kind for entry in disk.log.entries]
+    assert can_write(await disk.start("next", "exec sleep 999", like=disk.successor(app)), "/")
     await disk.reclaimer.make_room(disk.directory, 50 * MIB)
     assert photo(app) == "photo\n"
 
 
-async def test_an_ended_task_keeps_unknown_files_until_its_service_is_changed(
+async def test_an_ended_task_keeps_all_but_its_temporary_files(
     disk: SmallDisk, tmp_path: Path
 ) -> None:
     (tmp_path / "host/cache").mkdir(parents=True)
@@ -205,41 +221,68 @@ async def test_an_ended_task_keeps_unknown_files_until_its_service_is_changed(
     assert not await disk.reclaimer.tasks.remove(ended)
     disk.waiting = [disk.successor(ended, force_update=1)]
     await disk.reclaimer.make_room(disk.directory, 0)
-    assert not disk.own_files(ended)
+    assert disk.own_files(ended) == {"notes"}
+    [incident] = disk.log.entries
+    assert incident.latest.detail == "temporary files of ended tasks"
     assert (tmp_path / "host/cache/index").exists()
 
 
-async def test_an_evicted_task_loses_only_the_file_that_filled_the_disk(disk: SmallDisk) -> None:
-    app = await disk.start("app", "exec sleep 999")
-    append(f"/proc/{app.pid}/root/rows", bytes(20 * MIB))
-    disk.fill(leaving=3 * RESERVE)
-    while app.has_process:
-        append(f"/proc/{app.pid}/root/export", bytes(MIB))
-        append(f"/proc/{app.pid}/root/rows", b"row")
-        await disk.look()
-    assert disk.own_files(app) == {"rows"}
-    assert not disk.guard.start_blocker(disk.successor(app))
-
-
-async def test_many_files_stay_and_the_successor_waits_under_a_new_daemon(disk: SmallDisk) -> None:
-    app = await disk.start("app", "exec sleep 999")
-    disk.fill(leaving=3 * RESERVE)
-    pictures = set()
-    while app.has_process:
-        pictures.add(name := f"picture{len(pictures)}")
-        append(f"/proc/{app.pid}/root/{name}", bytes(MIB))
-        await disk.look()
+async def test_own_files_stay_and_the_successor_reads_until_there_is_room(disk: SmallDisk) -> None:
+    app = await disk.run_away("/metabase.mv.db")
+    assert disk.own_files(app) == {"metabase.mv.db"}
     await disk.guard._background.close()
     disk.guard = disk.new_guard()
     await disk.guard.open()
-    assert disk.guard.start_blocker(disk.successor(app))
     await disk.look()
-    assert disk.own_files(app) == pictures
-    assert disk.guard.start_blocker(disk.successor(app))
-    assert not disk.guard.start_blocker(disk.successor(app, force_update=1))
-    (disk.directory / "filler").unlink()
+    successor = await disk.start("next", "exec sleep 999", like=disk.successor(app))
+    assert not can_write(successor, "/")
+    assert can_write(successor, "/tmp")
+    assert can_write(successor, "/uploads")
+    [warning] = disk.guard.warnings
+    assert warning.endswith(f"shoal rm {app.id[:12]}")
+    forced = await disk.start("forced", "exec sleep 999", like=disk.successor(app, force_update=1))
+    assert can_write(forced, "/")
+
+    await disk.engine.remove(app.id)
     await disk.look()
-    assert not disk.guard.start_blocker(disk.successor(app))
+    assert can_write(successor, "/")
+    assert not disk.guard.warnings
+
+
+async def test_without_guards_a_successor_writes_again(disk: SmallDisk) -> None:
+    app = await disk.run_away("/export")
+    successor = await disk.start("next", "exec sleep 999", like=disk.successor(app))
+    assert not can_write(successor, "/")
+    await disk.new_guard().clean_up()
+    assert can_write(successor, "/")
+
+
+async def test_nobody_is_stopped_where_no_data_needs_the_disk(disk: SmallDisk) -> None:
+    app = await disk.start("app", "exec sleep 999")
+    disk.fill(leaving=3 * RESERVE)
+    while read_disk_space(disk.directory).free > MIB // 4:
+        append(f"/proc/{app.pid}/root/export", bytes(MIB // 4))
+        await disk.look()
+    assert app.has_process
+
+
+async def test_the_image_of_a_service_without_tasks_stays(disk: SmallDisk) -> None:
+    disk.fill(leaving=MIB)
+    disk.images.service_image_ids = lambda: set(disk.images.records())
+    await disk.reclaimer.make_room(disk.directory, 0)
+    disk.images.remove.assert_not_called()
+    disk.images.service_image_ids = set
+    await disk.reclaimer.make_room(disk.directory, 0)
+    [incident] = disk.log.entries
+    assert incident.latest.detail == "images that can be pulled again: busybox"
+
+
+async def test_the_ballast_is_not_why_a_pull_is_refused(disk: SmallDisk) -> None:
+    await disk.start("db", "exec sleep 999", stateful="on")
+    await disk.look()
+    disk.fill(leaving=RESERVE + MIB)
+    await disk.guard.make_room(disk.directory, 2 * MIB)
+    assert read_disk_space(disk.directory).free >= RESERVE + 2 * MIB
 
 
 async def test_a_backup_gets_room_only_with_guards(disk: SmallDisk) -> None:

@@ -30,6 +30,12 @@ chmod 777 /data; echo db:x:70:70::/:/bin/sh >>/etc/passwd; echo db:x:70: >>/etc/
 exec su db -c 'while dd if=/dev/zero of=/data/new bs=64k count=1 conv=fsync status=none
 do mv /data/new /data/row; usleep 20000; done'
 """
+# The first start goes on after this.
+AFTER_THE_STOP = """
+if [ -e /uploads/photo ]; then
+    until touch /uploads/photo; do echo cannot write; sleep 1; done
+    echo writes again; exec sleep 999
+fi; touch /uploads/photo"""
 DOCKERFILE = """
 FROM scratch
 COPY busybox /bin/sleep
@@ -72,6 +78,17 @@ def statuses(machine: Machine, service: str) -> list[dict[str, Any]]:
     """Return the statuses of a service's tasks, oldest first."""
     tasks = machine.api.get("/tasks", filters=json.dumps({"service": [service]}))
     return [task["Status"] for task in sorted(tasks, key=lambda task: task["CreatedAt"])]
+
+
+def states(machine: Machine, service: str) -> list[str]:
+    return [status["State"] for status in statuses(machine, service)]
+
+
+def wait_for_log(machine: Machine, service: str, text: str) -> None:
+    def has_text() -> bool:
+        return text in shoal(machine, "service", "logs", service)
+
+    wait_until(has_text, f"{service} prints {text!r}", WAIT_S)
 
 
 def wait_for_error(machine: Machine, service: str, text: str) -> None:
@@ -132,27 +149,22 @@ def filler(node: Machine) -> Iterator[str]:
 
 @pytest.mark.usefixtures("filler")
 @pytest.mark.parametrize(
-    ("script", "place"),
+    "script",
     [
-        ("echo began; fill-disk /tmp/export.csv 60", "its own files"),
-        (
-            "exec 3>/tmp/a; rm /tmp/a; while head -c 1000000 /dev/zero >&3; do usleep 15000; done",
-            "its own files",
-        ),
-        ("while :; do yes last words | head -c 1100000; usleep 15000; done", "its log"),
+        "echo began; fill-disk /tmp/export.csv 60",
+        "exec 3>/tmp/a; rm /tmp/a; while head -c 1000000 /dev/zero >&3; do usleep 15000; done",
     ],
-    ids=["own files", "file without a name", "log"],
+    ids=["own files", "file without a name"],
 )
-def test_a_task_that_fills_the_disk_is_stopped_and_its_files_go(
-    node: Machine, script: str, place: str
+def test_a_task_that_fills_the_disk_is_stopped_and_its_temporary_files_go(
+    node: Machine, script: str
 ) -> None:
-    create(node, "app", script, "--restart-condition", "none", "--log-opt", "max-size=1g")
+    create(node, "app", script, "--restart-condition", "none")
     wait_for_error(node, "app", "stopped because it was filling the disk")
-    assert statuses(node, "app")[0]["Err"].endswith(place)
+    assert statuses(node, "app")[0]["Err"].endswith("its own files")
     wait_until(lambda: free_bytes(node) > 80 * MB, "its files are gone", WAIT_S)
     logs = shoal(node, "service", "logs", "--tail", "20", "app")
     assert "began" not in script or "began" in logs
-    assert place != "its log" or ("last words" in logs and "filled the disk" in logs)
     remove(node, "app")
 
 
@@ -162,25 +174,50 @@ def test_a_task_that_fills_the_disk_is_stopped_and_its_files_go(
     ["fill-disk /uploads/video 60", "use-inodes /uploads/sessions"],
     ids=["bytes", "inodes"],
 )
-def test_a_volume_keeps_its_files_and_the_successor_waits_for_room(
+def test_a_volume_keeps_its_files_and_is_read_only_until_there_is_room(
     node: Machine, script: str
 ) -> None:
     flags = ["--mount", "source=uploads,target=/uploads", "--restart-delay", "1ms"]
     flags += ["--label", "com.docker.stack.namespace=shop"]
-    create(
-        node,
-        "app",
-        f"[ -e /uploads/photo ] && exec sleep 999; touch /uploads/photo; {script}",
-        *flags,
-    )
-    wait_for_error(
-        node, "app", "waiting for disk space, because the last task filled volume uploads"
-    )
+    create(node, "app", f"{AFTER_THE_STOP}; {script}", *flags)
+    wait_until(lambda: states(node, "app") == ["failed", "running"], "a successor runs", WAIT_S)
+    wait_for_log(node, "app", "cannot write")
     shell = ("stack", "run", "--entrypoint", "sh", "shop", "app")
-    wait_until(lambda: " ".join(shell) in shoal(node, "why", "app"), "why offers a shell", WAIT_S)
+    wait_until(lambda: "read-only" in shoal(node, "why", "app"), "why explains it", WAIT_S)
+    assert " ".join(shell) in shoal(node, "why", "app")
     shoal(node, *shell, "-c", "test -e /uploads/photo && rm -r /uploads/[sv]*")
-    wait_until(lambda: statuses(node, "app")[-1]["State"] == "running", "it runs again", WAIT_S)
+    wait_for_log(node, "app", "writes again")
+    assert states(node, "app")[:2] == ["failed", "running"]
+    wait_until(lambda: "read-only" not in shoal(node, "why"), "why has dropped it", WAIT_S)
     remove(node, "app", "uploads")
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [("--restart-condition", "none", "--publish", "8080:80"), ("--restart-max-attempts", "1")],
+    ids=["no restart", "few restarts"],
+)
+def test_a_stop_costs_no_restart_of_a_policy(
+    node: Machine, filler: str, policy: tuple[str, ...]
+) -> None:
+    script = f"{AFTER_THE_STOP}; fill-disk /uploads/video 60"
+    create(node, "app", script, "--mount", "source=uploads,target=/uploads", *policy)
+    wait_for_log(node, "app", "cannot write")
+    node.exec("truncate", "-s", "0", filler)
+    wait_for_log(node, "app", "writes again")
+    assert states(node, "app") == ["running"]
+    remove(node, "app", "uploads")
+
+
+@pytest.mark.usefixtures("filler")
+def test_a_dump_that_fits_into_the_reserve_is_not_stopped(node: Machine) -> None:
+    megabytes = (free_bytes(node) - RESERVE * 2 // 3) // MB
+    write = f"head -c {MB} /dev/zero >>/dump; usleep 60000"
+    script = f"for _ in $(seq {megabytes}); do {write}; done; echo dumped; exec sleep 999"
+    create(node, "app", script)
+    wait_for_log(node, "app", "dumped")
+    assert states(node, "app") == ["running"]
+    remove(node, "app")
 
 
 def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grows(
@@ -207,11 +244,12 @@ def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grow
 
 @pytest.mark.usefixtures("filler")
 def test_data_outside_of_volumes_is_not_deleted(node: Machine) -> None:
-    script = "mkdir /uploads; echo photo >/uploads/photo; fill-disk /tmp/export.csv 60"
+    script = "mkdir /uploads || exec sleep 999; touch /uploads/photo; fill-disk /uploads/rows.db 60"
     create(node, "app", script, "--restart-delay", "1ms")
-    wait_for_error(node, "app", "waiting for disk space")
+    wait_until(lambda: states(node, "app") == ["failed", "running"], "a successor runs", WAIT_S)
     container = statuses(node, "app")[0]["ContainerStatus"]["ContainerID"]
-    assert node.exec("cat", f"{node.state_dir}/containers/{container}/upper/uploads/photo")
+    files = node.exec("ls", f"{node.state_dir}/containers/{container}/upper/uploads")
+    assert files.split() == ["photo", "rows.db"]
     remove(node, "app")
 
 

@@ -194,6 +194,8 @@ class ForkedChild:
         if stage.join and plan.namespaces & sc.CLONE_NEWCGROUP:
             sc.unshare(sc.CLONE_NEWCGROUP)
         if plan.root_read_only:
+            for path in plan.writable:
+                mounts.bind_to_itself(path)
             sc.mount_setattr(root, sc.MOUNT_ATTR_RDONLY)
         os.umask(0o022)
         apparmor.apply_on_exec()

@@ -98,6 +98,14 @@ def clone_mount(
     return fd
 
 
+def bind_to_itself(path: str) -> None:
+    """Give the directory `path`, if it exists, a mount with attributes of its own."""
+    if os.path.isdir(path):
+        mount = clone_mount(path, recursive=True)
+        sc.move_mount(mount, sc.AT_FDCWD, os.path.realpath(path))
+        os.close(mount)
+
+
 def mount_rootfs(plan: ContainerPlan) -> None:
     """Mount the container's root at `plan.root`."""
     mount = create_rootfs_mount(plan)

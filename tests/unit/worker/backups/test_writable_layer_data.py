@@ -29,13 +29,12 @@ def test_databases_and_uploads_count_but_no_scratch_files_or_links(tmp_path):
     assert find_data_paths(tmp_path / "removed") == {}
 
 
-def test_many_other_files_hide_no_data_from_a_whole_search(tmp_path, monkeypatch):
+def test_the_search_ends_after_many_files(tmp_path, monkeypatch):
     monkeypatch.setattr(writable_layer_data, "ENTRIES_MAX", 3)
     (tmp_path / "uploads").mkdir()
     for name in ("1", "2", "3", "uploads/a.png"):
         (tmp_path / name).write_text("1")
     assert find_data_paths(tmp_path) == {}
-    assert find_data_paths(tmp_path, whole=True) == {"/uploads": False}
 
 
 @pytest.mark.parametrize(

@@ -1,19 +1,22 @@
 """Checks when a disk counts as short, and who is blamed for it."""
 
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from common.disk.disk_space import DiskSpace
 from worker.pressure import disk_policy
-from worker.pressure.disk_policy import BIND, LOG, OWN_FILES, VOLUME, Level, Place, Sample, Writer
+from worker.pressure.disk_ballast import Ballast
+from worker.pressure.disk_policy import BIND, OWN_FILES, VOLUME, Level, Place, Sample, Writer
 
 MB = 1_000_000
 UPLOADS, ROWS, HOST = Place(VOLUME, "uploads"), Place(VOLUME, "rows"), Place(BIND, "/srv")
 
 
 def writer(name: str, *mounts: Place, may_stop: bool = True) -> Writer:
-    places = (Place(OWN_FILES, name), Place(LOG, name), *mounts)
+    places = (Place(OWN_FILES, name), *mounts)
     return Writer(name, name.partition(".")[0], may_stop, places)
 
 
@@ -29,13 +32,13 @@ def blamed(
     sizes = {place: 1000 for writer in writers for place in writer.places}
     after = sizes | {place: None if n is None else 1000 + n for place, n in grown.items()}
     before = Sample(10_000, sizes, {})
-    offender = disk_policy.find_offender(
-        writers, before, Sample(10_000 - lost, after, written), inodes=inodes
-    )
+    now = Sample(10_000 - lost, after, written)
+    growers = disk_policy.find_growers(writers, before, now, inodes=inodes)
+    offender = max(growers, key=lambda growth: growth.amount, default=None)
     return None if offender is None else (offender.writer.id, offender.place)
 
 
-@pytest.mark.parametrize("place", [Place(OWN_FILES, "web"), Place(LOG, "web"), UPLOADS, HOST])
+@pytest.mark.parametrize("place", [Place(OWN_FILES, "web"), UPLOADS, HOST])
 def test_the_task_whose_files_have_grown_is_blamed(place: Place) -> None:
     writers = [writer("site"), writer("web", UPLOADS, HOST), writer("db", ROWS, may_stop=False)]
     grown: dict[Place, int | None] = {place: 90, ROWS: 10}
@@ -67,21 +70,48 @@ def test_a_volume_with_too_many_files_is_scanned_before_its_task_is_blamed() -> 
     assert disk_policy.places_to_scan(writers, before, now) == {UPLOADS}
 
 
+def runaways(free_mb: int, course: list[tuple[float, int]], replicas: int = 1) -> int:
+    """Return how many replicas are stopped. At each time, their volume has so many megabytes."""
+    writers = [writer(f"web.{slot}", UPLOADS) for slot in range(replicas)]
+    samples = [
+        Sample(
+            (free_mb + course[-1][1] - size) * MB,
+            {UPLOADS: size * MB},
+            {each.id: size * MB // replicas for each in writers},
+            at,
+        )
+        for at, size in course
+    ]
+    level = Level(free_mb * MB, 1000 * MB)
+    growers = disk_policy.find_growers(writers, samples[-2], samples[-1], inodes=False)
+    if not level.is_running_out(0):
+        return 0
+    return len(disk_policy.find_runaways(growers, writers, samples, level, inodes=False))
+
+
 @pytest.mark.parametrize(
-    ("before", "now", "expected"),
+    ("free_mb", "course", "is_stopped"),
     [
-        ({"web/export": 10, "web/rows": 900}, {"web/export": 105, "web/rows": 905}, "web/export"),
-        ({"web/rows": 900}, {"web/rows": 905}, ""),  # many small files have grown
-        ({}, {"web/rows": 900}, ""),  # it may have been renamed, or copied from the image
-        ({"web2/export": 10}, {"web2/export": 110}, ""),
+        (240, [(0, 0), (10, 1700), (11, 1750)], True),
+        (60, [(0, 0), (10, 300), (11, 340)], True),  # there was little room from the start
+        (815, [(0, 0), (10, 70), (20, 135)], False),  # uploads inside the reserve
+        (150, [(0, 0), (10, 100), (20, 200)], False),  # a burst of them on a nearly full disk
+        (300, [(0, 0), (10, 1500), (11, 1700)], False),  # a dump that fits
+        (5, [(0, 0), (3000, 1900), (3200, 1950)], False),  # slow growth, to the very end
+        (200, [(0, 0), (400, 1700), (500, 1750)], False),  # the dump is old data by now
     ],
 )
-def test_only_a_file_that_was_seen_to_grow_is_the_runaway(
-    before: dict[str, int], now: dict[str, int], expected: str
+def test_only_a_runaway_is_stopped(
+    free_mb: int, course: list[tuple[float, int]], is_stopped: bool
 ) -> None:
-    offender = disk_policy.Growth(writer("web"), 100, Place(OWN_FILES, "web"))
-    samples = Sample(1100, {}, {}, before), Sample(1000, {}, {}, now)
-    assert disk_policy.runaway_file(offender, *samples) == expected
+    assert runaways(free_mb, course) == is_stopped
+    assert runaways(free_mb, course, replicas=3) == 3 * is_stopped
+
+
+def test_a_file_that_is_allocated_at_once_is_no_reason_to_stop() -> None:
+    before = DiskSpace(20_000 * MB, 5000 * MB)
+    level, _ = disk_policy.levels(before._replace(free=400 * MB), before, 0.1)
+    assert not level.is_running_out(0)
 
 
 @given(
@@ -115,16 +145,18 @@ def test_a_steady_writer_is_stopped_in_time_and_not_much_earlier(
     total = gigabytes * 1000 * MB
     room = DiskSpace(total, min(total // 2, 4000 * MB))
     looks_with_samples = 0
+    level = Level(room.free, room.reserved_bytes)
     while True:
-        seconds = disk_policy.next_look_s(room) + late_s
+        wait_s = disk_policy.LOOK_URGENT_S if level.is_urgent else disk_policy.next_look_s(room)
+        seconds = wait_s + late_s
         before = room
         room = room._replace(free=room.free - int(rate * seconds))
         level, _ = disk_policy.levels(room, before, seconds)
-        if level.needs_stop(is_reclaiming=True, measuring_s=0):
+        if level.is_running_out(0):
             break
         looks_with_samples += level.needs_measuring
     assert looks_with_samples
-    assert room.reserved_bytes // 4 < room.free < room.reserved_bytes + rate
+    assert 0 < room.free <= max(room.reserved_bytes // 4, rate * disk_policy.STOP_S)
 
 
 def test_a_disk_with_room_is_left_alone() -> None:
@@ -133,13 +165,19 @@ def test_a_disk_with_room_is_left_alone() -> None:
     assert disk_policy.missing_bytes(room, 5000 * MB) == 0
     for level in disk_policy.levels(room, room._replace(free=45_000 * MB), 10):
         assert not level.needs_measuring
-        assert not level.needs_stop(is_reclaiming=False, measuring_s=1)
+        assert not level.is_running_out(1)
 
 
-def test_a_slow_writer_is_stopped_only_after_the_clean_up() -> None:
-    assert not Level(90, 100).needs_stop(is_reclaiming=True, measuring_s=0)
-    assert Level(90, 100).needs_stop(is_reclaiming=False, measuring_s=0)
-    assert not Level(0, 0).needs_measuring  # a file system without a limit for inodes
+def test_a_file_system_without_a_limit_for_inodes_never_runs_out_of_them() -> None:
+    assert not Level(0, 0).needs_measuring
+    assert not Level(0, 0).is_running_out(1)
+
+
+@pytest.mark.parametrize("gigabytes", [20, 80, 160, 2000])
+def test_a_disk_of_any_size_gets_its_ballast(gigabytes: int) -> None:
+    ballast = Ballast(Path("ballast"))
+    assert ballast.is_wanted(DiskSpace(gigabytes * 1000 * MB, 5000 * MB))
+    assert not ballast.is_wanted(DiskSpace(gigabytes * 1000 * MB, 2000 * MB))
 
 
 def test_a_lack_of_inodes_asks_for_space_and_is_an_error_before_the_last_one() -> None:
