@@ -164,7 +164,8 @@ async def keeping(
 ) -> AsyncIterator["asyncio.Queue[KeptImages]"]:
     keeper = SpareImageKeeper(node.images, lambda _: world.peers(node, source))
     reports: asyncio.Queue[KeptImages] = asyncio.Queue()
-    keeper.on_request(KeepImages(images=(SpareImage(name=name, stacks=("shop",)),)))
+    spare = SpareImage(name=name, stacks=("shop",))
+    keeper.on_request(KeepImages(images=(spare,), of_services=()))
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(keeper.run()), group.create_task(keeper.report(reports.put))]
         yield reports
@@ -184,6 +185,10 @@ async def test_a_spare_copy_is_cleaned_up_only_when_it_is_no_longer_needed(
     async with keeping(world, node, source, name) as reports:
         assert (await reports.get()).is_kept == {name: True}
         assert await cleaner.remove_unused() == []
+    for named in (None, ("absent:1", name)):  # None: the leader has not said yet
+        node.images.service_images = named
+        assert await cleaner.remove_unused() == []
+    node.images.service_images = ("absent:1",)
     assert await cleaner.remove_unused() == [faulty.image.id]
 
 

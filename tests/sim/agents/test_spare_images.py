@@ -39,6 +39,7 @@ class ImageMachine(Machine):
         self.has_image = False
         self.is_up = True
         self.spare_names: frozenset[str] = frozenset()
+        self.service_images: tuple[str, ...] | None = None
         self.directory = SimpleNamespace(free=50 * GB)
 
     def describe(self, release: str) -> None:
@@ -195,3 +196,16 @@ def test_the_next_release_goes_to_the_node_that_has_most_of_its_layers() -> None
     others = [f"registry.example.org:5000/app-{name}@sha256:{'a' * 64}" for name in range(10)]
     assert len({rank_nodes(image, nodes, ())[0] for image in releases}) == 1
     assert len({rank_nodes(image, nodes, ())[0] for image in others}) > 5
+
+
+async def test_all_nodes_learn_the_image_of_a_service_without_tasks(world: World) -> None:
+    def all_know(*images: str) -> bool:
+        return all(machine.service_images == images for machine in world.machines)
+
+    async with world.running():
+        await world.until(all_know, 30)
+        await world.deploy(build.service(image=IMAGE))
+        await world.until(lambda: all_know(IMAGE), 30)
+        world.machines[0].service_images = None
+        await world.machines[0].restart()
+        await world.until(lambda: all_know(IMAGE), 30)
