@@ -270,11 +270,14 @@ class ImageService:
         reference, wanted = parse(ref), manifests.parse_platform(platform)
         report = progress or _nothing
         async with self.incoming.pause_gc(pins=True):
+            is_for_task = peers is not None  # only an agent knows other nodes
             repository = await self._source(reference, auth, peers)
             if is_shared_image(ref) and self.shared.blob_path(reference.digest).exists():
                 peers = None  # this manager has the layers itself
             try:
-                pulled = await self._puller.pull(repository, reference, wanted, report, peers)
+                pulled = await self._puller.pull(
+                    repository, reference, wanted, report, peers, is_for_task=is_for_task
+                )
             except DiskFull as error:
                 self.on_full(error.missing)
                 raise
@@ -334,7 +337,7 @@ class ImageService:
         source = self.shared_source(reference, peers.nodes_with_image, peers.ask)
         async with self.incoming.pause_gc(pins=True):
             pulled = await self._puller.pull(
-                source, reference, manifests.parse_platform(), _nothing, peers
+                source, reference, manifests.parse_platform(), _nothing, peers, is_for_task=True
             )
             if pulled.record.id != offer.id:  # an index can list the manifest of any other image
                 raise Invalid(f"{ref} is another image here than on the node that offers it")

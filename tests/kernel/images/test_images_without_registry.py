@@ -12,6 +12,7 @@ from aiohttp import web
 
 from common.clock import SystemClock
 from common.config import ImageCleanupConfig
+from common.disk import disk_space
 from common.disk.disk_space import DiskSpace
 from common.errors import Forbidden, NotFound, ShoalError
 from common.model.image import RegistryAuth
@@ -25,6 +26,7 @@ from worker.images import spare_images
 from worker.images.image_gc import ImageCleaner
 from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
+from worker.images.store.content_store import DiskFull
 from worker.images.store.layer_store import LayerStore
 from worker.images.store.manifest import parse_platform
 from worker.images.tar.unpack import UnpackResult
@@ -244,6 +246,20 @@ async def test_images_that_are_removed_for_a_pull_from_nodes_free_their_space_at
     await start_task(node, pinned(faulty), world.peers(node, holder))
     assert is_left == [False]
     assert node.images.get(pinned(faulty)).id == faulty.image.id
+
+
+@pytest.mark.parametrize(("free", "fits"), [(900_000_000, True), (400_000_000, False)])
+async def test_only_the_image_of_a_task_may_take_half_of_the_reserve(
+    world: World, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch, free: int, fits: bool
+) -> None:
+    holder, node, _ = world.nodes
+    await holder.images.pull(pinned(faulty))
+    monkeypatch.setattr(disk_space, "read_disk_space", lambda _: DiskSpace(20 * GB, free))
+    with pytest.raises(DiskFull):
+        await node.images.pull(pinned(faulty))
+    with contextlib.nullcontext() if fits else pytest.raises(DiskFull):
+        await start_task(node, pinned(faulty), world.peers(node, holder))
+    assert bool(node.images.records()) is fits
 
 
 async def test_nothing_is_deleted_to_make_room_for_a_spare_copy(

@@ -70,6 +70,8 @@ class Puller:
         wanted: Platform,
         report: Report,
         peers: LayerPeers | None = None,
+        *,
+        is_for_task: bool,
     ) -> PullResult:
         """Pull an image into the store. The caller adds it to the index.
 
@@ -88,7 +90,7 @@ class Puller:
                 self._layer(repository, peers, *pair, report) for pair in _unique(pairs)
             )
 
-        reserve = self._store.reserve
+        reserve = self._store.reserve.for_task() if is_for_task else self._store.reserve
         directory = self._store.directory
         what = f"image {reference.familiar_name}"
         try:

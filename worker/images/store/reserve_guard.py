@@ -33,14 +33,23 @@ async def free_nothing(directory: Path, size: int) -> None:
 class ReserveGuard:
     """Asks for room before something is written, and refuses what would take the reserve."""
 
-    def __init__(self) -> None:
-        self.make_room: MakeRoom = free_nothing
+    def __init__(self, make_room: MakeRoom = free_nothing, *, is_for_task: bool = False) -> None:
+        self.make_room = make_room
+        self._is_for_task = is_for_task
+
+    def for_task(self) -> "ReserveGuard":
+        """Return a guard that gives up half of the reserve, so that a service gets its task."""
+        return ReserveGuard(self.make_room, is_for_task=True)
+
+    def _lacks_room(self, room: DiskSpace, size: int = 0) -> bool:
+        granted = room.reserved_bytes // 2 if self._is_for_task else 0
+        return room._replace(free=room.free + granted - size).is_full
 
     async def require(self, directory: Path, what: str, least: int = 0, likely: int = 0) -> None:
         """Make room for `likely` bytes. Raise DiskFull unless `least` fit above the reserve."""
         await self.make_room(directory, max(least, likely))
         room = await read_in_thread(disk_space.read_disk_space, directory)
-        if room.is_full or least > room.free - room.reserved_bytes:
+        if self._lacks_room(room, least):
             error = _no_room(directory, room, what, least)
             error.missing = max(least, likely) + room.reserved_bytes - room.free
             raise error
@@ -61,12 +70,12 @@ class ReserveGuard:
                     await self._check(directory, what)
 
     async def _check(self, directory: Path, what: str) -> None:
-        if not (await read_in_thread(disk_space.read_disk_space, directory)).is_full:
+        if not self._lacks_room(await read_in_thread(disk_space.read_disk_space, directory)):
             return
         async with at_most(2 * LOOK_S):  # the work goes on writing meanwhile
             await self.make_room(directory, 0)
         room = await read_in_thread(disk_space.read_disk_space, directory)
-        if room.is_full:
+        if self._lacks_room(room):
             raise _no_room(directory, room, what, 0)
 
 
