@@ -3,7 +3,6 @@
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from common.model import project_mounts
 from common.model.caller_context import non_admin_caller
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import (
@@ -283,14 +282,6 @@ def _encryption(case: PlacementFailure) -> Advice:
     )
 
 
-def _release(case: PlacementFailure) -> Advice:
-    release = project_mounts.EXTENDED_RELEASE
-    return Advice(
-        (f"it mounts paths of its project, and Shoal is too old for that on {case.node_names}",),
-        (f"install release {release} or a later one on {hostname_or_id(case.nodes[0])}",),
-    )
-
-
 def _host_ports(case: PlacementFailure) -> Advice:
     wanted = set(required_resources(case.task).ports)
     users = [
@@ -401,7 +392,6 @@ ADVISERS: Mapping[FilterKind, Callable[[PlacementFailure], Advice]] = {
     FilterKind.CONSTRAINTS: _constraints,
     FilterKind.PLATFORM: _platform,
     FilterKind.ENCRYPTION: _encryption,
-    FilterKind.RELEASE: _release,
     FilterKind.HOST_PORTS: _host_ports,
     FilterKind.MAX_REPLICAS: _max_replicas,
     FilterKind.VOLUMES: cluster_volume_advice.explain_unusable_volumes,

@@ -11,11 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from common.errors import Invalid
-from common.model import project_mounts, routes
+from common.model import routes
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.reason_codes import Cause, Reason
-from common.release_versions import is_older
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule, node_zone
 from manager.scheduler.insufficient_resources import describe_shortfall, exceeds_capacity
@@ -40,7 +39,6 @@ class FilterKind(enum.Enum):
     CONSTRAINTS = enum.auto()
     PLATFORM = enum.auto()
     ENCRYPTION = enum.auto()
-    RELEASE = enum.auto()
     HOST_PORTS = enum.auto()
     MAX_REPLICAS = enum.auto()
     VOLUMES = enum.auto()
@@ -88,7 +86,6 @@ def filters_for_task(
         _network_configs(task),
         _platforms(task),
         _encryption(task),
-        _release(task),
         _constraints(task),
         _resources(need),
         _host_ports(need, nodes),
@@ -183,19 +180,6 @@ def _encryption(task: Task) -> NodeFilter | None:
     text = "no WireGuard in the kernel, for encrypted networks, on {}"
     return NodeFilter(
         FilterKind.ENCRYPTION, lambda info, node: bool(node.description.tunnel_key), text
-    )
-
-
-def _release(task: Task) -> NodeFilter | None:
-    """Keep a task from nodes that cannot prepare its project mounts."""
-    mounts = project_mounts.from_spec(task.spec.container_spec)
-    if not any(mount.is_extended for mount in mounts):
-        return None
-    release = project_mounts.EXTENDED_RELEASE
-    return NodeFilter(
-        FilterKind.RELEASE,
-        lambda info, node: not is_older(node.description.engine.engine_version, release),
-        "release too old for paths of projects on {}",
     )
 
 

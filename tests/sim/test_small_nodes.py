@@ -10,6 +10,8 @@ from common.model.service import ServiceSize
 from common.model.task import ContainerSpec, Placement
 from common.reason_codes import Cause, Reason
 from manager.api.rebalance import RebalanceApi
+from manager.diagnosis.placement_advice import explain_unscheduled
+from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.orchestrator.tight_updates import STOPPED_FIRST, STOPS_FIRST
 from manager.verdicts import progress
 from tests.support.fakes.fake_agents import image_of
@@ -248,6 +250,26 @@ async def test_services_of_one_release_take_turns_with_the_room_for_a_second_cop
             assert cluster.serving("api")
         assert images(cluster, "web") == images(cluster, "api") == ["heavy:199"]
         assert not cluster.kills
+
+
+async def test_why_calls_the_wait_for_a_second_copy_no_error() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:400", update=START_FIRST)
+        await cluster.wait(10)
+        await cluster.release("web", "app:401")
+        await cluster.wait(5)
+        survey = PlacementAnalyzer(cluster.store.view(), cluster.reports.by_node)
+        advice = explain_unscheduled(survey, cluster.service("web"), cluster.waiting("web"))
+        assert (advice.reasons, advice.passes) == ((STOPS_FIRST,), True)
+
+
+async def test_a_small_release_stops_first_if_two_reservations_do_not_fit() -> None:
+    async with SmallNodes(a=640) as cluster:
+        await cluster.create("web", "app:50", update=START_FIRST, memory=600 * MIB)
+        await cluster.wait(10)
+        await cluster.release("web", "app:51")
+        await cluster.wait(30)
+        assert images(cluster, "web") == ["app:51"]
 
 
 async def test_a_release_does_not_wait_if_stopping_the_old_task_would_not_help() -> None:
