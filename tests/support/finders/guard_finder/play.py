@@ -60,10 +60,11 @@ class Play:
             except (LabError, TimeoutError) as error:
                 outcome.problem = str(error)
             if outcome.problem or outcome.failed_requests:
-                self._facts.notes += self._site.errors()
                 break
+        time.sleep(_NOTICE_S)  # a guard may act late, or delete files after a kill
+        if self._outcome.problem or self._outcome.failed_requests:
+            self._facts.notes += self._site.errors()
         else:
-            time.sleep(_NOTICE_S)
             self._visit_all()
         self._look_at_tasks()
         self._look_at_files()
