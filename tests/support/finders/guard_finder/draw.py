@@ -118,6 +118,10 @@ class _Story:
         kind = self._dice.choice(kinds)
         size = int(self._writes_left * self._dice.uniform(0.5, 0.8)) // 5 * 5
         self._writes_left -= size
+        if self._steps[-1].kind == "old-data" and kind in ("upload", "embedded"):
+            # The site had data before the disk got full.
+            self._steps.insert(-1, Step(kind, (_LEAST_MB,)))
+            size -= _LEAST_MB
         if kind == "job":
             self._add(kind, _LEAST_MB, size)
         else:
