@@ -66,8 +66,8 @@ def _service(image: str, command: list[str]) -> dict[str, Any]:
     directories = filter(os.path.isdir, _PYTHON_DIRECTORIES)
     return {
         "image": image,
-        "entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "/app"],
-        "configs": ["app"],
+        "entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "/app.py"],
+        "configs": [{"source": "app", "target": "/app.py"}],
         "environment": {"TASK": "{{.Task.ID}}"},
         "command": command,
         "volumes": [f"{os.path.realpath(at)}:{at}:ro" for at in directories],
