@@ -98,7 +98,7 @@ def test_a_release_that_has_grown_and_fits_only_alone_gets_a_second_try(cluster,
     assert shoal(cluster, "stack", "rm", "shop").returncode == 0
     wait_until(lambda: not running_releases(machine), "the stack is gone", WAIT_S)
     assert deploy(cluster, 4, script="entry & exec eat-memory 220").returncode == 0
-    done = deploy(cluster, 5, script="ONCE=1 eat-memory 480 && exec entry")
+    done = deploy(cluster, 5, script="ONCE=1 eat-memory 600 && exec entry")
     assert done.returncode == 0
     assert "no room for two copies, so the old task stops first" in done.stdout
     assert "out of memory" in shoal(cluster, "service", "ps", "--no-trunc", "shop_web").stdout
