@@ -5,6 +5,7 @@ import contextlib
 import random
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
@@ -29,7 +30,12 @@ from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.memory_guard import MemoryGuard
 from worker.pressure.shortage_log import ShortageLog
 from worker.prune_protection import ResourcesUsedByTasks
-from worker.runtime.cgroups.machine_memory import available_memory, machine_memory, swap_space
+from worker.runtime.cgroups.machine_memory import (
+    OpenFiles,
+    available_memory,
+    machine_memory,
+    swap_space,
+)
 from worker.volumes import cluster_mount_dir
 from worker.volumes.move_sender import VolumeMoveSender
 
@@ -67,13 +73,14 @@ class Worker:
         self.engine = Engine(
             config=config, images=self.images, networks=self.networks, clock=clock, rng=rng
         )
+        self._memory_files = OpenFiles()
         self.memory = MemoryGuard(
             self.engine,
             self.shortages,
             clock,
             total=machine_memory,
-            available=available_memory,
-            swap=swap_space,
+            available=partial(available_memory, read=self._memory_files.read),
+            swap=partial(swap_space, read=self._memory_files.read),
         )
         self.volume_offers = VolumeMoveSender(
             self.engine.volumes, self.engine.references.running_with_volume
@@ -129,6 +136,7 @@ class Worker:
             stack.push_async_callback(self.networks.close)
             await self.engine.open()
             stack.push_async_callback(self.engine.close)
+            stack.callback(self._memory_files.close)
             await self.memory.open()
             state = self._config.state_dir
             in_cluster = await read_in_thread((state / SWARM_DIRECTORY).exists)

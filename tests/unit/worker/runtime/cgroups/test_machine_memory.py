@@ -6,7 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from worker.runtime.cgroups.machine_memory import available_memory, free_swap, machine_memory
+from worker.runtime.cgroups.machine_memory import (
+    OpenFiles,
+    available_memory,
+    free_swap,
+    machine_memory,
+)
 
 Writer = Callable[[Path, int | None, int], None]
 MB = 1 << 20
@@ -79,3 +84,13 @@ def test_swap_counts_only_if_tasks_can_use_it(
     (tmp_path / "sys/vm").mkdir(parents=True)
     (tmp_path / "sys/vm/swappiness").write_text(f"{swappiness}\n")
     assert free_swap(str(tmp_path), str(tmp_path)) == free
+
+
+def test_open_files_give_the_present_text_also_of_a_file_that_comes_later(tmp_path: Path) -> None:
+    files = OpenFiles()
+    file = tmp_path / "arcstats"
+    assert files.read(str(file)) == ""
+    for text in ("long " * 10_000, "short"):
+        file.write_text(text)
+        assert files.read(str(file)) == text
+    files.close()
