@@ -19,6 +19,7 @@ LOOK_URGENT_S = 0.03  # while a writer is about to take the rest
 RECLAIM_S = 1.0  # time that is allowed for deleting
 MEASURE_S = 4.0  # writers are measured from this time before the reserve is reached
 STOP_S = 0.25  # time that is allowed for the next look, and for a kill
+STOP_FILES_S = 1.0  # the same for inodes, whose rate is less even and whose reserve is gone sooner
 RUNAWAY_S = 300.0  # what a task took before this time is old data
 RUNAWAY_FACTOR = 4  # a runaway has taken so many times what is left
 OWN_FILES, VOLUME, BIND = "own files", "volume", "bind mount"
@@ -30,6 +31,7 @@ class Level(NamedTuple):
     free: int
     reserve: int
     rate: float = 0.0
+    stop_s: float = STOP_S
 
     def after(self, seconds: float) -> float:
         """Return what will be free after this time."""
@@ -45,7 +47,7 @@ class Level(NamedTuple):
 
     @property
     def needs_ballast(self) -> bool:
-        return self.after(STOP_S) < self.reserve // 2
+        return self.after(self.stop_s) < self.reserve // 2
 
     @property
     def is_urgent(self) -> bool:
@@ -58,11 +60,12 @@ class Level(NamedTuple):
 
     def is_running_out(self, measuring_s: float) -> bool:
         """Whether hardly anything is left, or a later stop would come too late."""
-        return self.free < self.reserve // 4 or self.after(STOP_S + measuring_s) < 0
+        later_s = self.stop_s + 2 * measuring_s  # this measurement, and that of the next look
+        return self.free < self.reserve // 4 or self.after(later_s) < 0
 
     def is_runaway(self, taken: int) -> bool:
         """Whether those who took `taken` within RUNAWAY_S are why the space is running out."""
-        return taken >= max(RUNAWAY_FACTOR * self.after(STOP_S), self.reserve // 8)
+        return taken >= max(RUNAWAY_FACTOR * self.after(self.stop_s), self.reserve // 8)
 
 
 def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, Level]:
@@ -73,7 +76,7 @@ def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, L
     file_rate = min(max(before.free_files - room.free_files, 0) / seconds, FASTEST_FILES)
     return (
         Level(room.free, room.reserved_bytes, byte_rate),
-        Level(room.free_files, room.reserved_files, file_rate),
+        Level(room.free_files, room.reserved_files, file_rate, STOP_FILES_S),
     )
 
 
