@@ -5,6 +5,9 @@
     … and the label shoal.upgrade=finish   ──► switch at once
     … and the label shoal.upgrade=hold     ──► no switch until the label changes
 
+`finish` counts for one upgrade, and is removed with the switch. Releases up to 0.6.0 kept it, so
+one that does not name this release (`FINISH_FOR`) is removed without effect.
+
 Before the switch, users can install the previous release again on any node. After the switch, a
 manager with an older release refuses to start. Only release 0.1.0 does not refuse.
 
@@ -23,7 +26,15 @@ from common.model.extension_labels import UPGRADE
 from common.model.node import Node
 from common.release_versions import FLOOR, is_older, next_release
 from common.version import VERSION
-from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, outdated_managers
+from manager.store.new_fields import (
+    AUTO,
+    FINISH,
+    FINISH_FOR,
+    HOLD,
+    NEWEST,
+    outdated_managers,
+    without_finish,
+)
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_rules import record_updates
@@ -102,7 +113,10 @@ class ClusterUpgrader:
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         self._dirty, self._due_at = False, None
-        for cluster in tx.find(Cluster):
+        for stored in tx.find(Cluster):
+            cluster = _without_spent_finish(stored)
+            if cluster != stored:
+                tx.put(cluster)
             if not is_older(cluster.release, NEWEST):
                 return
             if outdated_managers(tx.all(Node)):
@@ -112,11 +126,18 @@ class ClusterUpgrader:
             self._due_at = upgrade_due_at(cluster, self._complete_since)
             if self._due_at is not None and self._due_at <= now:
                 self._due_at = None
-                tx.put(replace(cluster, release=NEWEST))
+                tx.put(_without_spent_finish(replace(cluster, release=NEWEST)))
                 log.info(
                     "all managers have release %s: the cluster uses this release from now on",
                     NEWEST,
                 )
+
+
+def _without_spent_finish(cluster: Cluster) -> Cluster:
+    labels = cluster.spec.labels
+    if labels.get(FINISH_FOR) == NEWEST and is_older(cluster.release, NEWEST):
+        return cluster
+    return replace(cluster, spec=replace(cluster.spec, labels=without_finish(labels)))
 
 
 def _manager_release(node: Node) -> tuple[object, ...]:

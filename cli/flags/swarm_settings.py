@@ -96,7 +96,7 @@ settings = combine_options(
         help=(
             "When to use features of a new release that change the stored state. After that, no "
             "node can return to the old release. auto: 10 minutes after the last manager "
-            "was upgraded; hold: not yet; finish: at once."
+            "was upgraded; hold: not yet; finish: at once, for this upgrade only."
         ),
     ),
 )

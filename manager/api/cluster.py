@@ -23,7 +23,14 @@ from manager.api import validate
 from manager.ca import external, revocation, root_rotation
 from manager.queries.lookup import version_conflict
 from manager.specs.extensions import parse_duration_label, parse_volume_policy
-from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, upgrade_blocker
+from manager.store.new_fields import (
+    AUTO,
+    FINISH,
+    HOLD,
+    NEWEST,
+    upgrade_blocker,
+    with_finish_limited,
+)
 from manager.store.store import Store, Tx, View
 
 NewRoot = Callable[[str, str, str], Awaitable[tuple[str, str]]]
@@ -132,7 +139,8 @@ class ClusterApi:
                 ca = replace(ca, join_token_manager=self._new_token(ca.certificate))
             full = normalize_cluster_spec(spec, cluster.spec.raft, cluster.root_ca.certificate)
             _check_signer(ca, full.ca_config)
-            named = replace(full, name=cluster.spec.name)
+            labels = with_finish_limited(full.labels, cluster)
+            named = replace(full, name=cluster.spec.name, labels=labels)
             unlock_key = self._unlock_key(cluster, spec, rotate=rotate_unlock_key)
             changed = replace(cluster, spec=named, root_ca=ca, unlock_key=unlock_key)
             tx.put(revocation.record_old_cert_lifetime(changed, cluster, self._clock.now()))

@@ -24,6 +24,8 @@ NEWEST = "0.7.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"
+# The release that FINISH is meant for. Leaders with 0.6.0 refuse unknown labels below `shoal.`.
+FINISH_FOR = "x-shoal.finish_for"
 
 
 class NewField(msgspec.Struct, frozen=True):
@@ -86,6 +88,19 @@ def upgrade_blocker(cluster: Cluster, nodes: Iterable[Node]) -> str:
     if cluster.spec.labels.get(UPGRADE) == HOLD:
         return "its upgrade is on hold; continue with: shoal swarm update --upgrade finish"
     return "it will be upgraded soon; to do that now, run: shoal swarm update --upgrade finish"
+
+
+def without_finish(labels: dict[str, str]) -> dict[str, str]:
+    """Return the cluster's `labels` without the choice to finalize at once."""
+    dropped = (FINISH_FOR, UPGRADE) if labels.get(UPGRADE) == FINISH else (FINISH_FOR,)
+    return {name: value for name, value in labels.items() if name not in dropped}
+
+
+def with_finish_limited(labels: dict[str, str], cluster: Cluster) -> dict[str, str]:
+    """Return the `labels` of an update, in which FINISH counts only for the present upgrade."""
+    if labels.get(UPGRADE) == FINISH and is_older(cluster.release, NEWEST):
+        return labels | {FINISH_FOR: NEWEST}
+    return without_finish(labels)
 
 
 def outdated_managers(nodes: Iterable[Node]) -> list[str]:

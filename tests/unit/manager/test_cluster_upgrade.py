@@ -17,7 +17,14 @@ from common.release_versions import FIRST, FLOOR
 from manager.cluster_upgrade import WAIT, ClusterUpgrader, floor_warnings, raise_to_floor
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put
-from manager.store.new_fields import NEW_FIELDS, NEWEST, ClusterTooNew, NewField, newer_fields
+from manager.store.new_fields import (
+    NEW_FIELDS,
+    NEWEST,
+    ClusterTooNew,
+    NewField,
+    newer_fields,
+    with_finish_limited,
+)
 from manager.store.store import Store
 from manager.store.tables import KINDS
 from tests.support import build
@@ -44,6 +51,7 @@ def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
 async def store_with(choice: str = "auto", *, release: str = FLOOR, **managers: str) -> Store:
     store = memory_store()
     labels = {} if choice == "auto" else {"shoal.upgrade": choice}
+    labels = with_finish_limited(labels, build.cluster(release=release))
 
     def write(tx: Any) -> None:
         tx.put(build.cluster(release=release, spec=ClusterSpec(name="default", labels=labels)))
@@ -77,6 +85,30 @@ async def test_the_cluster_is_upgraded_after_all_its_managers(
     store, loop = await store_with(choice, m1=NEWEST, m2=NEWEST, m3=m3), ClusterUpgrader()
     moments = (0 * WAIT, WAIT - MINUTE, WAIT)
     assert [await release_after(store, loop, passed) for passed in moments] == releases
+
+
+async def test_finish_waits_for_the_last_manager_under_any_leader_and_is_then_spent() -> None:
+    store = await store_with("finish", m1=NEWEST, m2=FLOOR)
+    assert await release_after(store, ClusterUpgrader(), 0 * MINUTE) == FLOOR
+    await store.update(lambda tx: tx.put(manager("m2", NEWEST)))
+    assert await release_after(store, ClusterUpgrader(), MINUTE) == NEWEST
+    assert store.view().find(Cluster)[0].spec.labels == {}
+
+
+@pytest.mark.parametrize("more", [{}, {"x-shoal.finish_for": FLOOR}])
+async def test_the_finish_of_an_earlier_upgrade_leaves_time_for_a_downgrade(more) -> None:
+    store, loop = await store_with(m1=NEWEST), ClusterUpgrader()
+    [cluster] = store.view().find(Cluster)
+    spec = replace(cluster.spec, labels={"shoal.upgrade": "finish", "team": "a"} | more)
+    await store.update(lambda tx: tx.put(replace(cluster, spec=spec)))
+    assert await release_after(store, loop, 0 * MINUTE) == FLOOR
+    assert store.view().find(Cluster)[0].spec.labels == {"team": "a"}
+    assert await release_after(store, loop, WAIT) == NEWEST
+
+
+@pytest.mark.parametrize(("choice", "kept"), [("finish", {}), ("hold", {"shoal.upgrade": "hold"})])
+def test_without_an_upgrade_only_hold_is_stored(choice: str, kept: dict[str, str]) -> None:
+    assert with_finish_limited({"shoal.upgrade": choice}, build.cluster(release=NEWEST)) == kept
 
 
 async def test_the_wait_for_the_upgrade_restarts_if_a_manager_is_downgraded() -> None:
