@@ -6,18 +6,12 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+from common import release_commits
 from lab.machine import Machine
 from lab.namespaces import LabError
 
 PRESENT = Path(__file__).resolve().parents[1]  # the directory with the current code
-COMMITS = {
-    "0.1.0": "5dd9990d05481a1641f4b9ad7d3ac57480685454",
-    "0.2.0": "2d99656c274e87a66da7c5843631400dfe215ffc",
-    "0.3.0": "9a0b1bb7ee6195c659cfee68183a2959dcd86e25",
-    "0.4.0": "f8d3bb660c81ea9def8ac48951d71b66b3b86197",
-    "0.5.0": "bee124d0ceef4b6c10388cad4d9efb9179922d03",
-    "0.6.0": "6d2ac708fb48438b6873fd181fe2ffc484f6917f",
-}
+COMMITS = release_commits.COMMITS
 LAST = list(COMMITS)[-1]  # the only release that has to work in a cluster with the current code
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
 

@@ -6,7 +6,7 @@ from typing import TypeVar
 from common import legacy_messages, reason_codes
 from common.readiness_verdict import EXIT_CODES, VerdictState
 from common.reason_codes import Reason
-from common.release_versions import OLDEST_DAEMON, is_older, next_release
+from common.release_versions import OLDEST_DAEMON, is_older
 
 T = TypeVar("T")
 
@@ -82,7 +82,6 @@ def too_old(subject: str, release: str) -> str:
     if not is_older(release, OLDEST_DAEMON):
         return ""
     return (
-        f"{subject} has Shoal {release}, but this command needs {OLDEST_DAEMON} or later; install "
-        f"{next_release(release)} on all nodes first, finalize that upgrade, and continue one "
-        "release at a time"
+        f"{subject} has Shoal {release}, but this command needs {OLDEST_DAEMON} or later; "
+        "upgrade the cluster: shoal node upgrade"
     )

@@ -11,6 +11,7 @@ EXAMPLES = {
     "swarm restore": "shoal swarm restore --dry-run cluster.backup",
     "node add": "shoal node add --new-cluster root@203.0.113.1 root@203.0.113.2 root@203.0.113.3",
     "node recover": "shoal node recover --dry-run worker-2",
+    "node upgrade": "shoal node upgrade --dry-run root@203.0.113.1 root@203.0.113.2",
     "node ls": "shoal node ls --filter role=manager",
     "node ps": "shoal node ps worker-2",
     "node inspect": "shoal node inspect --pretty worker-2",

@@ -14,7 +14,7 @@ from cli.client.errors import CliError
 from common.release_versions import OLDEST_DAEMON, is_older
 from common.version import VERSION
 
-_CODE = Path(__file__).resolve().parents[2]
+CODE = Path(__file__).resolve().parents[2]
 _BUILD_S = 1800
 _ARCHIVE, _HEAD = b"!<arch>\n", 60  # the start of an ar archive, and the size of a member's header
 
@@ -47,20 +47,27 @@ def parse(data: bytes) -> DebianPackage:
         raise ValueError("it is damaged, or was not built by `make package`") from error
     if fields["Package"] != "shoal":
         raise ValueError(f"it is the package {fields['Package']}, not shoal")
-    release = str(fields["Version"])
-    if is_older(release, OLDEST_DAEMON):
-        raise ValueError(f"it is release {release}, but {OLDEST_DAEMON} or newer is needed")
-    return DebianPackage(release, str(fields["Architecture"]), data)
+    return DebianPackage(str(fields["Version"]), str(fields["Architecture"]), data)
+
+
+def read_file(file: Path) -> DebianPackage:
+    """Return the package of one --package. Raises CliError and OSError."""
+    try:
+        return parse(file.read_bytes())
+    except ValueError as error:
+        raise CliError(f"--package {file}: {error}") from error
 
 
 def read(files: Sequence[Path]) -> dict[str, DebianPackage]:
     """Return the packages of --package, by architecture. Raises CliError and OSError."""
     found: dict[str, DebianPackage] = {}
     for file in files:
-        try:
-            package = parse(file.read_bytes())
-        except ValueError as error:
-            raise CliError(f"--package {file}: {error}") from error
+        package = read_file(file)
+        if is_older(package.release, OLDEST_DAEMON):
+            raise CliError(
+                f"--package {file}: it is release {package.release}, but {OLDEST_DAEMON} or newer "
+                "is needed"
+            )
         if found.setdefault(package.arch, package) is not package:
             raise CliError(f"--package {file}: give only one package for {package.arch}")
     return found
@@ -71,8 +78,8 @@ def check_architectures(
 ) -> None:
     """Raise CliError unless each architecture in `needed` can get a package of `release`."""
     for arch in needed:
-        can_build = not given and release == VERSION and (_CODE / "package/control").exists()
-        if not can_build and (arch not in given or given[arch].release != release):
+        is_built = not given and release == VERSION and can_build()
+        if not is_built and (arch not in given or given[arch].release != release):
             has = " and ".join(f"{one.release} for {one.arch}" for one in given.values())
             raise CliError(
                 f"the machines need release {release} for {arch}, but "
@@ -81,14 +88,19 @@ def check_architectures(
             )
 
 
-def build(arch: str) -> DebianPackage:
-    """Build the package. pip downloads its pinned dependencies. Raises CliError."""
+def can_build() -> bool:
+    """Whether this command has the files from which its own package is built."""
+    return (CODE / "package/control").exists()
+
+
+def build(arch: str, code: Path = CODE) -> DebianPackage:
+    """Build the package of `code`. pip downloads its pinned dependencies. Raises CliError."""
     with tempfile.TemporaryDirectory(prefix="shoal-") as directory:
         command = [sys.executable, "-E", "-m", "package.build_deb", "--fast", "--arch", arch]
         try:
             done = subprocess.run(
                 [*command, "--output", directory],
-                cwd=_CODE,
+                cwd=code,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,

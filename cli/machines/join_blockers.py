@@ -114,6 +114,11 @@ def _reasons(one: MachineFacts, node_ids: Collection[str], release: str) -> Iter
     if one.port_user:
         swarm = " (`docker swarm leave` frees it)" if one.port_user == "dockerd" else ""
         yield f"{one.port_user} uses port 2377/tcp{swarm}"
+    yield from system_blockers(one)
+
+
+def system_blockers(one: MachineFacts) -> Iterator[str]:
+    """Yield the reasons why the package does not work on a machine."""
     if not one.arch or not one.systemd:
         yield f"{one.system or 'it'} lacks {'systemd' if one.arch else 'apt'}; {_BY_HAND}"
     elif one.arch not in ARCHITECTURES:

@@ -25,6 +25,8 @@ echo "python=$python"
 echo "libc=$(getconf GNU_LIBC_VERSION | cut -d' ' -f2)"
 echo "command=$(command -v shoal)"
 echo "package=$(dpkg-query --show shoal | cut -f2)"
+echo "selection=$(dpkg --get-selections shoal)"
+echo "free_mb=$(df -Pm /usr/lib "${TMPDIR:-/tmp}" | awk 'NR > 1 {print $4}' | sort -n | head -n 1)"
 echo "cluster_data=$(ls /var/lib/shoal/swarm/state.json)"
 echo "port_user=$(ss -Hltnp sport = :2377 | head -n 1)"
 PATH=/usr/local/sbin:/usr/local/bin:$PATH
@@ -47,6 +49,8 @@ class MachineFacts(NamedTuple):
     libc: str = ""
     command: str = ""  # path of `shoal`
     package: str = ""  # release of the Debian package
+    is_held: bool = False  # whether apt holds that package back
+    free_mb: int | None = None  # on the disks that an installation needs
     cluster_data: str = ""
     port_user: str = ""  # the program that listens at 2377/tcp
     lacks: tuple[str, ...] = ()  # programs that a node runs; Debian's packages have these names
@@ -67,6 +71,7 @@ def parse(name: str, output: str) -> MachineFacts:
     said = dict(re.findall(r"^(\w+)=(.*)$", output, re.MULTILINE))
     links = re.findall(r"^address=\d+: (\S+)\s+inet (\d+\.\d+\.\d+\.\d+)", output, re.MULTILINE)
     program = re.search(r'\(\("([^"]+)"', said.get("port_user", ""))
+    free = said.get("free_mb", "")
     return MachineFacts(
         name=name,
         system=said.get("system", "").strip(),
@@ -79,6 +84,8 @@ def parse(name: str, output: str) -> MachineFacts:
         libc=said.get("libc", ""),
         command=said.get("command", ""),
         package=said.get("package", ""),
+        is_held=said.get("selection", "").split()[-1:] == ["hold"],
+        free_mb=int(free) if free.isdecimal() else None,
         cluster_data=said.get("cluster_data", ""),
         port_user=program[1] if program else said.get("port_user", "") and "a program",
         lacks=tuple(re.findall(r"^lacks=(\w+)$", output, re.MULTILINE)),

@@ -81,3 +81,8 @@ def split_alternatives(words: Words) -> tuple[Remedy, ...]:
     """Return the ways that `OR` separates in `words`."""
     groups = groupby(to_remedy_parts(words), lambda part: part.separates)
     return tuple(Remedy(tuple(parts)) for separates, parts in groups if not separates)
+
+
+def upgrade_remedy() -> Remedy:
+    """Return the one advice for nodes with different releases, for leaders and for the command."""
+    return "use the command of the newest release, and run: " + command("node", "upgrade")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from common.model.cluster import Cluster
 from common.model.node import SHARED_MTU_MIN, Node, NodeState, UnreachablePeer
-from common.model.remedy import Words, command, shell_command
+from common.model.remedy import Words, command, shell_command, upgrade_remedy
 from common.model.service import Service
 from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
@@ -228,7 +228,7 @@ def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
             older,
             f"some nodes have an older release than {newest}, and lack its features",
             list(older.values()),
-            f"install release {newest} on them, one after the other: first managers, then workers",
+            upgrade_remedy(),
         )
 
 

@@ -5,12 +5,11 @@ from collections.abc import Iterator
 from functools import partial
 
 from common.model.node import Node, NodeState, Role
-from common.model.remedy import OR, Words, command, join_remedies
+from common.model.remedy import OR, Words, command, join_remedies, upgrade_remedy
 from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from common.release_versions import is_compatible
-from common.version import VERSION
 from manager.diagnosis import constraint_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -55,9 +54,9 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             remedy=constraint_advice.fix_labels_command(view, node, found),
         )
     release = node.description.engine.engine_version[:40]
-    install = ""
+    install: Words = ""
     if release and not is_compatible(release):
-        install = f"install release {VERSION} on {name}, if it still has {release}"
+        install = f"if {name} still has {release}, " + upgrade_remedy()
     if install and node.status.state is not NodeState.DOWN:
         yield problem(
             severity="error",
@@ -81,7 +80,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             return
         start = start_node_remedy(node)
         if install:
-            start = f"{install}; " + start
+            start = install + OR + start
         yield problem(
             severity="error",
             text="is down",

@@ -57,7 +57,7 @@ def test_an_old_worker_is_refused_and_keeps_its_containers(upgrade: Upgrade, old
         check=True,
     )
     assert advice in listing.stderr
-    assert f"install release {VERSION} on {worker.name}" in words(upgrade, manager, "why")
+    assert "shoal node upgrade" in words(upgrade, manager, "why")
     wait_until(lambda: has_logged(worker, f"install release {VERSION} on it"), "it is told", 30)
     assert containers(worker) == running
 

@@ -55,7 +55,7 @@ def test_no_checkout_and_no_command_starts_a_stack_without_its_data(
     m1.exec("sh", "-ec", 'mkdir -p "$0/data"; echo node >"$0/app.conf"', str(first))
     deploy(old, first, "bound")
     sh("bound", "echo row >/data/table")
-    deploy(release.PRESENT, second, "bound", refusal="install 0.5.0 on all nodes first")
+    deploy(release.PRESENT, second, "bound", refusal="shoal node upgrade")
 
     versions = list(release.COMMITS)
     for version in [*versions[versions.index(OLD) + 1 :], PRESENT]:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         {
             "add": "cluster.node_add",
             "recover": "cluster.node_recover",
+            "upgrade": "cluster.node_upgrade",
             "rebalance": "services.rebalance:rebalance_nodes",
         },
     )

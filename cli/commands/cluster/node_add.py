@@ -106,7 +106,7 @@ def add(
     if drill and kit_file is None:
         raise click.UsageError("--drill needs --restore")
     restoring = None if kit_file is None else ClusterRestore(read_kit(kit_file), versions, drill)
-    names = [name.removeprefix("ssh://") for name in machines]
+    names = machine_names(machines)
     _check(names, advertise)
     advertise *= len(names) if len(advertise) == 1 else 1
     destinations = [parse_ssh_url(f"ssh://{name}") for name in names]
@@ -124,7 +124,7 @@ def add(
         try:
             for login in logins:  # one after the other, because ssh and sudo may ask questions
                 stack.callback(login.close)
-                login.open(_password)
+                login.open(ask_password)
             adding.plan()
             if dry_run:
                 adding.check_backup_access()
@@ -146,14 +146,20 @@ def add(
         click.echo(f"\nTo use the cluster: export SHOAL_HOST={hosts}")
 
 
-def _check(names: list[str], advertise: tuple[str, ...]) -> None:
-    if len(names) > _MACHINES_MAX:
-        raise click.UsageError(f"give at most {_MACHINES_MAX} machines at a time")
+def machine_names(machines: tuple[str, ...]) -> list[str]:
+    """Return the arguments as [USER@]HOST[:PORT]. Raises UsageError."""
+    names = [name.removeprefix("ssh://") for name in machines]
     for name in names:
         if "/" in name or not name.isprintable() or " " in name:
             raise click.UsageError(f"{name!r} is not a machine: write [USER@]HOST[:PORT]")
         if names.count(name) > 1:
             raise click.UsageError(f"{name} is given twice")
+    return names
+
+
+def _check(names: list[str], advertise: tuple[str, ...]) -> None:
+    if len(names) > _MACHINES_MAX:
+        raise click.UsageError(f"give at most {_MACHINES_MAX} machines at a time")
     if len(advertise) not in (0, 1, len(names)):
         raise click.UsageError(
             f"--advertise-addr is given {len(advertise)} times for {len(names)} machines: give it "
@@ -172,7 +178,7 @@ def _check_manager(client: Client) -> None:
         raise CliError(f"the daemon at {client.host} is not a manager.\n{remedy}")
 
 
-def _password(question: str) -> str:
+def ask_password(question: str) -> str:
     if sys.stdin.isatty():
         return str(click.prompt(question, hide_input=True, err=True))
     if line := sys.stdin.readline():

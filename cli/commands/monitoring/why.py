@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import shutil
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError
+from cli.client.errors import ApiError, CliError
 from cli.commands.monitoring.crash_logs import with_advice_from_logs
 from cli.commands.monitoring.diagnosis_target import assemble_diagnosis, fetch_diagnosis
 from cli.commands.monitoring.incidents import fetch_recent_incidents, format_incident
@@ -20,6 +20,7 @@ from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.sanitize_terminal import print_unfiltered
 from cli.output.views.backup_lists import try_fetch_overview
 from cli.output.word_wrap import wrap_parts, wrap_text
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Diagnosis, DiagnosisEvent, Problem, RemedyPart
@@ -51,7 +52,7 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
     """
     subject = _diagnose(client, name) if name else None
     problems = subject["Problems"] if subject else client.get("/shoal/problems")
-    problems = with_advice_from_logs(client, problems)
+    problems = with_advice_from_logs(client, [_with_upgrade_advice(one) for one in problems])
     if output != "table":
         for problem in problems:
             fmt.show_object(problem, output)
@@ -65,7 +66,29 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
 
 def _diagnose(client: Client, name: str) -> Diagnosis:
     diagnosis = fetch_diagnosis(client, name)
-    return diagnosis or assemble_diagnosis(client, name, fetch_recent_incidents(client))
+    return diagnosis or assemble_diagnosis(client, name, _recent_incidents(client))
+
+
+def _recent_incidents(client: Client) -> list[dict[str, Any]]:
+    try:
+        return fetch_recent_incidents(client)
+    except ApiError as error:
+        if error.reason is not Reason.UNKNOWN_ROUTE:
+            raise
+        return []  # a leader before release 0.5.0 records none
+
+
+def _with_upgrade_advice(problem: Problem) -> Problem:
+    """Replace the advice of an old leader, which does not know that releases cannot be skipped."""
+    if (problem["Kind"], problem["Name"]) != ("cluster", "releases"):
+        return problem
+    # Imported here, because few clusters have this problem.
+    from common.model.base import to_builtins
+    from common.model.remedy import upgrade_remedy
+
+    remedy = upgrade_remedy()
+    parts: list[RemedyPart] = to_builtins(remedy)["Parts"]
+    return {**problem, "Remedy": str(remedy), "RemedyParts": parts}
 
 
 def _show(
@@ -79,7 +102,7 @@ def _show(
         click.echo(f"Without a leader, it is not known whether {what} has problems.")
     elif not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
-    incidents = subject["Incidents"] if subject else fetch_recent_incidents(client)
+    incidents = subject["Incidents"] if subject else _recent_incidents(client)
     if incidents and subject:
         click.echo("Incidents in the last 24 hours:")
         for incident in incidents[-EVENTS:]:

@@ -43,6 +43,30 @@ if mkdir {home}/started; then
 fi
 until [ -S {socket} ]; do sleep 0.05; done
 """
+# For a machine that has Shoal. The link `release` leads to the installed code, in a directory that
+# is named after it. While the file `broken` exists, no daemon starts.
+_APT_UPGRADE = """[ "$1" = install ] || exit 0
+for last; do :; done
+new=$(dpkg-deb --field "$last" Version)
+echo "{name} $new" >>{releases}/apt.log
+exec 9>{home}/apt.lock; flock 9
+while [ -e {home}/hold ]; do sleep 0.05; done
+[ "$(readlink {home}/release)" != {releases}/$new ] || exit 0
+ln -sfn {releases}/$new {home}/release
+systemctl restart shoald 9>&- || true
+"""
+_SYSTEMCTL_UPGRADE = """case $1 in start|restart) ;; *) echo Version=252; exit;; esac
+runs() {{ grep -qs node.main /proc/$(cat {home}/daemon.pid)/cmdline; }}
+if runs; then
+    [ $1 = restart ] || exit 0
+    kill $(cat {home}/daemon.pid)
+    while runs; do sleep 0.05; done
+fi
+[ ! -e {home}/broken ] || {{ echo "Job for shoald.service failed"; exit 1; }}
+cd -P {home}/release
+setsid --fork sh -c 'echo $$ >{home}/daemon.pid; exec "$@"' sh {daemon} >>{home}/daemon.log 2>&1
+until shoal version >/dev/null 2>&1; do sleep 0.2; done
+"""
 _UFW = 'echo "### tuple ### allow $9 $7 0.0.0.0/0 any $3 in" >>/etc/ufw/user.rules'
 
 
@@ -166,6 +190,22 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     wait_until((home / "sshd.pid").exists, f"sshd listens on {machine.name}", 60)
 
 
+def preinstall(machine: Machine, releases: Path, release: str) -> None:
+    """Let a rented machine run `release`, and upgrade with apt to others in `releases`."""
+    home = machine.directory
+    (home / "release").symlink_to(releases / release)
+    daemon = shlex.join(machine.daemon_command())
+    shoal = f'SHOAL_HOST={machine.host} exec {sys.executable} -m cli.main "$@"'
+    programs = {
+        "apt-get": _APT_UPGRADE.format(home=home, releases=releases, name=machine.name),
+        "systemctl": _SYSTEMCTL_UPGRADE.format(home=home, daemon=daemon),
+        "dpkg-query": f"printf 'shoal\\t%s\\n' $(basename $(readlink {home}/release))",
+        "shoal": f"cd -P {home}/release && {shoal}",
+    }
+    _write(home / "bin", {name: f"#!/bin/sh\n{text}\n" for name, text in programs.items()}, 0o755)
+    machine.start_daemon(code=releases / release)
+
+
 def put_behind_nat(cluster: Cluster, machine: Machine) -> None:
     """Give `machine` a private address. The switch translates it from and to the former one.
 
@@ -191,10 +231,12 @@ def put_behind_nat(cluster: Cluster, machine: Machine) -> None:
     machine.exec("sh", "-ec", f"ip -4 address flush dev eth0; {own}")
 
 
-def small_package(path: Path, name: str = "shoal", program: str = "") -> None:
-    """Write a Debian package with Shoal's release. Its only file is `program` of this computer."""
+def small_package(
+    path: Path, name: str = "shoal", program: str = "", release: str = VERSION
+) -> None:
+    """Write a Debian package of `release`. Its only file is `program` of this computer."""
     arch = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    control = f"Package: {name}\nVersion: {VERSION}\nArchitecture: {arch}\n"
+    control = f"Package: {name}\nVersion: {release}\nArchitecture: {arch}\n"
     root = path.with_suffix(".root")
     _write(root, {"DEBIAN/control": f"{control}Maintainer: none\nDescription: a test\n"})
     (root / "DEBIAN").chmod(0o755)

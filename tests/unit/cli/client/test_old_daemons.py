@@ -1,4 +1,4 @@
-"""Checks that a daemon which is too old for a command is named, with the release to install."""
+"""Checks that a daemon which is too old for a command is named, with the way to upgrade."""
 
 import io
 import json
@@ -57,18 +57,19 @@ def compose_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         "console --no-open",
     ],
 )
-def test_the_next_release_is_named_and_nothing_is_changed(
+def test_the_upgrade_is_advised_and_nothing_is_changed(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon = Daemon("0.3.0")
     error = daemon.error_of(line, monkeypatch)
-    assert "has Shoal 0.3.0, but this command needs 0.5.0 or later; install 0.4.0" in error
+    assert "has Shoal 0.3.0, but this command needs 0.5.0 or later" in error
+    assert "shoal node upgrade" in error
     assert {method for method, _ in daemon.asked} == {"GET"}
 
 
 @pytest.mark.parametrize(
     ("release", "advice"),
-    [("0.4.0", "install 0.5.0 on all nodes first"), ("0.5.0", "swarm update --upgrade finish")],
+    [("0.4.0", "shoal node upgrade"), ("0.5.0", "swarm update --upgrade finish")],
 )
 def test_nothing_is_deployed_to_a_cluster_that_takes_no_project_files(
     release: str, advice: str, monkeypatch: pytest.MonkeyPatch
@@ -88,3 +89,18 @@ def test_a_daemon_that_sends_codes_is_not_asked_for_its_release(
     with pytest.raises(ApiError, match=r"page not found; if .* release before .*, upgrade it"):
         Client("unix:///none").get("/shoal/later")
     assert daemon.asked == [("GET", "/shoal/later")]
+
+
+@pytest.mark.parametrize("daemons", ["0.4.0", "0.7.0"])
+def test_why_gives_one_advice_under_an_old_leader(
+    daemons: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remedy = "install release 0.7.0 on them, one after the other"
+    problem = {"Kind": "cluster", "Name": "releases", "Severity": "warning", "Text": "mixed"}
+    problem |= {"Reasons": [], "Tried": "", "Remedy": remedy, "RemedyParts": [{"Text": remedy}]}
+    daemon = Daemon(daemons, {"/shoal/problems": [problem]})
+    monkeypatch.setattr(Client, "connection", lambda *_: daemon)
+    result = run("why", SHOAL_HOST="", DOCKER_HOST="")
+    assert result.exit_code == 0, result.exception
+    assert "shoal node upgrade" in result.output
+    assert "install" not in result.output

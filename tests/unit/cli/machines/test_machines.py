@@ -294,7 +294,7 @@ def test_no_machine_is_added_to_a_cluster_that_is_too_old(monkeypatch: pytest.Mo
     monkeypatch.setattr("cli.machines.cluster_join.fetch_nodes", lambda _: {"1": node("0.3.0")})
     login = SimpleNamespace(name="a", daemon_client=None)
     options = NodeAddOptions(False, False, (), ())
-    with pytest.raises(CliError, match=r"m has Shoal 0\.3\.0.*install 0\.4\.0 on all nodes first"):
+    with pytest.raises(CliError, match=r"m has Shoal 0\.3\.0.*shoal node upgrade"):
         NodeProvisioner(
             logins=[login], options=options, client=None, say=print, confirm=bool
         ).plan()

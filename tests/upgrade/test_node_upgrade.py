@@ -1,0 +1,143 @@
+"""Upgrades clusters of released daemons with `shoal node upgrade`, through real sshd and sudo."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from common.version import VERSION
+from lab import release
+from lab.api import wait_until
+from lab.upgrade import Upgrade
+from tests.support.lab.ssh_lab import PASSWORD, Laptop, preinstall, rent, small_package
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+
+UPGRADE = ("node", "upgrade", "--package", f"{VERSION}.deb")
+NO_CLONE = "import cli.machines.release_packages as p; p.find_clone = lambda: None"
+
+
+def start(upgrade: Upgrade, old: str, machines: int, managers: int) -> Laptop:
+    """Form a cluster of `old`. The laptop gets a package of each later release."""
+    cluster = upgrade.cluster
+    cluster.prepare(machines, managers)
+    laptop, releases = Laptop(cluster), cluster.directory / "releases"
+    for one in list(release.COMMITS)[list(release.COMMITS).index(old) :]:
+        release.extract(one, releases / one)
+        small_package(laptop.home / f"{one}.deb", release=one)
+    (releases / VERSION).symlink_to(release.PRESENT)
+    small_package(laptop.home / f"{VERSION}.deb")
+    cluster.each(lambda machine: rent(machine, laptop))
+    for machine in cluster.machines:
+        preinstall(machine, releases, old)
+    cluster.up(machines, managers)
+    return laptop
+
+
+def installations(upgrade: Upgrade) -> list[str]:
+    log = upgrade.cluster.directory / "releases/apt.log"
+    return list(dict.fromkeys(log.read_text().splitlines())) if log.exists() else []
+
+
+def backups(laptop: Laptop) -> list[Path]:
+    return sorted(laptop.home.glob("*.backup"))
+
+
+def test_three_locked_managers_and_a_worker_keep_answering_through_ctrl_c(upgrade: Upgrade) -> None:
+    laptop = start(upgrade, release.LAST, machines=4, managers=3)
+    m1, m2, m3, m4 = upgrade.cluster.machines
+    upgrade.serve(replicas=4)
+    upgrade.shoal(m1, "swarm", "update", "--autolock=true", "--upgrade", "finish")
+    order = [f"{machine.name} {VERSION}" for machine in upgrade.documented_order()]
+    second = upgrade.documented_order()[1]
+    logins = (f"root@{m4.ip}", f"root@{m1.ip}", f"careful@{m2.ip}", f"free@{m3.ip}")
+    typed = f"{PASSWORD}\n"
+
+    said = laptop.shoal(*UPGRADE, "--dry-run", *logins, typed=typed)
+    assert said.count(f"has {release.LAST}; gets {VERSION}") == 4
+    said = laptop.shoal(*UPGRADE, *logins[:2], f"nobody@{m2.ip}", typed=typed, code=1)
+    assert "root or may use sudo" in said
+    said = laptop.shoal(*UPGRADE, *logins[:2], code=1)
+    assert f"the manager m2 has to get {VERSION} before the workers" in said
+    assert installations(upgrade) == backups(laptop) == []
+
+    tasks = upgrade.tasks()
+    with upgrade.requests(upgrade.cluster.machines) as loads:
+        (second.directory / "hold").touch()
+        with laptop.start(*UPGRADE, *logins) as process:
+            process.stdin.write(typed)
+            process.stdin.flush()
+            wait_until(lambda: len(installations(upgrade)) == 2, "the second one installs", 120)
+            os.killpg(process.pid, signal.SIGINT)
+            assert "Run this command again" in process.stdout.read()
+        (second.directory / "hold").unlink()
+        said = laptop.shoal(*UPGRADE, *logins, typed=typed)
+    assert f"All nodes have {VERSION}." in said
+    assert installations(upgrade) == order
+    assert {name: load.answers.failures for name, load in loads.items()} == {n: {} for n in loads}
+    assert upgrade.tasks() == tasks
+    assert m1.api.get("/swarm")["Release"] == release.LAST  # the old `finish` has not counted
+
+    key = laptop.home / "backup.key"
+    key.write_text(upgrade.shoal(m1, "swarm", "backup-key", "--quiet"))
+    check = ("swarm", "backup", "--key-file", str(key), "--check", str(backups(laptop)[0]))
+    assert "is complete" in laptop.shoal(*check)
+    made = backups(laptop)
+    assert "installing" not in laptop.shoal(*UPGRADE, *logins, typed=typed)
+    assert backups(laptop) == made
+    upgrade.finish()
+    assert not m1.api.get("/swarm")["Spec"].get("Labels")
+
+
+def test_it_stops_at_a_manager_that_does_not_return_and_goes_on_from_there(
+    upgrade: Upgrade,
+) -> None:
+    laptop = start(upgrade, release.LAST, machines=3, managers=3)
+    first, second, leader = upgrade.documented_order()
+    words = ("-H", f"ssh://free@{leader.ip}", *UPGRADE)
+    (first.directory / "broken").touch()
+    said = laptop.shoal(*words, code=1)
+    assert f"{first.name} has not returned with {VERSION}" in said
+    assert f"apt install --allow-downgrades ./shoal_{release.LAST}_" in said
+    assert installations(upgrade) == [f"{first.name} {VERSION}"]
+
+    def has_no_vote() -> bool:
+        status = leader.api.get(f"/nodes/{first.name}")["ManagerStatus"]
+        return status["Reachability"] != "reachable"
+
+    wait_until(has_no_vote, "the leader misses it", 60)
+    said = laptop.shoal(*UPGRADE, f"root@{second.ip}", f"root@{leader.ip}", code=1)
+    assert "would lose their majority" in said
+    (first.directory / "broken").unlink()
+    assert f"All nodes have {VERSION}." in laptop.shoal(*words)
+    assert installations(upgrade) == [f"{one.name} {VERSION}" for one in (first, second, leader)]
+
+
+def test_a_single_manager_passes_each_release_and_a_stopped_worker_follows(
+    upgrade: Upgrade,
+) -> None:
+    laptop = start(upgrade, "0.4.0", machines=3, managers=1)
+    m1, m2, m3 = upgrade.cluster.machines
+    between = list(release.COMMITS)[4:]
+    remote = ("-H", f"ssh://root@{m1.ip}")
+    said = laptop.shoal(*remote, *UPGRADE, change=NO_CLONE, code=1)
+    assert "--package shoal_0.5.0_" in said
+    assert installations(upgrade) == backups(laptop) == []
+    assert "page not found" not in laptop.shoal(*remote, "why")
+
+    m3.cut()
+    wait_until(lambda: m1.api.get("/nodes/m3")["Status"]["State"] == "down", "m3 is down", 180)
+    packages = [f"--package={one}.deb" for one in between]
+    said = laptop.shoal(*remote, *UPGRADE, *packages, code=1)
+    assert f"shoal node upgrade root@{m1.ip} root@{m2.ip}\n" in said
+    said = laptop.shoal(*UPGRADE, *packages, f"root@{m1.ip}", f"root@{m2.ip}")
+    assert "m3 was not named, and still has 0.4.0" in said
+    steps = [f"{name} {one}" for one in (*between, VERSION) for name in ("m1", "m2")]
+    assert installations(upgrade) == steps
+    assert m1.api.get("/swarm")["Release"] == release.LAST
+
+    m3.heal()
+    assert "shoal node upgrade" in " ".join(laptop.shoal(*remote, "why").split())
+    assert f"All nodes have {VERSION}." in laptop.shoal(*remote, *UPGRADE, f"root@{m3.ip}")
+    assert installations(upgrade)[len(steps) :] == [f"m3 {VERSION}"]
