@@ -234,9 +234,14 @@ vm-service: package setup ## test the Debian package in a virtual machine: resta
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
 
 .PHONY: vms
-vms: package setup ## test the Debian package on three virtual machines: HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
+vms: package setup ## test the Debian package on three virtual machines: an upgrade, HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
 	@./tests/support/install/packages.sh vm
 	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
+
+.PHONY: vms-upgrade
+vms-upgrade: package setup ## only the first part of `make vms`: `shoal node upgrade` from the last release, under requests
+	@./tests/support/install/packages.sh vm
+	$(BIN)/python -m lab.vms --debian $(DEBIAN) play --only-upgrade
 
 .PHONY: console
 console: ## build the page of the web console (needs npm)

@@ -12,6 +12,7 @@ from lab.vm.vm_image import RELEASES
 from lab.vm.vm_installed import built_package
 from lab.vms import vms_story
 from lab.vms.cluster import ARCH, BareCluster, VirtualCluster, be_patient
+from lab.vms.last_package import last_package
 
 
 @click.group()
@@ -28,11 +29,13 @@ def vms(context: click.Context, prefix: str, debian: str) -> None:
 
 
 @vms.command()
+@click.option("--only-upgrade", is_flag=True, help="End after `shoal node upgrade`.")
 @click.pass_context
-def play(context: click.Context) -> None:
-    """Install with `shoal node add`; count failed requests during an update, failures, reboots."""
-    package = built_package(ARCH)
-    sys.exit(vms_story.run(BareCluster(**context.find_root().params), package))
+def play(context: click.Context, only_upgrade: bool) -> None:
+    """Install the last release; count failed requests during its upgrade, failures and reboots."""
+    packages = vms_story.Packages(present=built_package(ARCH), last=last_package(ARCH))
+    cluster = BareCluster(**context.find_root().params)
+    sys.exit(vms_story.run(cluster, packages, only_upgrade=only_upgrade))
 
 
 for _command in lab.lab.commands.values():

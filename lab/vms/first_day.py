@@ -61,6 +61,11 @@ class FirstDay:
         self._cluster.each(lambda machine: machine.exec("sh", "-c", programs))
         click.echo("Each machine has HAProxy, restic and iptables.")
 
+    def upgrade_nodes(self, package: Path) -> None:
+        logins = (f"root@{machine.ip}" for machine in self._cluster.machines)
+        options = "--backup-dir", str(self._home), "--timeout", f"{60 * patience():g}s"
+        self._shoal("node", "upgrade", "--package", str(package), *options, *logins)
+
     def prepare_shop(self) -> None:
         """Provide what the Internet would, and the shop's secrets. `pebble` must be running."""
         self._cluster.load(*stand_ins.shop())

@@ -1,33 +1,47 @@
-"""The demonstration of `make vms`: the first day, the main scenario and reboots, on three VMs."""
+"""The demonstration of `make vms`: an upgrade, the first day, the main scenario and reboots."""
 
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
+from common.release_versions import release_in_engine_version
+from common.version import VERSION
 from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.load import TIMEOUT_S
 from lab.machine import Machine
+from lab.namespaces import LabError
+from lab.release import LAST
 from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
 from lab.vms.first_day import FirstDay
 
 _PAUSE_S = 0.05  # time between two requests to the same machine
+_HEARTBEAT_MAX_S = 60
 
 
-def run(cluster: Cluster, package: Path) -> int:
+class Packages(NamedTuple):
+    """The Debian packages of the last release and of this code."""
+
+    last: Path
+    present: Path
+
+
+def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
     """Run the demonstration on machines without Shoal, print its measurements, and remove them.
 
     Returns 1 if a request failed, and otherwise 0. Failures during the power cut do not count.
     """
-    story = _Story(cluster, package)
+    story = _Story(cluster, packages)
     try:
-        story.play()
+        story.install_and_upgrade()
+        if not only_upgrade:
+            story.use()
     finally:
         cluster.down()
         click.echo("\nThe machines are gone.")
@@ -46,8 +60,8 @@ def _is_wanted(task: dict[str, Any]) -> bool:
 
 
 class _Story:
-    def __init__(self, cluster: Cluster, package: Path) -> None:
-        self._package = package
+    def __init__(self, cluster: Cluster, packages: Packages) -> None:
+        self._packages = packages
         self.figures: list[str] = []
         self.failed = 0
         self._cluster = cluster
@@ -55,12 +69,27 @@ class _Story:
         self._scenario = Scenario(cluster, click.echo)
         self._scenario.health_interval = f"{0.5 * patience():g}s"
 
-    def play(self) -> None:
+    def install_and_upgrade(self) -> None:
         with self._step("three machines boot"):
             self._cluster.prepare(3)
             self._cluster.each(self._boot)
-        with self._step("they get Shoal, and become one cluster"):
-            self._first_day.add_nodes(self._package)
+        with self._step(f"they get Shoal {LAST}, and form a cluster"):
+            self._first_day.add_nodes(self._packages.last)
+        self._check_releases(LAST)
+        self._scenario.load_images()
+        with self._step(f"a service of {REPLICAS} replicas starts"):
+            self._scenario.create()
+        with self._slow_heartbeats():
+            with self._step(f"`node upgrade` takes them to {VERSION}", self._cluster.machines):
+                self._first_day.upgrade_nodes(self._packages.present)
+            self._check_releases(VERSION)
+        with self._step("the upgrade is finalized", self._cluster.machines):
+            self._shoal("swarm", "update", "--upgrade", "finish")
+            api = self._scenario.manager.api
+            wait_until(lambda: api.get("/swarm")["Release"] == VERSION, "it is finalized", 30, 1)
+
+    def use(self) -> None:
+        self._shoal("service", "scale", f"{SERVICE}=0")  # the shop's build needs the CPU
         with self._first_day.pebble.running():
             with self._step("they get the shop's base images"):
                 self._first_day.prepare_shop()
@@ -71,6 +100,24 @@ class _Story:
             with self._step("the shop still has its orders"):
                 self._first_day.wait_orders_shown()
 
+    @contextlib.contextmanager
+    def _slow_heartbeats(self) -> Iterator[None]:
+        """Give emulated daemons time for a restart, for which real ones have 10 seconds."""
+        if patience() <= 1:
+            yield
+            return
+        period_s = min(4 * patience(), _HEARTBEAT_MAX_S)
+        self._shoal("swarm", "update", "--dispatcher-heartbeat", f"{period_s:g}s")
+        yield
+        self._shoal("swarm", "update", "--dispatcher-heartbeat", "1s")
+
+    def _check_releases(self, wanted: str) -> None:
+        for machine in self._cluster.machines:
+            installed = machine.exec("dpkg-query", "--show", "shoal").split()[-1]
+            running = release_in_engine_version(machine.api.get("/version")["Version"])
+            if {installed, running} != {wanted}:
+                raise LabError(f"{machine.name} has {installed} and runs {running}, not {wanted}")
+
     def _deploy_and_roll_back(self) -> None:
         machines, visitor = self._cluster.machines, self._first_day.visitor
         with self._step("new code of the shop is deployed", machines, visitor):
@@ -80,9 +127,9 @@ class _Story:
             self._first_day.wait_orders_shown()
 
     def _operate(self) -> None:
-        self._scenario.load_images()
-        with self._step(f"a service of {REPLICAS} replicas starts"):
-            self._scenario.create()
+        with self._step(f"the service has {REPLICAS} replicas again"):
+            self._shoal("service", "scale", "--detach", f"{SERVICE}={REPLICAS}")
+            self._scenario.wait_running(REPLICAS)
         machines = self._cluster.machines
         with self._step("rolling update", machines):
             self._shoal("service", "update", "--detach", "--image", images.web_name(2), SERVICE)
