@@ -35,6 +35,7 @@ LONG = (
     "cluster/test_cluster_formation.py",
     "compat/test_docker_cli.py",
     "stacks/test_shop.py",
+    "small/test_guard_finder.py",
     "stacks/test_lasting_identity.py",
     "backups/test_shop_recovery.py",
     "backups/test_restore_failures.py",
