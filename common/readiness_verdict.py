@@ -16,7 +16,7 @@ class Verdict(NamedTuple):
     reason: str = ""
 
 
-# A command ends with WAITING at its time limit, or without a leader: it cannot know the outcome.
+# A command ends with WAITING if it loses the leader: it cannot know the outcome.
 EXIT_CODES = {
     VerdictState.READY: 0,
     VerdictState.WAITING: 3,

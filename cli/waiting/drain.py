@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, OutcomeUnknown
+from cli.client.errors import ApiError, CliError
 from cli.client.status_reasons import task_reason_code
 from cli.output import format as fmt
 from cli.output.views.local_volumes import is_unknown_api_path
@@ -29,7 +29,7 @@ _STOPPED = ("shutdown", "remove")  # desired states
 Slot = tuple[str, int]  # id of a service, and the number of one of its slots
 
 
-class DrainTimeout(OutcomeUnknown):
+class DrainTimeout(CliError):
     """`node drain --wait` has reached its time limit."""
 
 

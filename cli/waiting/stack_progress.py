@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import OutcomeUnknown
+from cli.client.errors import CliError
 from cli.output import format as fmt
 from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 from cli.waiting.service_progress import HINT, explain_interruption, stream_progress
@@ -30,7 +30,7 @@ class ProgressLine(NamedTuple):
     over: bool = False
 
 
-class DeployTimeout(OutcomeUnknown):
+class DeployTimeout(CliError):
     """Services are not ready within the time limit."""
 
     def __init__(self, timeout_s: float, left: list[str]) -> None:

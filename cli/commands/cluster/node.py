@@ -154,7 +154,7 @@ def update(
 @click.option(
     "--timeout",
     type=DURATION,
-    help="With --wait: stop waiting after this time, with exit code 3, while the tasks continue "
+    help="With --wait: stop waiting after this time, with exit code 1, while the tasks continue "
     "to move (default: no limit).",
 )
 @dry_run_option

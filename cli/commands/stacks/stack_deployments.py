@@ -68,7 +68,7 @@ waiting_options = combine_options(
         type=DURATION,
         default=TIMEOUT_NS,
         metavar="DURATION",
-        help="Stop waiting after this time, with exit code 3 (default: 10m; 0: no limit).",
+        help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
     ),
     click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors."),
     click.option(
@@ -314,8 +314,8 @@ def rollback(
     """Go back to an earlier deployment of a stack.
 
     Restores its specs, variables, secrets and configs. Builds nothing, and runs no one-time
-    service, such as a migration. Data is not rolled back. Asks before it undoes `stack env`, or
-    gives a database another volume.
+    service, such as a migration. Data is not rolled back. Asks before it gives a database another
+    volume and, without --to, before it undoes `stack env`.
     """
     from cli.deploy import consent
 

@@ -94,5 +94,5 @@ def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
     wait_until(
         lambda: reason in str(api.get("/shoal/stacks/jobs/deployments/3")), "it is named", WAIT_S
     )
-    output = deploy("jobs", JOBS, 3, "--timeout=1s", code=3)
+    output = deploy("jobs", JOBS, 3, "--timeout=1s", code=1)
     assert f"jobs_app: 0 of 1 tasks running: {reason}\n" in output

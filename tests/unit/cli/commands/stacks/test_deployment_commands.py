@@ -159,10 +159,10 @@ def test_a_long_wait_for_the_routes_is_named_once(deploy, seconds, count):
     assert said.stdout.count("Waiting for the routes") == count
 
 
-def test_an_open_outcome_at_the_timeout_is_exit_code_3(deploy):
+def test_an_open_outcome_at_the_timeout_is_exit_code_1(deploy):
     said, _ = deploy(deployment("running"), [deployment("running")] * 9, flags=["--timeout=5s"])
     assert "not done after 5 s: s_web (waits for s_migrate)" in str(said.exception)
-    assert said.exception.exit_code == 3
+    assert said.exception.exit_code == 1
 
 
 @pytest.mark.parametrize("before", [[], [deployment("running")]])
