@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from cli.client.client import Client
 from cli.client.deployed_stack import translate_compose_keys
-from cli.deploy import deployed_files, preflight
+from cli.deploy import committed_env_files, deployed_files, preflight
 from cli.deploy.pull_policies import Policy, read_pull_policies
 from cli.flags.resolve_image import reuse_deployed_image
 from cli.output import format as fmt
@@ -89,6 +89,9 @@ def prepare_stack(
         client, project, spec, deployed, choices.volume_renames
     )
     paths = _resolve_paths(client, project, spec, deployed, choices)
+    if project.is_on_disk and (committed := list(committed_env_files.find(project.env_store))):
+        checkout = spec.setdefault("Checkout", {})
+        checkout["Tracked"] = [*checkout.get("Tracked", ()), *committed]
     apply_conflict_choices(spec, deployed, choices.conflict_choices)
     return PreparedStack(spec, builds, paths, [*lines, *renames], read_pull_policies(project))
 

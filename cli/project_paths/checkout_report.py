@@ -4,9 +4,9 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from cli.project_paths.file_modes import is_private_key
 from cli.project_paths.project_directory import UploadSelection
 from cli.project_paths.relative_mounts import has_state_suffix
+from common.compose.sensitive_names import is_private_key
 from common.compose.stack_labels import MountDecision
 from common.model.project_mounts import FILES_MAX
 from common.model.stack import CheckoutFiles

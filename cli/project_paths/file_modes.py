@@ -9,18 +9,13 @@ import stat
 from pathlib import Path
 
 from cli.project_paths.relative_mounts import has_state_suffix
+from common.compose.sensitive_names import is_private_key
 from common.model.project_mounts import ProjectFile
 
-_KEYS = ("key", "keyfile", "acme.json", "pgpass", ".netrc", ".erlang.cookie", ".secrets")
 _KEY_DIRECTORIES = (".ssh", ".gnupg")
 _READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
 _NO_MODE = 0o777  # of all files on a Windows drive in WSL
 _PROGRAM_STARTS = (b"#!", b"\x7fELF")
-
-
-def is_private_key(name: str, data: bytes) -> bool:
-    """Return whether a file has a key or password, by its name or its contents."""
-    return b"PRIVATE KEY-----" in data or name.endswith(_KEYS)
 
 
 class FileModes:

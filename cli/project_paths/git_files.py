@@ -5,7 +5,7 @@ A repository that git refuses is an error: its ignored files would look like tho
 
 import os
 import subprocess
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +14,7 @@ from common.errors import Invalid
 _GIT_S = 30
 _SUBMODULE_MODE = b" 160000 "
 _COMMITS_MAX = 2000  # that are searched for removals; a long history would delay each deployment
+_VERSIONS_MAX = 100  # of one file; each costs a call of git
 
 
 class GitFiles(NamedTuple):
@@ -116,6 +117,20 @@ def list_uncommitted(git: GitFiles, path: Path) -> list[str]:
     options = ("-z", "--name-only", "--no-renames", "--relative")
     paths = _paths(git.top, "diff", *options, "HEAD", "--", os.path.relpath(real, git.top))
     return [str(file.relative_to(real.parent)) for file in paths if file.is_relative_to(real)]
+
+
+def committed_versions(file: Path) -> Iterator[bytes]:
+    """Yield what `file` has had in git, the latest first; nothing unless it is as committed.
+
+    Raises Invalid.
+    """
+    top = file.parent
+    digest = _run(top, "rev-parse", "--verify", "--quiet", f"HEAD:./{file.name}")
+    if not digest or digest != _run(top, "hash-object", "--", file.name):
+        return
+    commits = _run(top, "rev-list", f"--max-count={_VERSIONS_MAX}", "HEAD", "--", file.name)
+    for commit in commits.decode().split():
+        yield _run(top, "cat-file", "blob", f"{commit}:./{file.name}")
 
 
 def _paths(top: Path, *words: str, given: bytes = b"") -> list[Path]:

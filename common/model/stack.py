@@ -26,7 +26,9 @@ class CheckoutFiles(Model, frozen=True, kw_only=True):
     """
 
     directory: str = ""  # its full path
-    tracked: tuple[str, ...] = ()  # the sent files that git tracks, and what is not checked out
+    # The sent files that git tracks, and what is not checked out. Also, by their full paths, the
+    # committed env files whose stored lines are in git's history.
+    tracked: tuple[str, ...] = ()
     unsent: tuple[str, ...] = ()  # files and whole directories that it has, but does not send
     deleted: tuple[str, ...] = ()  # files that it lacks, and whose removal git shows
     state: tuple[str, ...] = ()  # sent files outside of git that programs write: db.json, keys

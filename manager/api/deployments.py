@@ -239,7 +239,7 @@ class Deployments:
         target = _rollback_target(view, stack, request)
 
         def read(_: StackSpec) -> list[Loss]:
-            review = self._review_rollback(view, target, request.stack)
+            review = self._review_rollback(view, target, request)
             return self._list_losses(view, review, lambda tx: self._restore(tx, target, review))
 
         return await self._stacks.in_thread_if_large(contents.unpack(target).stack, read)
@@ -288,7 +288,7 @@ class Deployments:
     def dry_run_rollback(self, tx: Tx, stack: str, request: RollbackRequest) -> DryRun:
         """Make all changes of a rollback at once, for a dry run."""
         target = _rollback_target(self._store.visible_view(tx), stack, request)
-        review = self._review_rollback(tx, target, request.stack)
+        review = self._review_rollback(tx, target, request)
         parts = self._restore(tx, target, review)
         return DryRun(parts, review.losses(tx))
 
@@ -324,23 +324,22 @@ class Deployments:
         )
 
     def _review_rollback(
-        self, view: View, target: Deployment, changed: StackSpec | None
+        self, view: View, target: Deployment, request: RollbackRequest
     ) -> losses.Review:
-        """`changed` is the stack of `target` with other variables."""
         spec = contents.rollback_spec(view, target)
-        if changed is not None:
-            spec = contents.with_data_of(changed, spec)
+        if request.stack is not None:  # that of `target`, with other variables
+            spec = contents.with_data_of(request.stack, spec)
             spec, _ = variable_losses.review_deployment(view, spec, overwrite=True)
         spec = self.prepare_spec(spec)
         version_changes.check(view, spec, {})
-        return losses.review_rollback(view, spec)
+        return losses.review_rollback(view, spec, is_chosen=bool(request.to))
 
     def _roll_back(
         self, tx: Tx, stack: str, request: RollbackRequest, *, is_automatic: bool = False
     ) -> _StartResult:
         """An automatic rollback needs no yes: the sender of the failed deployment has given it."""
         target = _rollback_target(tx, stack, request)
-        review = self._review_rollback(tx, target, request.stack)
+        review = self._review_rollback(tx, target, request)
         _free_proxy_ports(tx, review.spec)
         asked = DeploymentRequest(
             message=request.message or target.message,
@@ -519,7 +518,7 @@ class Deployments:
         for target in history.successful_deployments(earlier)[:1]:
             back = _copy(wanted)
             try:
-                self._restore(back, target, self._review_rollback(back, target, None))
+                self._restore(back, target, self._review_rollback(back, target, RollbackRequest()))
                 _judge(wanted, back)
             except ShoalError as error:
                 error.args = (f"no rollback to deployment {target.number} is possible: {error}",)

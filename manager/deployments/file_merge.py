@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from common.compose.sensitive_names import is_private_key
 from common.model.audit import sanitize_audit_text
 from common.model.deployment import FILE, Loss
 from common.model.project_mounts import ProjectFile
@@ -19,6 +20,14 @@ from common.model.stack import CheckoutFiles, FileOrigins
 Files = Mapping[str, ProjectFile]
 
 _MODES_OF_0_5_0 = (0o600, 0o644, 0o666, 0o755)
+
+
+class Sender(NamedTuple):
+    """Who sends files, as digests."""
+
+    checkout: str  # of the login and its directory
+    owner: str  # the same; for a role only of the login, as each CI job may get a new directory
+    is_role: bool = False  # the role deploy
 
 
 class PathChange(NamedTuple):
@@ -61,8 +70,11 @@ def describe_form(file: ProjectFile) -> str:
     return ""
 
 
-def merge_rollback(change: PathChange, removable: Collection[str]) -> MergedPath:
-    """Return the files after a rollback. A volume keeps the later ones that are not `removable`."""
+def merge_rollback(change: PathChange, inherited: Collection[str]) -> MergedPath:
+    """Return the files after a rollback. Of the later ones, a volume keeps only the `inherited`.
+
+    The history has the others, and a node deletes only what it has written and nobody has changed.
+    """
     files = dict(change.sent)
     if not change.is_volume:
         return MergedPath(files, ())
@@ -71,7 +83,7 @@ def merge_rollback(change: PathChange, removable: Collection[str]) -> MergedPath
     for name, file in change.deployed.items():
         if name in change.sent:
             continue
-        if name in removable:
+        if name not in inherited:
             removed.append(name)
         elif file.data is not None and _has_room(name, change.sent, directories):
             files[name] = file
@@ -84,17 +96,17 @@ class FileMerge:
     def __init__(
         self,
         checkout: CheckoutFiles | None,
-        sender: str,
+        sender: Sender,
         origins: FileOrigins,
         live_paths: Collection[str],
         *,
-        is_role: bool,
+        last_owner: str,
     ) -> None:
         """`checkout` is None for a command of release 0.5.0. `live_paths` were deployed before.
 
-        `is_role`: the sender has the role deploy, as CI jobs do.
+        `last_owner` has last sent files, and so those that have no recorded origin.
         """
-        self._is_role = is_role
+        self._last_owner = last_owner
         self._is_old_command = checkout is None
         self._checkout = checkout or CheckoutFiles()
         self._sender = sender
@@ -106,7 +118,9 @@ class FileMerge:
         self._deleted = set(self._checkout.deleted)
         self._state = set(self._checkout.state)
         self._was_in_git = set(origins.in_git)
-        self._last_forms = {entry.sender: entry.forms for entry in origins.checkouts}.get(sender)
+        self._inherited = set(origins.inherited)
+        forms = {entry.sender: entry.forms for entry in origins.checkouts}
+        self._last_forms = forms.get(sender.checkout)
         self.in_git = set(origins.in_git)
         self.senders = dict(origins.senders)
 
@@ -122,6 +136,8 @@ class FileMerge:
 
     def _take_sent_files(self, change: PathChange, losses: list[Loss]) -> dict[str, ProjectFile]:
         files: dict[str, ProjectFile] = {}
+        deployed_files = change.deployed.keys() - _directory_entries(change.deployed)
+        may_add = self._sender.is_role or any(map(self._is_own, deployed_files))
         for name, file in change.sent.items():
             if file.data is None:
                 continue
@@ -139,7 +155,9 @@ class FileMerge:
                     if before is not None:
                         files[name] = before
                     continue
-                losses.append(self._entry_loss(change, name, before))
+                is_entitled = may_add if before is None else self._is_own(name)
+                if not is_entitled or not _is_plain_copy(change, name):
+                    losses.append(self._entry_loss(change, name, before))
             if before is None or self._is_form_edited(change, name):
                 files[name] = file
             else:
@@ -176,16 +194,36 @@ class FileMerge:
             return False
         if name in self._state:
             return True
-        if before is not None and self._origins.senders.get(name) == self._sender:
+        if before is not None and self._has_sent(name):
             # A CI job may write its own settings, but programs may have written those of a laptop.
-            return is_in_repository and (change.is_volume or not self._is_role)
-        is_new_in_export = self._is_role and before is None  # CI jobs often get no .git
+            return is_in_repository and (change.is_volume or not self._sender.is_role)
+        is_new_in_export = self._sender.is_role and before is None  # CI jobs often get no .git
         if is_in_repository or (self._origins.has_git and not is_new_in_export):
             return True
         # Without git, a file is the author's, unless programs write to its directory.
         began_empty = all(file.data is None for file in change.deployed.values())
         has_local_run = change.path in self._checkout.paths_with_local_run
         return change.is_volume and (began_empty or has_local_run)
+
+    def _has_sent(self, name: str) -> bool:
+        return self._origins.senders.get(name) in (self._sender.owner, self._sender.checkout)
+
+    def _is_own(self, name: str) -> bool:
+        """Return whether a deployed file is outside of git, and from this sender."""
+        if name in self._origins.senders:
+            return self._has_sent(name)
+        is_in_git = name in self._was_in_git or name in self._tracked
+        return not is_in_git and self._last_owner == self._sender.owner
+
+    def _may_remove(self, change: PathChange, name: str) -> bool:
+        """Return whether a file that git is not known to have goes unasked."""
+        if self._is_old_command:  # it cannot say what git has, and takes no yes
+            may_be_upload = change.is_volume and name in self._inherited
+            return name not in self._origins.senders and not may_be_upload
+        if not _is_plain_copy(change, name):
+            return False
+        has_git = self._origins.has_git or change.path in self._checkout.paths_in_git
+        return self._is_own(name) or is_within_any(name, self._checkout.chosen_paths) or not has_git
 
     def _entry_loss(self, change: PathChange, name: str, before: ProjectFile | None) -> Loss:
         flag = f"--path {shlex.quote(f'{change.path}=copy')}"
@@ -230,7 +268,7 @@ class FileMerge:
                 files[name] = file
                 continue
             removed.append(name)
-            if not came_from_git:
+            if not came_from_git and not self._may_remove(change, name):
                 keep = "to keep it, add: --keep-files" if has_room else ""
                 what = "is missing here, and would be deleted; git is not known to have a copy"
                 losses.append(_loss(name, what, keep))
@@ -306,9 +344,16 @@ class FileMerge:
             return
         self.in_git.discard(name)
         if is_from_here and (is_changed or not self.senders.get(name)):
-            self.senders[name] = self._sender
+            self.senders[name] = self._sender.owner
         else:
             self.senders.setdefault(name, "")
+
+
+def _is_plain_copy(change: PathChange, name: str) -> bool:
+    """Return whether a file is in no volume and is no key, so that it is just part of a release."""
+    versions = (files[name] for files in (change.deployed, change.sent) if name in files)
+    is_key = any(is_private_key(name, file.data or b"") for file in versions)
+    return not change.is_volume and not is_key
 
 
 def _loss(name: str, what: str, keep: str) -> Loss:

@@ -1,7 +1,7 @@
 """Reads the deployments of a stack, and decides which ones to keep and to go back to."""
 
 import itertools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -134,7 +134,7 @@ def _text(deployment: Deployment) -> str:
 def before_unsuccessful_variables(history: Sequence[Deployment]) -> Deployment | None:
     """Return the last good deployment, if only `stack env` has followed, and without success."""
     for deployment, previous in itertools.pairwise(history):
-        if deployment.has_served or not sets_variables(deployment, previous):
+        if deployment.state == SUCCEEDED or not sets_variables(deployment, previous):
             break
         if previous.state == SUCCEEDED:
             return previous
@@ -144,6 +144,13 @@ def before_unsuccessful_variables(history: Sequence[Deployment]) -> Deployment |
 def sets_variables(deployment: Deployment, previous: Deployment) -> bool:
     """Whether `stack env` has made `deployment`. Nothing else but a rollback adds a pin."""
     return not deployment.rollback_to and bool(_pins(deployment) - _pins(previous))
+
+
+def from_checkouts(history: Sequence[Deployment]) -> Iterator[Deployment]:
+    """Yield the deployments but those of `rollback` and `stack env`, which read no file."""
+    for deployment, previous in itertools.zip_longest(history, history[1:]):
+        if not deployment.rollback_to and not (previous and sets_variables(deployment, previous)):
+            yield deployment
 
 
 def _pins(deployment: Deployment) -> set[tuple[str, str | None]]:

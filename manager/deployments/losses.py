@@ -47,11 +47,14 @@ def review_deployment(
     return _review(view, spec, variables, prune=prune, is_rollback=False)
 
 
-def review_rollback(view: View, spec: StackSpec) -> Review:
-    """Like `review_deployment`, for the spec of an earlier deployment."""
+def review_rollback(view: View, spec: StackSpec, *, is_chosen: bool) -> Review:
+    """Like `review_deployment`, for the spec of an earlier deployment.
+
+    `is_chosen`: the sender has named its number, and so has chosen its variables.
+    """
     spec = data_losses.carry_renames(view, spec)
     spec = variable_losses.carry_options(view, spec)
-    variables = variable_losses.rollback_losses(view, spec)
+    variables = [] if is_chosen else variable_losses.rollback_losses(view, spec)
     return _review(view, spec, variables, prune=True, is_rollback=True)
 
 

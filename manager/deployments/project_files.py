@@ -5,6 +5,7 @@ Only the leader has both the deployed and the sent archive of a path. `file_merg
 
 import contextlib
 import hashlib
+import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from common.model.stack import FileOrigins, SentForms, Stack, StackSpec
 from common.model.task import FileTarget, SecretReference
 from common.release_versions import is_older
 from manager.deployments import contents, file_merge, history, renamed_paths
-from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange
+from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange, Sender
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
@@ -41,6 +42,7 @@ class _Deployed(NamedTuple):
     removed: Mapping[str, set[str]]
     decisions: Mapping[str, MountDecision]
     origins: FileOrigins
+    last_owner: str  # who has last sent files
 
 
 def complete(view: View, spec: StackSpec, *, is_rollback: bool) -> tuple[StackSpec, list[Loss]]:
@@ -103,13 +105,23 @@ def _read_deployed(view: View, name: str) -> _Deployed:
     stack = next(iter(view.find(Stack, name=name)), None)
     decisions = _decisions(stack.spec.labels) if stack is not None else {}
     origins = stack.file_origins if stack is not None else None
+    last_owner = _last_owner(view, name)
     return _Deployed(
         services={service.name: service for service in services},
         files=files,
         removed=removed,
         decisions=decisions,
-        origins=origins or _origins_of_0_5_0(decisions, files),
+        origins=origins or _origins_of_0_5_0(decisions, files, last_owner),
+        last_owner=last_owner,
     )
+
+
+def _last_owner(view: View, stack: str) -> str:
+    for last in itertools.islice(history.from_checkouts(history.list_deployments(view, stack)), 1):
+        inputs = contents.unpack(last).stack.inputs
+        directory = inputs.directory if inputs is not None else ""
+        return _identify(last.by, directory, is_role=last.limited_to is not None).owner
+    return ""
 
 
 def _with_renamed_paths(deployed: _Deployed, spec: StackSpec, paths: Collection[str]) -> _Deployed:
@@ -139,14 +151,14 @@ def _decisions(labels: Mapping[str, str]) -> dict[str, MountDecision]:
 
 
 def _origins_of_0_5_0(
-    decisions: Mapping[str, MountDecision], files: Mapping[str, Files]
+    decisions: Mapping[str, MountDecision], files: Mapping[str, Files], owner: str
 ) -> FileOrigins:
     """Return what that release knew: git's history does not have the files that git ignored."""
     ignored = {f"{path}/{name}" for path, entry in decisions.items() for name in entry.ignored}
     names = sorted({name for archive in files.values() for name in archive})
     return FileOrigins(
         inherited=tuple(names),
-        senders={name: "" for name in names if file_merge.is_within_any(name, ignored)},
+        senders={name: owner for name in names if file_merge.is_within_any(name, ignored)},
     )
 
 
@@ -235,24 +247,35 @@ def _merge(
 ) -> tuple[dict[str, MergedPath], FileOrigins]:
     sender = _sender(spec)
     live_paths = _live_paths(spec, deployed)
-    is_role = non_admin_caller() is not None
-    merge = FileMerge(spec.checkout, sender, deployed.origins, live_paths, is_role=is_role)
+    merge = FileMerge(
+        spec.checkout, sender, deployed.origins, live_paths, last_owner=deployed.last_owner
+    )
     merged = {change.path: merge.merge(change) for change in changes}
     origins = replace(deployed.origins, in_git=tuple(merge.in_git), senders=merge.senders)
     if spec.checkout is not None:
         origins = replace(
             origins,
             has_git=origins.has_git or bool(spec.checkout.paths_in_git),
-            checkouts=_with_forms(origins.checkouts, sender, changes),
+            checkouts=_with_forms(origins.checkouts, sender.checkout, changes),
         )
     return merged, origins
 
 
-def _sender(spec: StackSpec) -> str:
-    if spec.checkout is None:
-        return ""
+def _sender(spec: StackSpec) -> Sender:
     caller = current_caller()
-    identity = f"{caller.name if caller is not None else ''}\0{spec.checkout.directory}"
+    return _identify(
+        caller.name if caller is not None else "",
+        spec.checkout.directory if spec.checkout is not None else "",
+        is_role=non_admin_caller() is not None,
+    )
+
+
+def _identify(login: str, directory: str, *, is_role: bool) -> Sender:
+    checkout = _digest(f"{login}\0{directory}")
+    return Sender(checkout, _digest(login) if is_role else checkout, is_role)
+
+
+def _digest(identity: str) -> str:
     return hashlib.sha256(identity.encode(errors="replace")).hexdigest()[:16]
 
 
@@ -274,8 +297,7 @@ def _with_forms(
 
 
 def _roll_back(change: PathChange, deployed: _Deployed) -> MergedPath:
-    removable = set(deployed.origins.in_git).difference(deployed.origins.inherited)
-    merged = file_merge.merge_rollback(change, removable)
+    merged = file_merge.merge_rollback(change, set(deployed.origins.inherited))
     try:
         _pack(change.path, merged.files)
     except Invalid:  # no limit may stop a rollback; nodes keep what `removed` does not name

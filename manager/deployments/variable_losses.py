@@ -38,6 +38,7 @@ def review_deployment(
         inputs=variable_origins.with_sources(spec.inputs),
         text=spec.inputs.template or spec.source,
         is_role=non_admin_caller() is not None,
+        in_git=spec.checkout.tracked if spec.checkout is not None else (),
     )
     losses: list[Loss] = []
     if stack is not None and stored is not None:
@@ -123,10 +124,13 @@ def _has(inputs: StackInputs, path: str, pin: EnvVariable) -> bool:
 
 
 def _losses_of_old_command(view: View, spec: StackSpec, stored: StackInputs | None) -> list[Loss]:
-    """Judge a command before release 0.5.0 by its services, as it sends no variables."""
+    """Judge a command before release 0.5.0 by its services, as it sends no variables.
+
+    Its files may change the other values, but they know nothing of `stack env`.
+    """
     if stored is None:
         return []
-    lines = variables_by_place(stored).values()
+    lines = [line for line in variables_by_place(stored).values() if line.is_pinned]
     return [
         Loss(kind=VARIABLE, subject=name, text=f"the services lose the stored value of {name}")
         for name in sorted(set(_leaving_services(view, spec, lines)))
@@ -176,15 +180,12 @@ def _env(spec: ServiceSpec) -> dict[str, str]:
 def _with_origins(view: View, stack: str, stored: StackInputs, sent: StackInputs) -> StackInputs:
     if all(line.stored_by for file in stored.files for line in file.variables):
         return stored
-    deployments = history.list_deployments(view, stack)[::-1]
+    deployments = history.list_deployments(view, stack)
     past = []
-    for index, deployment in enumerate(deployments):
-        is_env_set = index > 0 and history.sets_variables(deployment, deployments[index - 1])
-        if is_env_set or deployment.rollback_to:  # their senders have read no file
-            continue
+    for deployment in reversed(list(history.from_checkouts(deployments))):
         inputs = contents.unpack(deployment).stack.inputs or StackInputs()
         past.append(Sending(caller_key(deployment.via, deployment.by), inputs))
-    is_complete = bool(deployments) and deployments[0].number == 1
+    is_complete = bool(deployments) and deployments[-1].number == 1
     return variable_origins.with_origins(stored, past, sent, is_complete=is_complete)
 
 

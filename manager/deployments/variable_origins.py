@@ -1,7 +1,8 @@
 """Decides who may change a stack's stored variables unasked. Does no I/O.
 
 Each value remembers its caller, and the full path of its file. A file that another person or
-checkout has under the same name is mostly one for development.
+checkout has under the same name is mostly one for development. A role's values
+are its own under any path, because each CI job may get a new directory.
 """
 
 import posixpath
@@ -26,6 +27,7 @@ class Sending(NamedTuple):
     inputs: StackInputs
     text: str = ""  # the compose file, with its references to variables
     is_role: bool = False  # the role deploy
+    in_git: Collection[str] = ()  # full paths of env files whose sent and stored lines git has
 
 
 def caller_key(via: str, name: str) -> str:
@@ -132,7 +134,7 @@ def keep_unused(stored: StackInputs, sent: Sending) -> StackInputs:
             line
             for line in old.variables
             if (old.path, line.name) not in present
-            and not _is_from(line, sent.caller, file.sources)
+            and not _is_from(line, sent, file.sources)
             and not (old.path == PROJECT and (line.is_pinned or line.name in words))
         ]
         if kept:
@@ -167,7 +169,7 @@ def _file_losses(
         if old.is_pinned or (new is not None and (new.is_pinned or new.text == old.text)):
             continue
         paths = (new.source,) if new is not None and new.source else file.sources
-        if _is_from(old, sent.caller, paths):
+        if _may_change(old, paths, last, sent):
             continue
         if new is None:
             yield name, f"{name} is removed, as {shown} lacks it; {_origin(old)}"
@@ -193,18 +195,42 @@ def _is_foreign(file: EnvFile, stored: list[EnvVariable], last: Sending, sent: S
     if sent.is_role:  # CI writes its file for the deployment
         return False
     if from_files := [line for line in stored if not line.is_pinned]:
-        return not any(_is_from(line, sent.caller, file.sources) for line in from_files)
+        return not any(_may_change(line, file.sources, last, sent) for line in from_files)
+    if file.sources and all(path in sent.in_git for path in file.sources):
+        return False
     return (last.caller, last.inputs.directory) != (sent.caller, sent.inputs.directory)
 
 
-def _is_from(line: EnvVariable, caller: str, paths: Collection[str]) -> bool:
-    return line.stored_by == caller and line.source in paths
+def _may_change(line: EnvVariable, paths: Collection[str], last: Sending, sent: Sending) -> bool:
+    """Whether the files at `paths` may change or remove the stored `line` unasked."""
+    if _is_from(line, sent, paths):
+        return True
+    name = posixpath.basename(line.source)
+    if any(name in ("", posixpath.basename(path)) for path in paths if path in sent.in_git):
+        return True
+    # Under the same name, it may be a colleague's copy. Another name is a choice.
+    is_choice = any(_is_named(path, sent) and posixpath.basename(path) != name for path in paths)
+    is_same_checkout = (last.caller, last.inputs.directory) == (sent.caller, sent.inputs.directory)
+    is_own = line.stored_by == sent.caller and (is_same_checkout or _is_near(line, sent))
+    return is_choice and is_own
+
+
+def _is_named(path: str, sent: Sending) -> bool:
+    """Whether --env-file has led to `path`. Its paths can be relative to another directory."""
+    named = sent.inputs.options.env_files if sent.inputs.options is not None else ()
+    if path == posixpath.join(sent.inputs.directory, ".env"):
+        return False  # it is mostly one for development
+    return posixpath.basename(path) in map(posixpath.basename, named)
+
+
+def _is_from(line: EnvVariable, sent: Sending, paths: Collection[str]) -> bool:
+    return line.stored_by == sent.caller and (line.source in paths or sent.is_role)
 
 
 def _is_near(line: EnvVariable, sent: Sending) -> bool:
     """Whether the sender has stored `line` from the same checkout."""
     prefix = sent.inputs.directory.rstrip("/") + "/"
-    return line.stored_by == sent.caller and line.source.startswith(prefix)
+    return line.stored_by == sent.caller and (line.source.startswith(prefix) or sent.is_role)
 
 
 def _origin(line: EnvVariable) -> str:

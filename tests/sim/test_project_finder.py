@@ -14,6 +14,10 @@ CASES = {
         "start; deploy ann; app write uploads/invoice.txt; download ann uploads; deploy ann +yes; "
         "rollback ann +yes"
     ),
+    "a failed release that adds a file without git": (
+        "start; deploy ann; write ann config/extra/more.ini; deploy ann fail guard"
+    ),
+    "a rollback by number after env set": "start; deploy ann; set ann TOKEN; rollback ann to=1",
     "a clone after a download": (
         "start git readme; deploy ann; app write uploads/invoice.txt; download ann uploads; "
         "deploy ann +yes; deploy ci +yes"

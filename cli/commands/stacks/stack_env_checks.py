@@ -31,7 +31,8 @@ def report_stored_values(project: Project, *, quiet: bool) -> None:
     if store.overruled:
         _say(
             f"Warning: the env files here are ignored for {_listed(store.overruled)}, which "
-            "`shoal stack env` has changed; to deploy the files' values, add --overwrite-env"
+            "`shoal stack env` has changed; set them again there, or drop "
+            "all its changes with --overwrite-env"
         )
 
 

@@ -37,14 +37,14 @@ export function StackRollback(props: Props): JSX.Element | null {
 
 function LoadedRollback({ stack, to, history, onClose }: Props & { history: History }): JSX.Element {
   const [request] = useState({
-    To: to ?? history.RollbackTo,
+    To: to ?? 0, // a number would also choose that deployment's variables, so the leader would not ask
     After: history.Deployments[0]?.Number ?? 0,
     RequestID: crypto.randomUUID(),
   });
   const [parts, setParts] = useState<StackPart[]>([]);
   const [losses, setLosses] = useState<Loss[]>([]);
   const accepted = losses.length === 0 ? {} : { AcceptedLosses: losses.map((loss) => loss.ID) };
-  const target = history.Deployments.find((one) => one.Number === request.To);
+  const target = history.Deployments.find((one) => one.Number === (to ?? history.RollbackTo));
   async function plan(): Promise<Plan> {
     const answer = await rollBack<Planned>(stack, request, true);
     setParts(answer.Parts ?? []);

@@ -50,6 +50,7 @@ class Command:
     refusals: str = ""
     output: str = ""
     goes_back: bool = False  # it is a rollback, or has ended with one
+    names_target: bool = False  # a rollback with --to
     sides: dict[str, str] = dataclasses.field(default_factory=dict)  # of --conflict, by file
 
     def accepts(self, subject: str) -> bool:

@@ -6,7 +6,7 @@ the same text.
 
 import dataclasses
 import posixpath
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from tests.support.finders.project_finder.checkouts import LocalFile
 from tests.support.finders.project_finder.facts import Broken, Command, Production
@@ -68,7 +68,7 @@ class FileJudge:
     def _check_deletion(self, name: str, command: Command, files: Files) -> None:
         if name in files and command.verb == "deploy" and not command.goes_back:
             raise Broken("a file that the checkout has is deleted", name)
-        if command.goes_back and name.startswith("site/"):  # a copy is part of its release
+        if command.goes_back or _is_part_of_release(name):  # the history has it
             return
         if name not in self.ever_in_git and not command.accepts(posixpath.basename(name)):
             raise Broken("a file that was never in git is deleted without a yes", name)
@@ -130,6 +130,13 @@ class FileJudge:
             if history is not None and history.is_in_git and not history.is_touched:
                 raise Broken("a file that has left git stays", name)
 
+    def check_way_back(self, after: Production, names: Collection[str]) -> None:
+        """Check that a rollback to the files `names` has left no other that only Shoal wrote."""
+        for name in sorted(after.files().keys() - set(names)):
+            history = self._histories.get((after.volume_of(name), name))
+            if history is not None and not history.is_touched:
+                raise Broken("a rollback keeps a file that a later release has added", name)
+
     def conflicts(self, now: Production, files: Files) -> list[str]:
         """Return the deployed edits that the application's version keeps out."""
         names = []
@@ -146,7 +153,7 @@ class FileJudge:
                 names.append(name)
         return names
 
-    def reasons_to_stop(self, now: Production, files: Files, *, goes_back: bool) -> Iterator[str]:
+    def reasons_to_stop(self, now: Production, files: Files) -> Iterator[str]:
         """Yield what deploying `files` might lose, or bring to production by accident."""
         for (volume, name), history in self._histories.items():
             is_missing = name not in files and volume == now.volume_of(name)
@@ -158,9 +165,9 @@ class FileJudge:
             is_news = not file.is_shared and now.text_of(name) != file.text
             is_unknown = not file.is_shared and (now.volume_of(name), name) not in self._histories
             is_edited = not file.is_shared and self._is_edited(now, name, file)
-            if (is_news or is_unknown or is_edited) and not goes_back:
+            if is_news or is_unknown or is_edited:
                 yield f"{name} is in no commit"
-            if file.is_in_git or goes_back:
+            if file.is_in_git:
                 continue
             if self._began_empty(now, name):
                 yield f"{name} would enter a volume that has only the application's files"
@@ -175,6 +182,11 @@ class FileJudge:
         volume = now.volume_of(name)
         histories = (history for key, history in self._histories.items() if key[0] == volume)
         return bool(volume) and all(history.is_withdrawn for history in histories)
+
+
+def _is_part_of_release(name: str) -> bool:
+    """Whether a file is in a read-only copy, and is no key."""
+    return name.startswith("site/") and not name.endswith(".key")
 
 
 def _mount(name: str) -> str:
@@ -212,5 +224,5 @@ def _check_arrival(name: str, text: str, command: Command, files: Files, *, is_f
         raise Broken("a file gets a text that the deployment does not have", f"{name}: {text!r}")
     if file.is_shared or is_first or command.verb != "deploy" or not command.has_git:
         return
-    if not command.has_stopped_for(posixpath.basename(name)):
+    if not _is_part_of_release(name) and not command.has_stopped_for(posixpath.basename(name)):
         raise Broken("a file that is in no commit arrives without a stop", name)

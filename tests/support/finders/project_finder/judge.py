@@ -31,6 +31,7 @@ class Release:
     values: Values
     shell: Mapping[str, str]
     mounted: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    names: frozenset[str] = frozenset()  # of all files that it had, also those of earlier ones
 
 
 @dataclasses.dataclass
@@ -91,7 +92,7 @@ class Judge:
             values = {**target.values, **kept}
             target = dataclasses.replace(target, values=values, shell=_shell(outcome))
         for name in variables.undone_settings(self.current.values, target.values):
-            if not command.accepts(name):
+            if not command.accepts(name) and not command.names_target:
                 raise Broken("a rollback undoes env set without a yes", name)
         variables.check_texts("a rollback brings other variables", target.values, outcome.stored)
         self._arrive(target, command, outcome)
@@ -119,7 +120,8 @@ class Judge:
         self.files.check_changes(outcome.before, after, command, release.files)
         self.files.note_offer(after, command, release.files)
         self._check_data(command, outcome)
-        self.current = dataclasses.replace(release, mounted=after.mounted)
+        names = frozenset({*after.files(), *release.files, *release.names})
+        self.current = dataclasses.replace(release, mounted=after.mounted, names=names)
         for deployment in outcome.deployments[-1:]:
             self.releases[deployment.number] = self.current
             self.is_healthy = outcome.has_succeeded
@@ -127,6 +129,8 @@ class Judge:
         if self.is_healthy:
             self._layouts = [release.layout]
             self.files.check_result(after, command, release.files)
+            if command.goes_back:
+                self.files.check_way_back(after, release.names)
             _check_services(release, after)
 
     def _check_data(self, command: Command, outcome: Outcome) -> None:
@@ -139,16 +143,18 @@ class Judge:
                 raise Broken(f"{command.verb} leaves a service's data behind without a yes", name)
 
     def reasons_to_stop_deploy(self, now: Production, checkout: Checkout) -> Iterator[str]:
-        yield from self.files.reasons_to_stop(now, checkout.files(), goes_back=False)
+        yield from self.files.reasons_to_stop(now, checkout.files())
         yield from variables.reasons_to_stop(self.current.values, checkout)
         for mount in _DATA_MOUNTS:
             if any(old.storage(mount) != checkout.layout.storage(mount) for old in self._layouts):
                 yield f"{mount} is renamed"
 
-    def reasons_to_stop_rollback(self, now: Production, number: int) -> Iterator[str]:
+    def reasons_to_stop_rollback(
+        self, now: Production, number: int, command: Command
+    ) -> Iterator[str]:
         target = self.releases[number]
-        yield from self.files.reasons_to_stop(now, target.files, goes_back=True)
-        yield from variables.undone_settings(self.current.values, target.values)
+        if not command.names_target:
+            yield from variables.undone_settings(self.current.values, target.values)
         if target.mounted != now.mounted:
             yield "a volume changes"
 

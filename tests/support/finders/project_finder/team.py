@@ -252,8 +252,9 @@ class Team:
             line += ["--to", number]
         if target is None:
             return
-        command = Command("rollback", checkout.owner, goes_back=True)
-        reasons = list(self._judge.reasons_to_stop_rollback(self._observer.look(), target.number))
+        command = Command("rollback", checkout.owner, goes_back=True, names_target="--to" in line)
+        now = self._observer.look()
+        reasons = list(self._judge.reasons_to_stop_rollback(now, target.number, command))
         if outcome := self._insist(checkout, line, command, words, reasons):
             self._judge.rolled_back(command, outcome)
             self._check_visibility()

@@ -211,7 +211,7 @@ def test_a_new_file_outside_of_git_needs_a_flag_or_git_add(team, mount):
     team.run(f"{DEPLOY} --path ./d=copy")
     assert files(team) == {"/d/a": "a", "/d/b": "b", "/d/c": "c"}
     team.enter("ann", {"d/e": "e"})
-    team.run(DEPLOY, fails=True)
+    team.run(DEPLOY, fails=not mount.endswith(":ro"))
 
 
 @KINDS
@@ -222,7 +222,12 @@ def test_without_any_git_edits_and_new_files_are_deployed(team, mount):
     team.run(DEPLOY)
     assert files(team) == {"/d/a": "edited", "/d/b": "b"}
     Path("d/b").unlink()
-    assert "./d/b is missing here" in team.run(DEPLOY, fails=True)
+    if mount.endswith(":ro"):
+        assert_no_change(team, "--keep-files")
+        team.run(DEPLOY)
+        assert files(team) == {"/d/a": "edited"}
+    else:
+        assert "./d/b is missing here" in team.run(DEPLOY, fails=True)
 
 
 @KINDS
@@ -248,13 +253,16 @@ def test_a_volume_that_began_empty_takes_no_files_unasked(team):
 
 
 @pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/local.ini:/d/local.ini:ro"])
-def test_an_ignored_file_is_replaced_only_after_a_yes(team, mount):
+def test_only_its_sender_replaces_an_ignored_copy_without_a_yes(team, mount):
     commit(team, "ann", compose(mount) | {"d/a": "a", ".gitignore": "local.ini\n"})
     team.enter("ann", {"d/local.ini": "first"})
     team.run(f"{DEPLOY} --path {mount.split(':')[0]}=copy")
     team.enter("ann", {"d/local.ini": "second"})
-    assert "would replace" in team.run(DEPLOY, fails=True)
-    team.run(f"{DEPLOY} --accept-losses")
+    if mount.endswith(":ro"):
+        team.run(DEPLOY)
+    else:
+        assert "would replace" in team.run(DEPLOY, fails=True)
+        team.run(f"{DEPLOY} --accept-losses")
     clone(team, "bob")
     team.enter("bob", {"d/local.ini": "second"})
     assert_no_change(team)
@@ -317,18 +325,69 @@ def test_the_blank_for_a_local_state_does_not_replace_the_deployed_file(team):
     assert_no_change(team)
 
 
-def test_a_rollback_removes_only_the_files_of_git_from_a_volume(team):
+def test_a_rollback_removes_the_added_files_from_a_volume(team):
     commit(team, "ann", compose("./d:/d") | {"d/a": "a"})
     team.run(DEPLOY)
     commit(team, "ann", {"d/a": "edited", "d/b": "b"})
     team.enter("ann", {"d/invoice": "i"})
     team.run(f"{DEPLOY} --accept-losses")
     team.run("stack rollback s")
-    assert files(team) == {"/d/a": "a", "/d/invoice": "i"}
-    assert mounts(team)[0].removed == ("b",)
-    team.run(DEPLOY)
+    assert files(team) == {"/d/a": "a"}
+    assert mounts(team)[0].removed == ("b", "invoice")
+    team.run("stack rollback --to 2 s")
     assert files(team) == {"/d/a": "edited", "/d/b": "b", "/d/invoice": "i"}
     assert mounts(team)[0].removed == ()
+
+
+@pytest.mark.parametrize("is_old_command", [False, True])
+def test_a_rollback_removes_an_added_file_without_git(team, monkeypatch, is_old_command):
+    for added in ({"d/a": "a"}, {"d/broken": "b"}):
+        team.enter("ann", compose("./d:/d") | added)
+        deploy_as_0_5_0(team, monkeypatch) if is_old_command else team.run(DEPLOY)
+    team.run("stack rollback s")
+    assert (files(team), mounts(team)[0].removed) == ({"/d/a": "a"}, ("broken",))
+
+
+@KINDS
+def test_the_command_of_0_5_0_removes_its_own_file_but_not_a_private_one(team, monkeypatch, mount):
+    commit(team, "ann", compose(mount) | {"d/a": "a", "d/b": "b"})
+    deploy_as_0_5_0(team, monkeypatch)
+    git("rm", "d/b")
+    deploy_as_0_5_0(team, monkeypatch)
+    assert files(team) == {"/d/a": "a"}
+    team.enter("ann", {"d/private": "p"})
+    team.run(f"{DEPLOY} --path ./d=copy")
+    Path("d/private").unlink()
+    assert "./d/private is missing" in deploy_as_0_5_0(team, monkeypatch, fails=True)
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+@pytest.mark.parametrize(
+    ("role", "directory", "flags"),
+    [("deploy", "job{}", ""), ("admin", "job{}", "--path ./dist=copy"), ("admin", "laptop", "")],
+)
+def test_generated_files_follow_each_build(team, monkeypatch, is_upgraded, role, directory, flags):
+    team.role = role
+    for number in "123":
+        commit(team, directory.format(number), compose("./dist:/w:ro") | {".gitignore": "dist\n"})
+        shutil.rmtree("dist", ignore_errors=True)
+        team.enter(directory.format(number), {f"dist/{number}.js": "js", "dist/index": number})
+        if is_upgraded and number == "1":
+            deploy_as_0_5_0(team, monkeypatch, "--path ./dist=copy")
+            forget_origins(team)
+        else:
+            team.run(f"{DEPLOY} {flags}")
+        assert files(team) == {f"/w/{number}.js": "js", "/w/index": number}
+    team.run("stack rollback s")
+    assert files(team) == {"/w/2.js": "js", "/w/index": "2"}
+
+
+@pytest.mark.parametrize("flags", ["", "--path ./d=copy"])
+def test_not_even_its_sender_removes_a_key_unasked(team, flags):
+    team.enter("ann", compose("./d:/d:ro") | {"d/a": "a", "d/tls.key": "k"})
+    team.run(DEPLOY)
+    Path("d/tls.key").unlink()
+    assert "./d/tls.key is missing" in team.run(f"{DEPLOY} {flags}", fails=True)
 
 
 def test_a_file_and_a_directory_can_take_each_others_name(team):

@@ -1,6 +1,7 @@
 """What a second person, checkout or command may do to a stack's variables and options."""
 
 import json
+import subprocess
 
 import pytest
 from msgspec.structs import replace
@@ -101,6 +102,73 @@ def test_a_file_changes_what_it_has_stored(team, is_old, role, file):
     team.enter("ci", {file: "KEY=2\nNEW=1"})
     assert "(removed: OLD)" in team.run(f"stack deploy --env-file {file}")
     assert team.env == {"KEY": "2"}
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_role_changes_its_values_from_each_job_but_not_those_of_others(team, is_old):
+    team.role, team.caller = "deploy", "ci"
+    for job in "12":
+        team.enter(f"job{job}", {"compose.yaml": PLAIN, ".env": f"KEY={job}"})
+        team.run("stack deploy")
+        assert team.env == {"KEY": job}
+        if is_old:
+            as_release_5(team)
+    team.caller = "other-ci"
+    team.enter("job3", {"compose.yaml": PLAIN, ".env": "KEY=3"})
+    assert "KEY gets the value" in team.run("stack deploy", fails=True)
+
+
+@pytest.mark.parametrize("place", ["", "../"])
+def test_another_env_file_that_is_named_changes_the_own_values(team, place):
+    for number in "12":
+        team.enter("ann", {"compose.yaml": PLAIN, f"{place}{number}.env": f"KEY={number}"})
+        team.run(f"stack deploy --env-file {place}{number}.env")
+        assert team.env == {"KEY": number}
+    team.enter("bob", {"compose.yaml": PLAIN, "2.env": "KEY=stale"})
+    team.run("stack deploy --env-file 2.env", fails=True)
+
+
+def commit(team, checkout, text):
+    team.enter(checkout, {"compose.yaml": COMPOSE, ".env": text})
+    git = "git -c user.name=test -c user.email=test@example.com"
+    subprocess.run(f"git init -q && git add -f . && {git} commit -qm c", shell=True, check=True)
+
+
+def clone(team, caller):
+    subprocess.run(["git", "clone", "-q", ".", f"../{caller}"], check=True)
+    team.enter(caller, {})
+    team.caller = caller
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_committed_env_file_counts_in_each_clone(team, is_old):
+    commit(team, "ann", LIVE)
+    team.run("stack deploy")
+    if is_old:
+        as_release_5(team)
+    clone(team, "bob")
+    team.enter("bob", {".env": "PASSWORD=second\nLEVEL=debug"})
+    team.run("stack deploy", fails=True)
+    commit(team, "bob", "PASSWORD=second\nLEVEL=debug")
+    team.run("stack deploy")
+    assert team.env == {"PASSWORD": "second", "URL": "db://second", "LEVEL": "debug"}
+
+
+@pytest.mark.parametrize("file", [".env", "prod.env"])
+def test_a_committed_env_file_does_not_replace_values_that_git_never_had(team, file):
+    commit(team, "ann", "KEY=dev")
+    team.enter("ann", {"compose.yaml": PLAIN, file: "KEY=live"})
+    team.run(f"stack deploy --env-file {file}")
+    clone(team, "bob")
+    team.enter("bob", {"compose.yaml": PLAIN})
+    assert "KEY gets the value" in team.run("stack deploy --env-file .env", fails=True)
+
+
+def test_a_command_without_variables_changes_a_value_of_a_file(team):
+    team.run("stack deploy")
+    web = json.loads(json.dumps(to_builtins(team.web)).replace("MASTER=real", "MASTER=next"))
+    team.call("POST", "/shoal/stacks/s/deployments", {"Stack": {"Name": "s", "Services": [web]}})
+    assert team.env["MASTER"] == "next"
 
 
 def test_an_equal_value_does_not_change_its_owner(team):

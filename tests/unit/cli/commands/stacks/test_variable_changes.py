@@ -1,5 +1,7 @@
 """`stack env set` and `rollback --keep-env` change only what they name, in stacks of all kinds."""
 
+import datetime as dt
+
 import pytest
 from msgspec.structs import replace
 
@@ -192,9 +194,26 @@ def test_undoing_a_failed_env_set_needs_no_yes(team):
     team.run("stack env set s KEY=new")
     team.run("stack env set s LEVEL=crash")
     fail_last_deployment(team)
-    assert "KEY goes back" in team.run("stack rollback --to 1 s", fails=True)
     team.run("stack rollback s")
     assert team.env == {"KEY": "new", "LEVEL": "info"}
+
+
+def test_undoing_an_env_set_that_has_failed_later_needs_no_yes(team):
+    release(team, "1")
+    team.run("stack env set s LEVEL=crash")
+    late = {"state": "failed", "failed_at": dt.datetime.now(dt.UTC)}
+    team.change(Deployment, lambda one: replace(one, **late) if one.number == 2 else one)
+    team.run("stack rollback s")
+    assert team.env["LEVEL"] == "info"
+
+
+def test_the_number_of_a_rollback_chooses_its_variables(team):
+    release(team, "1")
+    before = team.env
+    team.run("stack env set s KEY=new")
+    assert "KEY goes back" in team.run("stack rollback s", fails=True)
+    assert "variables s (KEY)" in team.run("stack rollback --to 1 s")
+    assert team.env == before
 
 
 def test_a_value_that_has_failed_with_its_release_needs_a_yes(team):
