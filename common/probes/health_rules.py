@@ -13,6 +13,9 @@ from common.volumes.image_settings import reported_settings, with_image_env
 # The values of `Task.health_rule`. "" is Swarm's rule.
 COMPOSE = "compose"
 WORKER = "worker"  # the same, but the image's check counts only after it has passed once
+AWAITED = "awaited"  # like COMPOSE, and another service waits until it is healthy
+# On a task's container: its check could pass too soon, so it waits until the program listens.
+LATE_CHECK_LABEL = "shoal.health.late"
 
 STATEFUL_GRACE = dt.timedelta(minutes=10)  # for a stateful task that was healthy before
 DISABLE = "healthcheck: {disable: true}"
@@ -25,6 +28,11 @@ def is_stateful(task: Task) -> bool:
         return False
     container = with_image_env(container, reported_settings(task))
     return stateful.is_stateful(task.service_annotations.labels, container)
+
+
+def is_checked_late(task: Task, *, has_state: bool) -> bool:
+    """Say whether the first check could mistake a setup for the server, or holds nothing up."""
+    return has_state or task.health_rule in (AWAITED, WORKER)
 
 
 def has_data(task: Task) -> bool:

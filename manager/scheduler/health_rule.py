@@ -25,7 +25,9 @@ def choose_health_rule(view: View, task: Task) -> str:
     # Docker's clients make stacks, too, but no deployments.
     for deployment in reversed(view.find(Deployment, stack=task.stack)):
         if any(step.name == service.spec.name for step in deployment.steps):
-            if _looks_like_worker(service, task) and not _needs_check(view, deployment, task):
+            if _is_awaited(view, deployment, task):
+                return health_rules.AWAITED
+            if _looks_like_worker(service, task) and not _has_passed_before(view, task):
                 return health_rules.WORKER
             return health_rules.COMPOSE
     return ""
@@ -43,11 +45,15 @@ def _looks_like_worker(service: Service, task: Task) -> bool:
     return not (health_rules.has_own_check(task) or health_rules.is_stateful(task))
 
 
-def _needs_check(view: View, deployment: Deployment, task: Task) -> bool:
-    """Say whether `task` is a server after all: its check has passed before, or others await it."""
-    for earlier in view.find(Task, slot=(task.service_id, task.slot or task.node_id)):
-        if earlier.status.reason is Reason.HEALTHY and _command(earlier) == _command(task):
-            return True
+def _has_passed_before(view: View, task: Task) -> bool:
+    """Say whether `task` is a server after all, because its check has passed in its slot."""
+    return any(
+        earlier.status.reason is Reason.HEALTHY and _command(earlier) == _command(task)
+        for earlier in view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    )
+
+
+def _is_awaited(view: View, deployment: Deployment, task: Task) -> bool:
     name = task.service_annotations.name.lower()
     return any(
         dependency.condition == "healthy"

@@ -19,7 +19,7 @@ from common.model.task import (
     Task,
     TaskState,
 )
-from common.probes.health_rules import COMPOSE, WORKER
+from common.probes.health_rules import AWAITED, COMPOSE, WORKER
 from common.reason_codes import Cause, Reason
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.service_problems import service_problems
@@ -177,8 +177,8 @@ async def test_only_a_service_that_nothing_shows_to_be_a_server_is_a_worker(clus
     await cluster.deploy(StackSpec(name="s", services=services))
     await cluster.api.services.create(service("docker", {STACK: "s"}))
     await asyncio.sleep(5)
-    assert (rule("worker"), rule("docker")) == (WORKER, "")
-    for name in ("awaited", "plain", "published", "checked", "stateful"):
+    assert (rule("worker"), rule("awaited"), rule("docker")) == (WORKER, AWAITED, "")
+    for name in ("plain", "published", "checked", "stateful"):
         assert rule(name) == COMPOSE, name
     [task] = cluster.store.view().find(Task, service_id=cluster.api.services.get("s_worker").id)
     await cluster.put(replace(task, status=task.status.with_cause(Cause(Reason.HEALTHY))))

@@ -105,7 +105,7 @@ def container_create_args(
         tty=spec.tty,
         open_stdin=spec.open_stdin,
         working_dir=spec.dir,
-        labels=_labels(task, spec),
+        labels=_labels(task, spec) | _health_labels(task, image_env),
         healthcheck=_NO_CHECK if health_rules.skips_image_check(task) else spec.healthcheck,
         stop_signal=spec.stop_signal or None,
         stop_timeout=_whole_seconds(spec.stop_grace_period),
@@ -154,6 +154,17 @@ def _labels(task: Task, spec: ContainerSpec) -> dict[str, str]:
     }
 
 
+def _health_labels(task: Task, image_env: Iterable[str]) -> dict[str, str]:
+    if health_rules.is_checked_late(task, has_state=_has_state(task, image_env)):
+        return {health_rules.LATE_CHECK_LABEL: ""}
+    return {}
+
+
+def _has_state(task: Task, image_env: Iterable[str]) -> bool:
+    spec = with_image_env(container_spec(task), ImageSettings(env=telling_variables(image_env)))
+    return is_stateful(task.service_annotations.labels, spec)
+
+
 def _host(
     task: Task,
     spec: ContainerSpec,
@@ -199,8 +210,7 @@ def oom_score(task: Task, image_env: Iterable[str]) -> int:
     spec = container_spec(task)
     if spec.oom_score_adj:
         return spec.oom_score_adj
-    spec = with_image_env(spec, ImageSettings(env=telling_variables(image_env)))
-    has_state = is_stateful(task.service_annotations.labels, spec)
+    has_state = _has_state(task, image_env)
     return STATEFUL_SCORE if has_state or routes.is_proxy_task(task) else TASK_SCORE
 
 

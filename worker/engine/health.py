@@ -3,8 +3,8 @@
 Failures count as in Docker: a whole interval lies between two checks that count. Before the first
 success, a check that began in the first interval or in the start period does not count. While a
 container is starting, there are additional checks at shorter intervals, so that a service is used
-as soon as it works. Of these, only successes count. They begin when the program listens beyond
-loopback: before that, a check could find the temporary server with which a database is set up.
+as soon as it works. Of these, only successes count. For a possible database, they begin when it
+listens beyond loopback: before that, a check could find the temporary server of its setup.
 
 Checks must not slow down the containers. So only few begin at the same time on a node, and a long
 check can be followed by a longer pause. On an overloaded node, checks get longer timeouts.
@@ -22,10 +22,12 @@ from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import ShoalError, Unavailable
 from common.model.task import SECOND, HealthConfig
+from common.probes.health_rules import LATE_CHECK_LABEL
 from worker.background_tasks import BackgroundTasks
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.exec import ExecManager
 from worker.engine.model.container import Container, HealthCheckResult
+from worker.engine.model.record_recovery import TASK_LABEL
 from worker.failure_warnings import PersistentFailures
 from worker.network import proc_net_sockets
 
@@ -157,6 +159,12 @@ def health_check_command(config: HealthConfig, shell: tuple[str, ...] | None) ->
     return config.test[1:]
 
 
+def _is_checked_late(container: Container) -> bool:
+    """Say whether early checks wait for a port. Of a container without a task, nothing is known."""
+    labels = container.config.labels or {}
+    return TASK_LABEL not in labels or LATE_CHECK_LABEL in labels
+
+
 async def _wait_until_listening(container: Container, begin: float, deadline: float) -> None:
     """Wait until `container` listens beyond loopback, but not beyond the loop's time `deadline`."""
     now = asyncio.get_running_loop().time
@@ -221,7 +229,7 @@ class HealthMonitors:
         age_s = max((self._clock.now() - container.current.started_at).total_seconds(), 0)
         expected_at = begin - age_s + docker_delay_s(config, 0)
         while container.has_process:
-            if verdict.status == "starting":
+            if verdict.status == "starting" and _is_checked_late(container):
                 await _wait_until_listening(container, begin, expected_at)
             await self._wait_for_backup(container)
             if container.state == "running":

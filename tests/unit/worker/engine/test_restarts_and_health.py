@@ -11,8 +11,19 @@ import pytest
 
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
-from common.model.task import SECOND, HealthConfig
+from common.model.node import NodeDescription
+from common.model.task import (
+    SECOND,
+    ContainerSpec,
+    HealthConfig,
+    Task,
+    TaskSpec,
+    TaskState,
+    TaskStatus,
+)
+from common.probes.health_rules import AWAITED, COMPOSE
 from tests.support.fakes.fake_shim import Kept, NoNetworks, fake_engine
+from worker.agent.container_config import container_create_args
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.engine import Engine
 from worker.engine.logs.container_logs import LogQuery
@@ -414,6 +425,28 @@ async def test_a_program_is_checked_as_soon_as_it_listens(
     probes.listens = True
     await asyncio.sleep(0.25)
     assert container.health == "healthy"
+
+
+@pytest.mark.parametrize(
+    ("image", "rule", "health"),
+    [
+        ("app", "", "healthy"),
+        ("app", COMPOSE, "healthy"),
+        ("app", AWAITED, "starting"),
+        ("postgres", COMPOSE, "starting"),
+    ],
+)
+async def test_a_task_without_a_port_is_checked_at_once_unless_it_may_be_a_database(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, image: str, rule: str, health: str
+) -> None:
+    Probes(engine, monkeypatch).listens = False
+    spec = TaskSpec(container_spec=ContainerSpec(image=image))
+    status = TaskStatus(state=TaskState.NEW)
+    task = Task(id="t", service_id="s", spec=spec, status=status, health_rule=rule)
+    labels = container_create_args(task, NodeDescription()).body.labels
+    container = await run_container(engine, healthcheck=CHECK, labels=labels)
+    await asyncio.sleep(2)
+    assert container.health == health
 
 
 def _now_ns(engine: Engine) -> int:
