@@ -92,6 +92,7 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
     the proxy and its network.
     """
     validation.check_nodes_support(view, spec, view.get(Service, service_id))
+    validation.check_publish_label(view, spec, view.get(Service, service_id))
     validation.check_secrets_visible(view, spec, view.get(Service, service_id))
     spec = secret_versions.with_current_versions(view, spec, service_id)
     spec = restricted_images.mark_restricted_image(view, spec, view.get(Service, service_id))

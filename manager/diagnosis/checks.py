@@ -31,6 +31,7 @@ from manager.diagnosis.port_problems import port_problems
 from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import (
     maintenance_problems,
+    open_route_problems,
     probed_problems,
     slowness_problems,
     traffic_problems,
@@ -60,6 +61,7 @@ CHECKS: Sequence[Check] = (
     crash_problems,
     port_problems,
     maintenance_problems,
+    open_route_problems,
     certificate_problems,
     client_cert_problems,
     deployment_problems,

@@ -21,7 +21,7 @@ from manager.diagnosis.advice import REASONS_MAX, format_names, service_update_c
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.route_probes import PAUSE_S, QUICK_S, concerns_proxy
 from manager.queries.nodes import hostname_or_id
-from manager.routes import maintenance, proxy_service
+from manager.routes import maintenance, proxy_service, validation
 from manager.routes.listing import service_routes
 from manager.routes.monitor import FAILURES_MIN, RouteMonitor
 from manager.routes.probes import R, SharedProbes, loop_time
@@ -212,6 +212,21 @@ def maintenance_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
                 since=stored.created_at,
                 reasons=[reason],
                 remedy="when the work is done: " + command("route", "maintenance", "off", host),
+            )
+
+
+def open_route_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield a warning for each route that only looks private, as release 0.5.0 has allowed."""
+    label = extension_labels.PUBLISH_AT
+    for service in snapshot.view.find(Service, routed=True):
+        if validation.idle_publish_label(service.spec) is not None:
+            yield Problem.for_service(
+                service,
+                text=f"has the label {label}, which does not cover its routes",
+                severity="warning",
+                reasons=["the label is for published ports, and the service has none"],
+                remedy=f"name the visitors in {extension_labels.ROUTE_ALLOW}, and run: "
+                + service_update_command(service, "--label-rm", label),
             )
 
 

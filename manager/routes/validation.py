@@ -1,14 +1,16 @@
 """Refuses routes that could not work, or would harm other routes."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
 from common.model.caller_context import non_admin_caller
+from common.model.deployment import Deployment
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.protocol import route_settings
+from manager.deployments import contents
 from manager.queries import route_password, visibility
 from manager.routes import error_page, maintenance, proxy_service
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
@@ -67,6 +69,32 @@ def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> N
             check_manager_releases(view, ROUTE_SETTINGS, feature)
 
 
+def idle_publish_label(spec: ServiceSpec) -> str | None:
+    """Return the value of shoal.publish.at if it has no port, and so seems to cover a route."""
+    if extension_labels.ROUTE not in spec.labels or defaults.endpoint_ports(spec):
+        return None
+    return spec.labels.get(extension_labels.PUBLISH_AT)
+
+
+def check_publish_label(view: View, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise Invalid for a new label that covers nothing. Release 0.5.0 has stored such labels."""
+    value = idle_publish_label(spec)
+    if value is None or value in map(idle_publish_label, _earlier_specs(view, spec, old)):
+        return
+    raise Invalid(
+        f"label {extension_labels.PUBLISH_AT} of {spec.name} is for published ports, and does "
+        f"not cover routes; remove it, and name the visitors in {extension_labels.ROUTE_ALLOW}"
+    )
+
+
+def _earlier_specs(view: View, spec: ServiceSpec, old: Service | None) -> Iterator[ServiceSpec]:
+    if old is not None:
+        yield from filter(None, (old.spec, old.previous_spec))
+    for deployment in view.find(Deployment, stack=spec.labels.get(extension_labels.STACK, "")):
+        services = contents.unpack(deployment).stack.services
+        yield from (service for service in services if service.name == spec.name)
+
+
 def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) -> None:
     """Raise Invalid if a restricted sender newly names a secret that is missing or hidden.
 
@@ -107,11 +135,6 @@ def _check_labels(spec: ServiceSpec) -> None:
         raise Invalid(f"label {label} is not for jobs or the proxy; remove it from {spec.name}")
     elif any(attachment.target == "host" for attachment in spec.task_template.networks):
         raise Invalid(f"the proxy cannot reach {spec.name} on network host; use another network")
-    elif extension_labels.PUBLISH_AT in spec.labels and not defaults.endpoint_ports(spec):
-        raise Invalid(
-            f"label {extension_labels.PUBLISH_AT} of {spec.name} is for published ports, and does "
-            f"not cover routes; remove it, and name the visitors in {extension_labels.ROUTE_ALLOW}"
-        )
 
 
 def _check_options(view: View, service: Service) -> None:
