@@ -10,6 +10,7 @@ from cli.deploy.remembered_options import GivenOptions
 from common.compose import env_files
 from common.compose.container_spec import Spec
 from common.compose.env_store import stored_env_values
+from common.compose.sensitive_names import may_name_key
 from common.compose.variable_usage import newly_unset_variables, referenced_variables
 from common.model.deployment import OPTION, VARIABLE, Loss
 from common.model.stack_inputs import PROJECT, ContentOptions, StackInputs, variables_by_place
@@ -17,21 +18,23 @@ from common.model.stack_inputs import PROJECT, ContentOptions, StackInputs, vari
 _PLACES = {"HOME", "PWD"}  # each shell has them
 
 
-def find_losses(checkout: Checkout, given: GivenOptions, spec: Spec) -> list[Loss]:
-    """Return what needs a yes, also in a script."""
+def find_losses(checkout: Checkout, spec: Spec) -> list[Loss]:
+    """Return what needs a yes, also in a script: keys that the sender has not chosen."""
     emptied = [name for name in _emptied(checkout, spec) if not _is_written(checkout, name)]
-    return [
-        *_dropped_files(checkout),
-        *_dropped_profiles(checkout, given, spec),
-        *map(_emptied_loss, emptied),
-        *_mixed_env_files(checkout),
-    ]
+    changes = (*map(_emptied_loss, emptied), *_mixed_env_files(checkout))
+    return [loss for loss in changes if may_name_key(loss.subject)]
 
 
-def find_doubts(checkout: Checkout, spec: Spec) -> list[Loss]:
+def find_doubts(checkout: Checkout, given: GivenOptions, spec: Spec) -> list[Loss]:
     """Return what a script may do, as its author has written it, but a person is asked about."""
-    emptied = [name for name in _emptied(checkout, spec) if _is_written(checkout, name)]
-    return [*_shell_overrides(checkout), *_shell_options(checkout), *map(_emptied_loss, emptied)]
+    changes = (*map(_emptied_loss, _emptied(checkout, spec)), *_mixed_env_files(checkout))
+    losses = find_losses(checkout, spec)
+    return [
+        *_shell_overrides(checkout),
+        *_shell_options(checkout),
+        *_dropped_profiles(checkout, given, spec),
+        *(change for change in changes if change not in losses),
+    ]
 
 
 def shell_notes(checkout: Checkout) -> Iterator[str]:
@@ -114,8 +117,8 @@ def _stored_options(checkout: Checkout) -> ContentOptions | None:
     return checkout.deployed.inputs.options if checkout.deployed.inputs else None
 
 
-def _dropped_files(checkout: Checkout) -> Iterator[Loss]:
-    """Find a second -f that was forgotten. Other files are a choice."""
+def dropped_file_warnings(checkout: Checkout) -> Iterator[str]:
+    """Name a second -f that may have been forgotten."""
     before = _stored_options(checkout)
     files = checkout.options.files
     if before is None or not files or not set(files) < set(before.files):
@@ -123,12 +126,7 @@ def _dropped_files(checkout: Checkout) -> Iterator[Loss]:
     for file in before.files:
         beside_first = os.path.relpath(file, os.path.dirname(files[0]) or ".")
         if file not in files and checkout.project.path_exists(checkout.project.root / beside_first):
-            yield Loss(
-                kind=OPTION,
-                subject=file,
-                text=f"the settings of {file} go, as the stack was deployed with that file",
-                keep="to keep them, leave out all -f",
-            )
+            yield f"the settings of {file} go, as it is not named; to keep them, add: -f {file}"
 
 
 def _dropped_profiles(checkout: Checkout, given: GivenOptions, spec: Spec) -> Iterator[Loss]:

@@ -1,5 +1,6 @@
 """Completes the options of `stack deploy` with those that chose the stack's content before."""
 
+import itertools
 import os.path
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -8,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.compose.project import STDIN
+from common.compose.project import STDIN, USUAL_NAMES
 from common.errors import Invalid
 from common.model.stack_inputs import ContentOptions
 
@@ -53,7 +54,7 @@ def recall(
     """Take each option that is not `given` from `stored`. Raises Invalid."""
     stored = stored or ContentOptions()
     left_out = ContentOptions(
-        files=() if given.files else stored.files,
+        files=() if given.files else _repeatable(stored.files, directory, exists),
         # A file outside of the project may be anybody's on this computer, and would be stored.
         env_files=() if given.env_files else _if_inside(stored.env_files),
         profiles=() if given.profiles else stored.profiles,
@@ -104,6 +105,16 @@ def format_flags(options: ContentOptions) -> Iterator[str]:
         yield "--no-prune"
 
 
+def _repeatable(
+    files: tuple[str, ...], directory: Path, exists: Callable[[Path], bool]
+) -> tuple[str, ...]:
+    """Return the `files` before standard input; none in place of the one that is read anyway."""
+    named = tuple(itertools.takewhile(lambda file: Path(file) != STDIN, files))
+    usual = (base / name for base in (directory, *directory.parents) for name in USUAL_NAMES)
+    default = next(filter(exists, usual), None)
+    return () if default is not None and named == (default.name,) else named
+
+
 def _if_inside(paths: tuple[str, ...]) -> tuple[str, ...]:
     is_outside = any(os.path.isabs(path) or ".." in Path(path).parts for path in paths)
     return () if is_outside else paths
@@ -111,10 +122,9 @@ def _if_inside(paths: tuple[str, ...]) -> tuple[str, ...]:
 
 def _find_base(files: Sequence[str], directory: Path, exists: Callable[[Path], bool]) -> Path:
     """Return the nearest directory in or above `directory` that has all `files`."""
-    if STDIN not in map(Path, files):
-        for base in (directory, *directory.parents):
-            if all(exists(base / file) for file in files):
-                return base
+    for base in (directory, *directory.parents):
+        if all(exists(base / file) for file in files):
+            return base
     flags = " ".join(format_flags(ContentOptions(files=tuple(files))))
     raise Invalid(
         f"the stack was deployed with {flags}, which this checkout cannot repeat; name its "

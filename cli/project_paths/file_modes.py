@@ -6,11 +6,12 @@ their settings and scripts, and write their data, after they have dropped root.
 
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
 
 from cli.project_paths.relative_mounts import has_state_suffix
 from common.compose.sensitive_names import is_private_key
-from common.model.project_mounts import ProjectFile
+from common.model.project_mounts import ProjectFile, is_within
 
 _KEY_DIRECTORIES = (".ssh", ".gnupg")
 _READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
@@ -55,15 +56,18 @@ class FileModes:
             return ProjectFile(name, data, 0o600)
         return ProjectFile(name, data, 0o666 if has_state_suffix(str(path)) else 0o644)
 
-    def directory(self, name: str, path: Path) -> ProjectFile:
-        """Return the entry for the directory at `path`."""
+    def directory(self, name: str, path: Path, sent: Iterable[ProjectFile] = ()) -> ProjectFile:
+        """Return the entry for the directory at `path`. `sent` are the entries of its mount."""
         status = path.stat()
         if not self.is_extended or status.st_mode & 0o007 or path == self._root:
             return ProjectFile(name, None, 0o755)
         has_keys = path.name in _KEY_DIRECTORIES or os.path.lexists(path / "authorized_keys")
         if not has_keys and not self._usual_bits & ~status.st_mode:
             return ProjectFile(name, None, 0o755)
-        return ProjectFile(name, None, status.st_mode & 0o770, owner=self._owner(status))
+        owner = self._owner(status)
+        if not has_keys and owner is None and _has_only_plain_files(name, sent):
+            return ProjectFile(name, None, 0o755)  # such as a site from `mktemp -d`
+        return ProjectFile(name, None, status.st_mode & 0o770, owner=owner)
 
     def _owner(self, status: os.stat_result) -> tuple[int, int] | None:
         """Return the owner of something private, if it was given to a user of a container."""
@@ -73,3 +77,9 @@ class FileModes:
         if status.st_uid not in self.own_uids or (status.st_uid == 0 and is_for_group):
             return status.st_uid, status.st_gid
         return None
+
+
+def _has_only_plain_files(directory: str, sent: Iterable[ProjectFile]) -> bool:
+    """Whether `directory` has files, but no key. An empty one may be meant for keys or data."""
+    files = [file for file in sent if file.data is not None and is_within(file.path, directory)]
+    return bool(files) and not any(is_private_key(file.path, file.data or b"") for file in files)

@@ -27,12 +27,14 @@ def parse_flag(text: str, uses: Mapping[str, Sequence[RelativeMount]]) -> tuple[
 
 def read_stated_choices(project: Project) -> dict[str, str]:
     """Return the choices of x-shoal by path. Adds its errors to `project.problems`."""
-    section = project.tree.get(KEY) or {}
-    if not isinstance(section, dict) or not isinstance(section.get("paths") or {}, dict):
+    section = project.tree.get(KEY)
+    if not isinstance(section, dict):  # like any x- key, it may hold an anchor
+        return {}
+    if not isinstance(section.get("paths") or {}, dict):
         project.problems.add((KEY,), "write a mapping, such as: paths: {./data: volume}")
         return {}
-    for key in section.keys() - {"paths"}:
-        project.problems.add((KEY, key), "unknown key; only paths is known")
+    if "path" in section:
+        project.problems.add_note((KEY, "path"), "is ignored; did you mean paths?")
     mounted = _mounted_paths(project)
     choices: dict[str, str] = {}
     for name, choice in (section.get("paths") or {}).items():

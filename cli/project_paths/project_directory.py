@@ -291,7 +291,8 @@ class _Walk:
             above.add(self.source)
         for directory in sorted(above):
             if directory.is_relative_to(self.source):
-                private = self._modes.directory(_relative_name(directory, self.source), directory)
+                name = _relative_name(directory, self.source)
+                private = self._modes.directory(name, directory, files)
                 if private.is_extended:
                     files.append(private)
         return files

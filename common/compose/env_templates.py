@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable
 from common.compose.env_files import EnvLine
 from common.errors import Invalid
 
+_FIELD = re.compile(r"\.(Service|Task|Node)\b")
+
 
 def pinned_texts(files: Iterable[Iterable[EnvLine]]) -> list[str]:
     """Return the values from `stack env set` that look like templates, longest first."""
@@ -26,23 +28,34 @@ def escape_line(line: str, pinned: Collection[str], deployed: Collection[str]) -
         return f"{name}={_escape(value)}"
     if not pinned or line in deployed:
         return line
-    pattern = "|".join(map(re.escape, pinned))
-    escaped = re.sub(pattern, lambda match: _escape(match[0]), value)
-    return f"{name}={escaped}"
+    as_text = f"{name}={_escape_each(value, pinned)}"
+    if as_text in deployed:
+        return as_text
+    # A password can be a valid template by chance, but it names no field of a task.
+    texts = [text for text in pinned if not (_FIELD.search(text) and _is_valid(text))]
+    return f"{name}={_escape_each(value, texts)}"
+
+
+def _escape_each(value: str, texts: Collection[str]) -> str:
+    if not texts:
+        return value
+    return re.sub("|".join(map(re.escape, texts)), lambda match: _escape(match[0]), value)
 
 
 def _is_foreign_template(value: str) -> bool:
     """Whether `value` is a template of the application, such as {{ title }}."""
-    if re.search(r"\.(Service|Task|Node)\b", value):
-        return False
+    return not _FIELD.search(value) and not _is_valid(value)
+
+
+def _is_valid(value: str) -> bool:
     from common.model import task_template  # imported here, as it takes long
 
     try:
         with task_template.shared_render_budget(task_template.SERVICE):
             task_template.check(value)
     except Invalid:
-        return True
-    return False
+        return False
+    return True
 
 
 def _escape(text: str) -> str:

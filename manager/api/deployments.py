@@ -45,6 +45,7 @@ from manager.api.stacks import StackChanges, Stacks, remove_stack_object
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
     contents,
+    data_losses,
     expiry,
     failure_cleanup,
     file_conflicts,
@@ -303,6 +304,7 @@ class Deployments:
             _check_turn(earlier, spec.name, request.after)
             return begin(tx)
 
+        before = self._store.view()
         deployment, parts, wanted = await self._stacks.commit(write, spec)
 
         def warnings() -> tuple[str, ...]:
@@ -313,6 +315,8 @@ class Deployments:
             warn = service_warnings.for_deployment(spec)
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
+            if not deployment.rollback_to:
+                texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end
                 texts += file_conflicts.warnings(self._store.view(), spec.name)
             return tuple(texts)

@@ -16,7 +16,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
 from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeRecord
-from manager.deployments import contents, history
+from manager.deployments import chosen_volumes, contents, history
 from manager.deployments.data_loss_texts import DataLossTexts
 from manager.deployments.data_mounts import (
     Database,
@@ -45,6 +45,22 @@ def find(view: View, spec: StackSpec, *, prune: bool, is_rollback: bool) -> list
         keep = "to keep the data, deploy that version's files with the present volumes instead"
         return [replace(loss, keep=keep) for loss in losses.values()]
     return list(losses.values())
+
+
+def warnings(view: View, spec: StackSpec) -> list[str]:
+    """Name the volumes with data that services leave, because a variable has chosen others."""
+    pairs = chosen_volumes.replaced(view, spec).items()
+    if not pairs:
+        return []
+    serving = describe_stack_data(_serving_specs(view, spec.name), {}).mounts
+    mounted = {(mount.service, mount.source) for mount in serving}
+    texts = (
+        f"{new.service} gets the volume {new.source} at {new.target}; {old.source} keeps its "
+        f"files, and `shoal stack rollback {spec.name}` mounts it again"
+        for old, new in pairs
+        if (old.service, old.source) in mounted and holds_data(view, old)
+    )
+    return list(dict.fromkeys(texts))
 
 
 def carry_renames(view: View, spec: StackSpec) -> StackSpec:
@@ -98,6 +114,7 @@ class _Comparison:
         self._texts = DataLossTexts(view, spec.name, labels, self._after)
         # A command that does not know the label mounts these in place of the renamed volumes.
         self._forgotten = read_renames(labels).keys() - read_renames(spec.labels).keys()
+        self._left_by_choice = {(m.service, m.source) for m in chosen_volumes.replaced(view, spec)}
         places = {mount.place for mount in self._before.mounts}
         self._fresh = [
             mount
@@ -277,7 +294,8 @@ class _Comparison:
         return True
 
     def _holds_data(self, mount: DataMount) -> bool:
-        return holds_data(self._view, mount)
+        is_left = (mount.service, mount.source) in self._left_by_choice
+        return not is_left and holds_data(self._view, mount)
 
     def _is_empty_volume(self, mount: DataMount) -> bool:
         if mount.source in self._forgotten or self._is_left_by_failure(mount.record):

@@ -114,13 +114,17 @@ def _dropped_routes(stack: StackSpec, deployed: dict[str, ServiceSpec]) -> Itera
     """Routes are often in a second file, which is easy to forget."""
     settings = [extensions.parse_stored(spec) for spec in stack.services]
     kept = {name for one in settings for name in (*one.redirect, *(r.name for r in one.routes))}
-    for old in (deployed[spec.name] for spec in stack.services if spec.name in deployed):
-        for route in extensions.parse_stored(old).routes:
-            if route.name not in kept:
-                yield (
-                    f"{old.name} loses its route {route.name}; if another compose file has it, "
-                    "name each file with -f"
-                )
+    for spec, new in zip(stack.services, settings, strict=True):
+        if spec.name not in deployed:
+            continue
+        names = [route.name for route in extensions.parse_stored(deployed[spec.name]).routes]
+        added = [route.name for route in new.routes if route.name not in names]
+        why = "; if another compose file has it, name each file with -f"
+        if added:
+            why = f", and gets {added[0]}"
+        for name in names:
+            if name not in kept:
+                yield f"{spec.name} loses its route {name}{why}"
 
 
 def required_host_paths(spec: ServiceSpec) -> list[str]:

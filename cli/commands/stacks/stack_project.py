@@ -105,8 +105,9 @@ def load_stack(
             stack = pipeline.prepare_stack(client, project, deployed, choices)
         finally:  # a note may have the cause of an error
             digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
-        losses = checkout_losses.find_losses(checkout, options.given, stack.spec)
-        doubts = checkout_losses.find_doubts(checkout, stack.spec)
+        losses = checkout_losses.find_losses(checkout, stack.spec)
+        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec)
+        fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
         for note in checkout_losses.shell_notes(checkout):
             _note(note)
     stack_env_checks.report_stored_values(project, quiet=quiet and not is_plan)

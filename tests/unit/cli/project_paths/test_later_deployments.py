@@ -461,7 +461,7 @@ def write_private_files():
     Path("d/ssh").chmod(0o700)
 
 
-PRIVATE = {"d/archive/cert": "c", "d/a.key": "k", "d/ssh/config": "s"}
+PRIVATE = {"d/archive/cert": "c", "d/a.key": "k", "d/ssh/host_key": "s"}
 
 
 @KINDS
@@ -662,9 +662,7 @@ def test_the_compose_file_states_a_choice_and_a_flag_wins_until_that_changes(tea
 @pytest.mark.parametrize(
     ("section", "error"),
     [
-        ("volume", "x-shoal: write a mapping"),
         ({"paths": ["./d"]}, "x-shoal: write a mapping"),
-        ({"path": {}}, "x-shoal.path: unknown key"),
         ({"paths": {"./d": "yes"}}, "'yes' is not a choice"),
         ({"paths": {"./e": "copy"}}, "no service mounts it; relative paths: ./d"),
         ({"paths": {"./d": "copy", "d/": "volume"}}, "named twice"),
@@ -673,3 +671,17 @@ def test_the_compose_file_states_a_choice_and_a_flag_wins_until_that_changes(tea
 def test_a_wrong_statement_is_refused(team, section, error):
     team.enter("ann", compose("./d:/d", **{"x-shoal": section}))
     assert error in team.run(DEPLOY, fails=True)
+
+
+@pytest.mark.parametrize("section", ["text", ["a"], {"restart": "always"}, {"path": {}}])
+def test_other_contents_of_x_shoal_are_left_to_anchors(team, section):
+    team.enter("ann", compose("./d:/d", **{"x-shoal": section}))
+    assert ("did you mean paths" in team.run(DEPLOY)) == (section == {"path": {}})
+
+
+def test_a_private_copy_is_readable_unless_it_has_a_key(team):
+    team.enter("ann", compose("./d:/d:ro", "./k:/k:ro") | {"d/in/a": "a", "k/in/tls.key": "k"})
+    for name in ("d", "d/in", "k"):
+        Path(name).chmod(0o700)
+    team.run(DEPLOY)
+    assert [name for name, file in entries(team).items() if file.mode == 0o700] == ["/k"]

@@ -361,3 +361,21 @@ def test_a_flag_alone_can_have_a_loss_that_is_accepted(team):
     assert "add: --accept-losses" in deploy(team, renamed, flag, fails=True)
     deploy(team, renamed, flag, "--accept-losses")
     assert places(team) == {"s_data"}
+
+
+@pytest.mark.parametrize("service", ["web", "db"])
+def test_a_variable_chooses_another_volume_unless_that_has_a_database(team, service):
+    def release(number, **more):
+        team.enter("checkout", {".env": f"RELEASE={number}"})
+        return deploy(team, {service: f"data:{target}"}, data={"name": "v-${RELEASE}"}, **more)
+
+    target = PG if service == "db" else "/static"
+    release(1)
+    if service == "db":
+        assert "without the data of volume v-1" in release(2, fails=True)
+        return
+    for old, new in ((1, 2), (2, 3), (3, 1)):
+        assert f"gets the volume v-{new} at /static; v-{old} keeps" in release(new)
+    assert "v-1 keeps" in team.run("stack env set s RELEASE=4")
+    team.update(write_data)
+    assert "needs a yes" in deploy(team, {service: f"other:{target}"}, fails=True)

@@ -167,7 +167,8 @@ def test_a_committed_env_file_does_not_replace_values_that_git_never_had(team, f
 def test_a_command_without_variables_changes_a_value_of_a_file(team):
     team.run("stack deploy")
     web = json.loads(json.dumps(to_builtins(team.web)).replace("MASTER=real", "MASTER=next"))
-    team.call("POST", "/shoal/stacks/s/deployments", {"Stack": {"Name": "s", "Services": [web]}})
+    stack = {"Name": "s", "Services": [web]}
+    team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack, "Prune": False})
     assert team.env["MASTER"] == "next"
 
 
@@ -272,22 +273,70 @@ def test_options_that_are_left_out_come_from_the_stack(team, checkout):
     assert team.env == {"KEY": "live"}
 
 
-def test_some_of_the_options_are_a_loss_and_others_a_choice(team):
+def test_named_files_and_profiles_win_with_a_warning(team):
     team.enter("ann", {"prod.yaml": OPTIONS["prod.yaml"]})
     team.run("stack deploy -f compose.yaml -f prod.yaml --profile tools --profile mail")
-    assert "settings of prod.yaml go" in team.run("stack deploy -f compose.yaml", fails=True)
-    assert "add: --profile mail" in team.run("stack deploy --profile tools", fails=True)
+    assert "settings of prod.yaml go" in team.run("stack deploy -f compose.yaml")
+    assert "s_mail is removed, as its profile" in team.run("stack deploy --profile tools")
     team.run("stack deploy --profile", "")
     assert names(team) == ["s_web"]
-    team.run("stack deploy -f compose.yaml --accept-losses")
     assert "Nothing differs" in team.run("stack deploy")
     assert not team.web.task_template.container_spec.user
 
 
-def test_a_profile_of_release_5_is_not_dropped_unasked(team):
+def test_a_terminal_asks_before_a_profile_of_release_5_is_dropped(team, terminal):
     team.run("stack deploy --profile tools")
     as_release_5(team)
-    assert "add: --profile tools" in team.run("stack deploy", fails=True)
+    assert "add: --profile tools" in team.run("stack deploy", input="n\n", fails=True)
+
+
+@pytest.mark.parametrize("flags", ["-f -", "-f compose.yaml", "-f compose.yaml -f -"])
+def test_neither_standard_input_nor_the_usual_file_is_in_the_way_later(team, flags):
+    team.enter("ci", {"compose.yaml": PLAIN})
+    team.role = "deploy"
+    team.run(f"stack deploy {flags}", input=PLAIN.replace("web:1", "web:2"))
+    team.role = "admin"
+    team.run("stack deploy")
+    assert team.web.task_template.container_spec.image == "web:1"
+
+
+def test_a_setting_that_is_no_key_gets_only_a_warning(team):
+    compose = COMPOSE.replace(":-info", "")
+    team.enter("ann", {"compose.yaml": compose, ".env": LIVE + "TAG=1", "ci.env": LIVE + "TAG=2"})
+    team.run("stack deploy", env={"LEVEL": "debug"})
+    assert "value of LEVEL is lost" in team.run("stack deploy")
+    team.enter("ann", {".env": LIVE + "TAG=3"})
+    assert "TAG reaches the services from .env" in team.run("stack deploy --env-file ci.env")
+
+
+def test_a_stored_label_that_covers_no_route_locks_nothing(team, monkeypatch):
+    def compose(**more):
+        labels = {"shoal.route": "a.test:80"} | {f"shoal.publish.{k}": v for k, v in more.items()}
+        web = {"image": "web", "env_file": ".env", "deploy": {"labels": labels}}
+        team.enter("ann", {"compose.yaml": json.dumps({"name": "s", "services": {"web": web}})})
+
+    compose(at="10.0.0.0/8")
+    with monkeypatch.context() as patch:
+        patch.setattr("manager.routes.validation.check_publish_label", lambda *_: None)
+        team.run("stack deploy")
+    team.run("service scale s_web=2")
+    team.run("stack env set s A=1")
+    assert "does not cover its routes" in json.dumps(team.call("GET", "/shoal/problems"))
+    compose(at="10.1.0.0/16")
+    assert "does not cover routes" in team.run("stack deploy", fails=True)
+    compose()
+    team.run("stack deploy")
+    team.run("stack env set s A=2")
+    team.run("stack rollback --to 1 s")
+    assert team.web.labels["shoal.publish.at"] == "10.0.0.0/8"
+
+
+def test_env_set_fills_only_the_templates_of_shoal(team):
+    team.run("stack deploy")
+    team.run("stack env set s SLOT={{.Task.Slot}} MASTER=a{{1}}b OTHER={{.Node.Address}}")
+    assert team.env["SLOT"] == "{{.Task.Slot}}"
+    assert team.env["MASTER"] == 'a{{"{{"}}1}}b'
+    assert team.env["OTHER"] == '{{"{{"}}.Node.Address}}'
 
 
 def test_a_checkout_without_the_remembered_file_stops(team):
