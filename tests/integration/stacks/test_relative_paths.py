@@ -95,7 +95,7 @@ def test_files_and_data_survive_a_colleague_the_console_and_a_rollback(lab, tmp_
     assert inside("cat /app.conf /data/seed /data/x/table") == "second-password seed row"
 
     shoal(lab, ann, "stack", "rollback", "--to=1", "shop", role="deploy")
-    assert inside("cat /app.conf /data/seed /x/table") == "first-password seed row"
+    assert inside("cat /app.conf /x/table; test ! -e /data/seed") == "first-password row"
 
 
 def test_a_path_that_a_node_has_is_bound_from_every_checkout(lab, tmp_path):
