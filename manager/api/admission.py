@@ -30,12 +30,12 @@ from common.model.task import (
     RestartPolicy,
 )
 from manager.api import restricted_images, validate
-from manager.deployments import service_order
+from manager.deployments import contents, history, service_order
 from manager.orchestrator import secret_versions
 from manager.queries import visibility
 from manager.queries.lookup import NotFoundWithSuggestion, find_network
 from manager.routes import proxy_service, validation
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, revisions
 from manager.specs.normalize import normalize_like_swarm
 from manager.store.store import Tx, View
 from manager.volume_rules.sibling_services import label_sibling_services
@@ -85,6 +85,16 @@ def prefix_service_errors(name: str) -> Iterator[None]:
         raise type(error)(f"service {name}: {error}") from error
 
 
+def _earlier_specs(view: View, spec: ServiceSpec, service_id: str) -> Iterator[ServiceSpec]:
+    """Yield the present spec of a service, and those to which a rollback can go."""
+    if (old := view.get(Service, service_id)) is not None:
+        yield from filter(None, (old.spec, old.previous_spec))
+        yield from (revisions.spec_at_revision(old, past.number) for past in old.revisions)
+    for deployment in history.list_deployments(view, spec.labels.get(extension_labels.STACK, "")):
+        services = contents.unpack(deployment).stack.services
+        yield from (service for service in services if service.name == spec.name)
+
+
 def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
@@ -92,7 +102,7 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
     the proxy and its network.
     """
     validation.check_nodes_support(view, spec, view.get(Service, service_id))
-    validation.check_publish_label(view, spec, view.get(Service, service_id))
+    validation.check_publish_label(spec, _earlier_specs(view, spec, service_id))
     validation.check_secrets_visible(view, spec, view.get(Service, service_id))
     spec = secret_versions.with_current_versions(view, spec, service_id)
     spec = restricted_images.mark_restricted_image(view, spec, view.get(Service, service_id))

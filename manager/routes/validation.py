@@ -1,16 +1,14 @@
 """Refuses routes that could not work, or would harm other routes."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
 from common.model.caller_context import non_admin_caller
-from common.model.deployment import Deployment
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.protocol import route_settings
-from manager.deployments import contents
 from manager.queries import route_password, visibility
 from manager.routes import error_page, maintenance, proxy_service
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
@@ -76,23 +74,15 @@ def idle_publish_label(spec: ServiceSpec) -> str | None:
     return spec.labels.get(extension_labels.PUBLISH_AT)
 
 
-def check_publish_label(view: View, spec: ServiceSpec, old: Service | None) -> None:
+def check_publish_label(spec: ServiceSpec, earlier: Iterable[ServiceSpec]) -> None:
     """Raise Invalid for a new label that covers nothing. Release 0.5.0 has stored such labels."""
     value = idle_publish_label(spec)
-    if value is None or value in map(idle_publish_label, _earlier_specs(view, spec, old)):
+    if value is None or value in map(idle_publish_label, earlier):
         return
     raise Invalid(
         f"label {extension_labels.PUBLISH_AT} of {spec.name} is for published ports, and does "
         f"not cover routes; remove it, and name the visitors in {extension_labels.ROUTE_ALLOW}"
     )
-
-
-def _earlier_specs(view: View, spec: ServiceSpec, old: Service | None) -> Iterator[ServiceSpec]:
-    if old is not None:
-        yield from filter(None, (old.spec, old.previous_spec))
-    for deployment in view.find(Deployment, stack=spec.labels.get(extension_labels.STACK, "")):
-        services = contents.unpack(deployment).stack.services
-        yield from (service for service in services if service.name == spec.name)
 
 
 def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) -> None:

@@ -441,8 +441,8 @@ async def test_a_task_without_a_port_is_checked_at_once_unless_it_may_be_a_datab
 ) -> None:
     Probes(engine, monkeypatch).listens = False
     spec = TaskSpec(container_spec=ContainerSpec(image=image))
-    status = TaskStatus(state=TaskState.NEW)
-    task = Task(id="t", service_id="s", spec=spec, status=status, health_rule=rule)
+    states = {"status": TaskStatus(state=TaskState.NEW), "desired_state": TaskState.RUNNING}
+    task = Task(id="t", service_id="s", spec=spec, health_rule=rule, **states)
     labels = container_create_args(task, NodeDescription()).body.labels
     container = await run_container(engine, healthcheck=CHECK, labels=labels)
     await asyncio.sleep(2)
