@@ -18,6 +18,13 @@ CASES = {
         "start; deploy ann; write ann config/extra/more.ini; deploy ann fail guard"
     ),
     "a rollback by number after env set": "start; deploy ann; set ann TOKEN; rollback ann to=1",
+    "CI's own variable from a new directory": (
+        "start git job-directories; copy-env ci ann; deploy ci; env ci TOKEN; deploy ci"
+    ),
+    "a generated page": (
+        "start git; write ann site/new.html; deploy ann; write ann site/new.html; deploy ann; "
+        "clean ann; deploy ann"
+    ),
     "a clone after a download": (
         "start git readme; deploy ann; app write uploads/invoice.txt; download ann uploads; "
         "deploy ann +yes; deploy ci +yes"

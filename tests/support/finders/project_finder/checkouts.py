@@ -71,6 +71,11 @@ class Checkout:
         for name in commit.files:
             self.private.pop(name, None)
 
+    def move(self, directory: Path) -> None:
+        """Continue in a new directory, as a CI job may. `save` fills it."""
+        self.directory = directory
+        self._on_disk = {}
+
     def publish(self, layout: Layout, files: dict[str, str]) -> Commit:
         """Make and return the commit that follows this checkout's."""
         parent = self.commit.hash

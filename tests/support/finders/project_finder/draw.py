@@ -20,6 +20,7 @@ _TRAITS = {
     "env-file": 0.35,
     "data-path": 0.4,
     "anonymous": 0.2,
+    "job-directories": 0.5,  # each CI job has a new directory
 }
 _SETTINGS = ("config/app.ini", "config/users.yml", "config/extra/more.ini", "db.json")
 _UPLOADS = ("uploads/invoice.txt", "uploads/photo.jpg", "uploads/2024/note.txt", "uploads/README")

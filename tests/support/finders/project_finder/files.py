@@ -36,6 +36,7 @@ class FileJudge:
         self._sent_without_git: set[str] = set()
         self._private: set[str] = set()  # were last deployed from no commit
         self._perhaps_deleted: set[str] = set()  # such files that the application has touched since
+        self._senders: dict[str, str] = {}  # of the files of a copy that are in no commit
 
     def touched(self, volume: str, name: str) -> None:
         if history := self._histories.get((volume, name)):
@@ -47,7 +48,10 @@ class FileJudge:
         self, before: Production, after: Production, command: Command, files: Files
     ) -> None:
         """Check each file that has changed. `files` are those that the command may deploy."""
+        if command.goes_back:
+            self._senders.clear()
         for volume, name, old, new in _changes(before, after):
+            self._senders.pop(name, None)
             history = self._histories.get((volume, name))
             if command.sides.get(name) != "project":
                 _check_ownership(name, old, new, history)
@@ -64,6 +68,9 @@ class FileJudge:
             self._deployed_texts.add(new)
             is_in_git = name in files and files[name].is_in_git
             self._histories[volume, name] = _History({new}, {new}, is_in_git)
+            is_private = name in files and not files[name].is_shared
+            if is_private and _is_part_of_release(name) and command.verb == "deploy":
+                self._senders[name] = "" if command.goes_back else command.who
 
     def _check_deletion(self, name: str, command: Command, files: Files) -> None:
         if name in files and command.verb == "deploy" and not command.goes_back:
@@ -86,6 +93,7 @@ class FileJudge:
             if not file.is_shared:
                 self._private.add(name)
             if file.is_in_git:
+                self._senders.pop(name, None)
                 self._private.discard(name)
                 self._sent_without_git.discard(name)
             elif after.text_of(name) is not None:
@@ -153,26 +161,31 @@ class FileJudge:
                 names.append(name)
         return names
 
-    def reasons_to_stop(self, now: Production, files: Files) -> Iterator[str]:
+    def reasons_to_stop(self, now: Production, files: Files, who: str) -> Iterator[str]:
         """Yield what deploying `files` might lose, or bring to production by accident."""
+        for name, why in self._risks(now, files):
+            if self._senders.get(name) != who:
+                yield f"{name} {why}"
+
+    def _risks(self, now: Production, files: Files) -> Iterator[tuple[str, str]]:
         for (volume, name), history in self._histories.items():
             is_missing = name not in files and volume == now.volume_of(name)
             if is_missing and not history.is_in_git:
-                yield f"{name} would go"
+                yield name, "would go"
         for name in self._sent_without_git - files.keys():
-            yield f"{name} would leave the project"
+            yield name, "would leave the project"
         for name, file in files.items():
             is_news = not file.is_shared and now.text_of(name) != file.text
             is_unknown = not file.is_shared and (now.volume_of(name), name) not in self._histories
             is_edited = not file.is_shared and self._is_edited(now, name, file)
             if is_news or is_unknown or is_edited:
-                yield f"{name} is in no commit"
+                yield name, "is in no commit"
             if file.is_in_git:
                 continue
             if self._began_empty(now, name):
-                yield f"{name} would enter a volume that has only the application's files"
+                yield name, "would enter a volume that has only the application's files"
             if self._is_edited(now, name, file) and name in {"db.json", *self._private}:
-                yield f"without git, nothing tells that {name} is not this computer's own"
+                yield name, "may be this computer's own, as no git says otherwise"
 
     def _is_edited(self, now: Production, name: str, file: LocalFile) -> bool:
         history = self._histories.get((now.volume_of(name), name))

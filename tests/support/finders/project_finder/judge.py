@@ -3,7 +3,8 @@
 1. What the application wrote or deleted stays so.
 2. A checkout's state does not reach production by accident, and a command changes only what it
    names.
-3. Nothing is lost without a yes, and a command that loses nothing is not refused.
+3. Nothing is lost without a yes, and there is no needless stop: a command that loses nothing is not
+   refused. What the history has of the sender's own releases is not lost.
 4. An edit arrives, or stays visible.
 """
 
@@ -143,7 +144,7 @@ class Judge:
                 raise Broken(f"{command.verb} leaves a service's data behind without a yes", name)
 
     def reasons_to_stop_deploy(self, now: Production, checkout: Checkout) -> Iterator[str]:
-        yield from self.files.reasons_to_stop(now, checkout.files())
+        yield from self.files.reasons_to_stop(now, checkout.files(), checkout.owner)
         yield from variables.reasons_to_stop(self.current.values, checkout)
         for mount in _DATA_MOUNTS:
             if any(old.storage(mount) != checkout.layout.storage(mount) for old in self._layouts):

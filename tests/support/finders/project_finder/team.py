@@ -140,6 +140,8 @@ class Team:
         if checkout.owner == "ci":
             self._clean(checkout)
             self._pull(checkout)
+            if "job-directories" in checkout.layout.traits:
+                checkout.move(checkout.directory.with_name(self._text("job")))
 
     def _env(self, checkout: Checkout, word: str) -> None:
         name = word.removeprefix("-")

@@ -14,7 +14,7 @@ ENV_SET = "env set"
 class Value(NamedTuple):
     """`sources` has who stored it, and all who have deployed the same value since.
 
-    Each checkout has its own path, so its owner stands for both the caller and the file.
+    The owner of a checkout stands for both the caller and the file, in all directories of CI.
     """
 
     text: str | None = None
