@@ -12,7 +12,7 @@ export PATH := $(PATH):/usr/sbin:/sbin
 
 OTHER_TESTS := tests/kernel tests/sim tests/unit
 MAIN_TESTS := tests/integration/test_main_job.py
-LAB_TESTS := tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
+LAB_TESTS := tests/released tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
 UPGRADE_TESTS := tests/upgrade/test_documented_order.py
 PYTEST := $(BIN)/pytest -q -rsfE --durations=15
 
@@ -169,6 +169,10 @@ versions-test: setup ## test the lowest versions that pyproject.toml allows, and
 .PHONY: upgrade-test
 upgrade-test: packages setup ## upgrade clusters of the released version in every order, while a service is used (root)
 	$(BIN)/pytest -q -rs tests/upgrade
+
+.PHONY: released-test
+released-test: packages setup ## run the scripts of released versions with this code; or those of one with its own: RELEASE=0.5.0 (root)
+	SHOAL_TEST_RELEASE=$(RELEASE) $(PYTEST) tests/released $(ARGS)
 
 .PHONY: migrate-test
 migrate-test: packages setup ## move examples/shop from the dockerd on PATH to Shoal and back, also with a kill after each step (root)
