@@ -50,6 +50,11 @@ class NodeRoom:
     def free_with_swap(self) -> int:
         return self.free + self.report.swap_free
 
+    @property
+    def expected_growth(self) -> int:
+        """What is set aside for starting tasks, beyond what they use."""
+        return sum(charge - self.used.get(id, 0) for id, charge in self.charges.items())
+
     def tightness(self, need: RoomNeed) -> int:
         """Return 0 for a node with room, and otherwise a number that grows as the room shrinks."""
         if self.free >= AMPLE:

@@ -23,7 +23,7 @@ from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedN
 from manager.scheduler.node_room import NO_NEED, SHORTAGE_MAX, RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.room_need import estimate_room, serving_predecessor
+from manager.scheduler.room_need import estimate_room, memory_of_pulling_tasks, serving_predecessor
 from manager.scheduler.spread import (
     BestNodeQueue,
     Fits,
@@ -340,7 +340,9 @@ def room_for_task(view: View, nodes: NodeSet, task: Task) -> RoomNeed:
     """
     need = estimate_room(view, nodes, task)
     home = nodes.get(need.home)
-    if home is None or _fits(need, home):
+    if home is None or home.room is None or _fits(need, home):
+        return need
+    if home.room.free_with_swap + memory_of_pulling_tasks(view, home.room, home.id) >= need.memory:
         return need
     return replace(need, must_fit=_can_take_its_place(view, nodes, task))
 

@@ -96,6 +96,13 @@ def outgoing_memory(view: View, room: NodeRoom, node_id: str) -> int:
     return sum(room.charges[task.id] for task in present if _is_outgoing(view, task))
 
 
+def memory_of_pulling_tasks(view: View, room: NodeRoom, node_id: str) -> int:
+    """Return what is set aside for the tasks that still wait for their images. That can last."""
+    tasks = view.find(Task, node_id=node_id)
+    pulling = (task for task in tasks if task.status.state is TaskState.PREPARING)
+    return sum(room.charges.get(task.id, 0) for task in pulling)
+
+
 def largest(needs: Sequence[RoomNeed]) -> RoomNeed:
     """Return one need for tasks that are placed together, whatever their predecessors."""
     memory = max(need.memory for need in needs)

@@ -533,6 +533,8 @@ class Scheduler:
         if home.id not in self._outgoing:
             self._outgoing[home.id] = outgoing_memory(view, home.room, home.id)
         coming = self._outgoing[home.id]
+        if need.must_fit:  # a forecast may delay a release, but not stop its old task
+            coming += home.room.expected_growth
         return not coming or home.room.free_with_swap + coming < need.memory
 
 

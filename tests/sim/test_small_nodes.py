@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.model.mounts import Mount
 from common.model.service import ServiceSize
-from common.model.task import ContainerSpec, Placement
+from common.model.task import ContainerSpec, Placement, TaskState
 from common.reason_codes import Cause, Reason
 from manager.api.rebalance import RebalanceApi
 from manager.diagnosis.placement_advice import explain_unscheduled
@@ -250,6 +250,26 @@ async def test_services_of_one_release_take_turns_with_the_room_for_a_second_cop
             assert cluster.serving("api")
         assert images(cluster, "web") == images(cluster, "api") == ["heavy:199"]
         assert not cluster.kills
+
+
+@pytest.mark.parametrize("change", ["release", "scale"])
+@pytest.mark.parametrize("state", [TaskState.PREPARING, TaskState.STARTING])
+async def test_a_neighbor_that_has_not_grown_yet_stops_no_old_task(
+    change: str, state: TaskState
+) -> None:
+    async with SmallNodes(a=800) as cluster:
+        await cluster.create("slow", "app:250", update=START_FIRST)
+        await cluster.create("web", "app:200", update=START_FIRST)
+        await cluster.wait(20)
+        cluster.stuck_in["slow"] = state
+        await (
+            cluster.scale("slow", 2) if change == "scale" else cluster.release("slow", "app:251")
+        )
+        await cluster.wait(3)
+        await cluster.release("web", "app:201")
+        assert await watch(cluster, "web", 30) == 1
+        if state is TaskState.PREPARING:
+            assert images(cluster, "web") == ["app:201"]
 
 
 async def test_why_calls_the_wait_for_a_second_copy_no_error() -> None:

@@ -57,6 +57,7 @@ class SmallNodes:
         self._ages: dict[str, int] = {}  # of the tasks that have a process
         self._reporters = {id: ResourceReporter(partial(self._measure, id)) for id in memory}
         self.extra: dict[str, int] = {}  # MiB that each task of a service takes on top, by its name
+        self.stuck_in: dict[str, TaskState] = {}  # by service: its new tasks get no further
 
     async def __aenter__(self) -> "SmallNodes":
         sizes = enumerate(self.memory.items(), 1)
@@ -182,6 +183,9 @@ class SmallNodes:
     def _next_state(self, task: Task) -> TaskState:
         if not task.desired_state.to_run:
             return TaskState.SHUTDOWN
+        stuck_in = self.stuck_in.get(task.service_annotations.name)
+        if stuck_in is not None and task.status.state < TaskState.RUNNING:
+            return stuck_in
         if task.desired_state is TaskState.READY or task.status.state < TaskState.READY:
             return TaskState.READY
         self._ages[task.id] = self._ages.get(task.id, 0) + 1
