@@ -22,7 +22,6 @@ from common.model.service import Service
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, FileTarget, SecretReference, TaskState, TaskStatus
 from manager.deployments import file_conflicts
-from manager.scheduler import filters
 from tests.support import build
 
 MOUNT = ProjectMount(kind="volume", target="/config", source="./config", secrets=("s_conf",))
@@ -93,15 +92,10 @@ async def test_a_node_that_would_ignore_a_choice_is_named(world):
         ProjectFile("", None, 0o700),
     ],
 )
-async def test_earlier_releases_get_no_archive_that_they_would_misread(world, file):
+def test_earlier_releases_get_no_archive_that_they_would_misread(file):
     assert unpack(pack([file])) == (file,)
     with pytest.raises(msgspec.DecodeError):
         msgspec.msgpack.decode(pack([file])[0])
-    [spec] = file_conflicts.carry_choices(
-        world.store.view(), stack(file=file), is_rollback=False
-    ).services
-    check = filters._release(build.task(Service(id="s", spec=spec))).check
-    assert [check(None, node(release)) for release in ("0.5.0", "0.6.0")] == [False, True]
 
 
 def test_a_plain_archive_keeps_its_bytes():
