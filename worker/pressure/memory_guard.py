@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 _UNGUARDED_PAUSE_S = 1.0
 _CALM_S = 20.0  # after so long without a change, all containers are measured anyway
-_LOOKS_AFTER_START = 5  # the tasks that start in so many looks are measured together
+_PAUSES_AFTER_START = 5  # the tasks that start in so many pauses are measured together
 _KILLS_MAX = 256  # that wait for the next measurement
 _READINGS_MAX = 3
 _STEADY = 4 * MB  # between two readings of a slot
@@ -38,7 +38,7 @@ class _Running(NamedTuple):
 class MemoryGuard:
     """Knows what each container holds, which has grown, and how much tasks can still get.
 
-    It looks at the machine's available memory up to ten times a second, and measures the containers
+    It looks at the machine's available memory several times a second, and measures the containers
     when that has changed. With `resource_guards = false`, it only measures and records kills.
     """
 
@@ -70,6 +70,7 @@ class MemoryGuard:
         self._held_by_builds = 0
         self._task_growth = Growth()  # of the tasks that have a slot
         self._limiters: dict[str, Limiter] = {}  # by slot
+        self._limited: set[str] = set()  # the slots of the grower and of builds
         self._giving_way = 0  # what containers with a higher score than the grower's hold
         # The id of the grower whose score is raised. None: an earlier daemon may have raised any.
         self._raised: str | None = None
@@ -138,27 +139,40 @@ class MemoryGuard:
     def _watch(self, stop: threading.Event) -> None:
         """Keep the limits up to date, and return when the containers have to be measured."""
         began = self._monotonic()
-        looks = 0
-        while not stop.wait(self._machine.pause_s if self._slots.enabled else _UNGUARDED_PAUSE_S):
-            looks += 1
-            self._look()
-            if self._kills or self._machine.differs_from(self._measured.machine):
+        while not stop.wait(self._pause_s()):
+            limited = [slot for slot in self._limited if self._limiters[slot].limit]
+            for slot in limited:
+                self._update_limit(slot)
+            if not limited:
+                self._look()
+            waited_s = self._monotonic() - began
+            if self._is_measurement_due(waited_s):
                 return
-            if self._has_started and looks >= _LOOKS_AFTER_START:
-                return
-            if self._monotonic() - began >= _CALM_S:
-                return
-            for slot, limiter in self._limiters.items():
-                if limiter.limit:
-                    self._update_limit(slot, limiter)
+
+    def _pause_s(self) -> float:
+        if not self._slots.enabled:
+            return _UNGUARDED_PAUSE_S
+        now_s = self._monotonic()
+        pauses = [self._limiters[slot].pause_s(now_s) for slot in self._limited]
+        return min([self._machine.pause_s, *pauses])
+
+    def _is_measurement_due(self, waited_s: float) -> bool:
+        if self._kills or self._machine.differs_from(self._measured.machine):
+            return True
+        if self._has_started:
+            return waited_s >= _PAUSES_AFTER_START * self._machine.pause_s
+        return waited_s >= _CALM_S
 
     def _look(self) -> None:
         swap = self._read_swap() if self._machine.swap.total else Swap()
         self._machine = Machine(self._machine.total, self._read_available(), swap)
 
     def _update(self, running: list[_Running], killed_in: set[str]) -> None:
-        machine = Machine(self._read_total(), self._read_available(), self._read_swap())
+        available = self._read_available()
         usages = {each.container.id: self._usage(each.cgroup) for each in running}
+        # Memory that has changed hands meanwhile must not count twice.
+        available = min(available, self._read_available())
+        machine = Machine(self._read_total(), available, self._read_swap())
         used = {id: usage.held for id, usage in usages.items()}
         containers = {container.id: container for container, _ in running}
         growth = self._measured.growth.after(used, machine.step)
@@ -167,14 +181,19 @@ class MemoryGuard:
         self._held_by_builds = sum(used[build.id] for build, _ in builds)
         self._measured = Measurement(machine, containers, used, growth)
         tasks = [each for each in running if own_slot(each.cgroup)]
-        grower = self._find_grower(tasks, usages) if self._slots.enabled else None
+        if not self._slots.enabled:
+            self._set_scores(tasks, None)
+            return
+        self._follow_slots(tasks, usages, killed_in)
+        grower = self._find_grower(tasks, usages)
         self._giving_way = _held_above(grower.container, self._measured) if grower else 0
         limited = [grower] if grower else []
-        if self._slots.enabled and self._held_by_builds >= HEADROOM:
+        if self._held_by_builds >= HEADROOM:
             limited += builds
-        self._set_limits(limited, killed_in)
+        self._set_limits(limited)
         # What has a higher score has to stay ahead of the grower.
-        self._set_scores(tasks, grower if self._giving_way < HEADROOM else None)
+        is_first = self._giving_way < HEADROOM and not _has_standalone_grower(self._measured)
+        self._set_scores(tasks, grower if is_first else None)
 
     def _usage(self, path: str) -> MemoryUsage:
         try:
@@ -194,24 +213,39 @@ class MemoryGuard:
         grower = self._task_growth.grower
         return next((task for task in tasks if grower and task.container.id == grower.id), None)
 
-    def _set_limits(self, limited: list[_Running], killed_in: set[str]) -> None:
-        """Follow the slots of the containers `limited`, and lift the limits of all others."""
-        slots = {slot_of(cgroup) for _, cgroup in limited}
-        for slot in self._limiters.keys() - slots:
-            self._memory.lift(slot)
-        self._limiters = {slot: self._limiters.get(slot) or Limiter() for slot in slots}
-        for _, cgroup in limited:
-            with contextlib.suppress(OSError):  # the container has ended
-                self._memory.hide_slot_limit(cgroup, self._machine.total)
+    def _follow_slots(
+        self, tasks: list[_Running], usages: Mapping[str, MemoryUsage], killed_in: set[str]
+    ) -> None:
+        """Note the room of each task, as any of them may be the next to grow."""
+        now_s = self._monotonic()
+        of_slots = {own_slot(cgroup): usages[task.id] for task, cgroup in tasks}
+        of_slots[self._slots.builds] = MemoryUsage(self._held_by_builds)
+        self._limiters = {slot: self._limiters.get(slot) or Limiter() for slot in of_slots}
         for slot, limiter in self._limiters.items():
             if slot in killed_in:
                 limiter.note_kill()
-            self._update_limit(slot, limiter)
+            limiter.record(now_s, of_slots[slot], self._machine)
 
-    def _update_limit(self, slot: str, limiter: Limiter) -> None:
+    def _set_limits(self, limited: list[_Running]) -> None:
+        """Limit the slots of the containers `limited` if they grow, and lift all other limits."""
+        self._limited = {slot_of(cgroup) for _, cgroup in limited}
+        for slot, limiter in self._limiters.items():
+            if limiter.limit and slot not in self._limited:
+                self._memory.lift(slot)
+                limiter.limit = None
+        for _, cgroup in limited:
+            with contextlib.suppress(OSError):  # the container has ended
+                self._memory.hide_slot_limit(cgroup, self._machine.total)
+        for slot in self._limited:
+            self._update_limit(slot)
+
+    def _update_limit(self, slot: str) -> None:
+        limiter = self._limiters[slot]
         usage = self._look_at(slot)
+        now_s = self._monotonic()
         giving_way = 0 if slot == self._slots.builds else self._giving_way
-        limit = limiter.next_limit(self._monotonic(), usage, self._machine, giving_way)
+        limiter.record(now_s, usage, self._machine, giving_way)
+        limit = limiter.next_limit(now_s, self._machine)
         if limit == limiter.limit:
             return
         # The slot may be gone, or have grown; the next look then corrects the limit.
@@ -254,3 +288,9 @@ def _held_above(task: Container, measured: Measurement) -> int:
         for other in measured.containers.values()
         if other.host_config.oom_score_adj > score
     )
+
+
+def _has_standalone_grower(measured: Measurement) -> bool:
+    """Whether a container of `docker run` was the last to grow. No task should die for that."""
+    grower = measured.growth.grower
+    return grower is not None and not measured.containers[grower.id].owner

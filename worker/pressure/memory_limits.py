@@ -18,7 +18,9 @@ HEADROOM = 32 * MB  # for the code of all other programs
 RECENT_S = 10.0
 _SLACK = 16 * MB  # above what a slot holds, for the code that it runs
 _FASTEST = 6000 * MB  # that programs take in a second
-_PAUSES_S = (0.1, 1.0)
+_PAUSE_NEAR_LIMIT_S = 0.01
+_SHORTEST_PAUSE_S = 0.1
+_LONGEST_PAUSE_S = 1.0
 
 
 class Machine(NamedTuple):
@@ -36,8 +38,7 @@ class Machine(NamedTuple):
     @property
     def pause_s(self) -> float:
         """How long the machine can be left alone."""
-        shortest, longest = _PAUSES_S
-        return min(max(self.available / _FASTEST, shortest), longest)
+        return min(max(self.available / _FASTEST, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
 
     def differs_from(self, earlier: "Machine") -> bool:
         """Whether the containers are worth measuring again."""
@@ -46,35 +47,61 @@ class Machine(NamedTuple):
 
 
 class Limiter:
-    """Follows the size of one slot, and gives it a limit for as long as it grows."""
+    """Follows the size of one slot, and has a limit for it as long as it grows.
+
+    A neighbor may free its memory, and this slot take it, before the next measurement. So the limit
+    is the highest of the last seconds, and is corrected more often when the slot is near it.
+    """
 
     def __init__(self) -> None:
         self.limit: MemoryLimit | None = None  # the caller sets it, once the kernel has accepted it
+        self._usage = MemoryUsage()
         self._high = 0
         self._grew_at = 0.0
+        self._pressed_at = 0.0
+        self._room = 0  # what the slot could hold at the last measurement
+        # Earlier rooms, falling, with the time until which each may have lasted
         self._rooms: deque[tuple[float, int]] = deque()
 
     def note_kill(self) -> None:
         """Keep the limit: a pool of workers replaces those that were killed."""
         self._high = 0
 
-    def next_limit(
+    def record(
         self, now_s: float, usage: MemoryUsage, machine: Machine, giving_way: int = 0
-    ) -> MemoryLimit | None:
-        """Record a measurement, and return the limit that the slot should have.
+    ) -> None:
+        """Note a measurement.
 
         `giving_way` is the memory of containers that the kernel kills first, so it counts as free.
         """
-        self._follow_growth(now_s, usage, machine.step)
-        if now_s - self._grew_at > RECENT_S:
-            self._rooms.clear()
-            return None
-        # A neighbor may free its memory, and this slot take it, before the next measurement. So the
-        # limit rises at once, and falls late.
-        self._rooms.append((now_s, usage.held + machine.available + giving_way - HEADROOM))
+        while self._rooms and self._rooms[-1][1] <= self._room:
+            self._rooms.pop()
+        self._rooms.append((now_s, self._room))
         while now_s - self._rooms[0][0] > RECENT_S:
             self._rooms.popleft()
-        room = max(room for _, room in self._rooms)
+        self._room = usage.held + machine.available + giving_way - HEADROOM
+        self._usage = usage
+        if usage.total >= self._high + MB:
+            self._high = usage.total
+            self._grew_at = now_s
+        elif usage.total <= self._high - machine.step:
+            self._high = usage.total
+        # It may be the limit that keeps the slot from growing.
+        if self.limit and usage.total > self.limit.total - _SLACK:
+            self._pressed_at = now_s
+
+    def pause_s(self, now_s: float) -> float:
+        """Return how long the limit can be left alone."""
+        if self.limit is None or now_s - self._grew_at > RECENT_S:
+            return _LONGEST_PAUSE_S
+        return max((self.limit.total - self._usage.total) / _FASTEST, _PAUSE_NEAR_LIMIT_S)
+
+    def next_limit(self, now_s: float, machine: Machine) -> MemoryLimit | None:
+        """Return the limit that the slot should have after the measurement of `now_s`."""
+        if now_s - max(self._grew_at, self._pressed_at) > RECENT_S:
+            return None
+        usage = self._usage
+        room = max(self._room, self._rooms[0][1])
         swap = max(usage.swapped + machine.swap.free - machine.swap.total // 10, 0)
         # While swap is free, the kernel has to be able to move the idle pages of neighbors there.
         memory = room + max(swap - usage.swapped, 0)
@@ -84,16 +111,6 @@ class Limiter:
             total=_not_below_use(room + swap, usage.total, present.total),
             swap=swap if machine.swap.total else None,
         )
-
-    def _follow_growth(self, now_s: float, usage: MemoryUsage, step: int) -> None:
-        if usage.total >= self._high + MB:
-            self._high = usage.total
-            self._grew_at = now_s
-        elif usage.total <= self._high - step:
-            self._high = usage.total
-        # It may be the limit that keeps the slot from growing.
-        if self.limit and usage.total > self.limit.total - _SLACK:
-            self._grew_at = now_s
 
 
 def _not_below_use(wanted: int, used: int, limit: int) -> int:

@@ -9,6 +9,7 @@ import contextlib
 import os
 import random
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -29,10 +30,11 @@ from worker.pressure.memory_guard import MemoryGuard
 from worker.pressure.memory_limits import HEADROOM, MB, RECENT_S
 from worker.pressure.shortage_log import ShortageLog
 from worker.runtime.cgroups.machine_memory import swap_space
-from worker.runtime.cgroups.slots import MemoryUsage, slot_of
+from worker.runtime.cgroups.slots import MemoryLimit, MemoryUsage, parents_of, slot_of
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
 TOTAL = 400 * MB
+STANDALONE = ""  # as the owner of a container
 EAT = greedy.programs()["bin/eat-memory"].data.decode()
 # What a JVM takes for its memory, if that is less than the machine's.
 JVM_MEMORY = """cd /sys/fs/cgroup; cat memory.max 2>/dev/null || {
@@ -42,13 +44,13 @@ JVM_MEMORY = """cd /sys/fs/cgroup; cat memory.max 2>/dev/null || {
 
 
 class SmallNode:
-    """An engine with a guard, whose time passes only when a test says so."""
+    """An engine with a guard, for which a test can let time pass."""
 
     def __init__(self, node: EngineNode) -> None:
         self.engine = node.engine
         self.memory = node.engine.slots.memory
         self.log = ShortageLog(IdGenerator(random.Random(1)))
-        self.now_s = 0.0
+        self.skipped_s = 0.0
         self.cgroups: dict[str, str] = {}
         self.guard = MemoryGuard(
             self.engine,
@@ -57,7 +59,7 @@ class SmallNode:
             total=lambda: TOTAL,
             available=lambda: max(TOTAL - sum(self.usage(id).held for id in [*self.cgroups]), 0),
             swap=swap_space,
-            monotonic=lambda: self.now_s,
+            monotonic=lambda: time.monotonic() + self.skipped_s,
         )
 
     @contextlib.asynccontextmanager
@@ -77,7 +79,9 @@ class SmallNode:
     def limit(self, container: Container) -> int:
         return self.memory.limit(slot_of(self.cgroups[container.id]))
 
-    async def start(self, name: str, script: str, owner: str = "", **host: int) -> Container:
+    async def start(
+        self, name: str, script: str, owner: str | None = None, **host: int
+    ) -> Container:
         """Start a task, in which `eat MB [PROCESSES [MB_PER_SECOND]]` takes memory."""
         settings = {"oom_score_adj": FIRST_TO_DIE if owner == BUILD else TASK_SCORE} | host
         body = ContainerCreate(
@@ -86,7 +90,7 @@ class SmallNode:
             env=(f"EAT={EAT}", f"JVM_MEMORY={JVM_MEMORY}"),
             host_config=HostConfig(**settings),  # type: ignore[arg-type]
         )
-        ref = await self.engine.create(body, name, owner=owner or f"task-{name}")
+        ref = await self.engine.create(body, name, owner=f"task-{name}" if owner is None else owner)
         container = self.engine.find(ref)
         self.cgroups[container.id] = self.engine.freezer.cgroup(container)
         await self.engine.start(ref)
@@ -97,7 +101,9 @@ class SmallNode:
             while not condition():  # noqa: ASYNC110  the kernel sends no event
                 await asyncio.sleep(0.05)
 
-    async def holding(self, name: str, megabytes: int, owner: str = "", **host: int) -> Container:
+    async def holding(
+        self, name: str, megabytes: int, owner: str | None = None, **host: int
+    ) -> Container:
         """Start a task, and wait until the guard has seen that it holds `megabytes`."""
         container = await self.start(name, f"eat {megabytes}", owner, **host)
         await self.until(lambda: self.usage(container.id).held > 0.98 * megabytes * MB)
@@ -140,7 +146,7 @@ async def test_a_task_that_has_stopped_growing_loses_its_limit(small: SmallNode)
     await small.until(lambda: small.limit(site))
 
     def is_lifted() -> bool:
-        small.now_s += RECENT_S + 1
+        small.skipped_s += RECENT_S + 1
         return not small.limit(site)
 
     await small.until(is_lifted)
@@ -162,6 +168,13 @@ async def test_a_task_may_take_the_memory_of_a_build_which_dies_first(small: Sma
     assert small.limit(site) > TOTAL - HEADROOM - 16 * MB
     assert 0 < small.limit(build) < TOTAL
     assert (score(build), score(site)) == (FIRST_TO_DIE, TASK_SCORE)
+
+
+async def test_no_task_dies_first_for_a_standalone_container(small: SmallNode) -> None:
+    site = await small.holding("site", 100)
+    await small.until(lambda: score(site) == GROWER_SCORE)
+    await small.holding("tool", 100, STANDALONE, oom_score_adj=0)
+    await small.until(lambda: score(site) == TASK_SCORE)
 
 
 async def test_each_task_has_the_cpu_weight_of_a_database(small: SmallNode) -> None:
@@ -216,7 +229,10 @@ def swap() -> Iterator[None]:
 
 
 async def test_a_leak_may_use_most_of_the_swap_but_not_all(swap: None, small: SmallNode) -> None:
-    leak = await small.start("leak", "eat 2000 1 100")
+    leak = await small.start("leak", "eat 800 1 100")
+    # The kernel swaps only if the machine is really full.
+    [machine] = parents_of(small.cgroups[leak.id])
+    small.memory.set_limit(machine, MemoryLimit(TOTAL, TOTAL))
     free = []
 
     def has_ended() -> bool:
@@ -224,6 +240,7 @@ async def test_a_leak_may_use_most_of_the_swap_but_not_all(swap: None, small: Sm
         return not leak.has_process
 
     await small.until(has_ended)
+    small.memory.lift(machine)
     assert leak.error.endswith("because the node had no more")
     assert 15 * MB < min(free) < 100 * MB
 

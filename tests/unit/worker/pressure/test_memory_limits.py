@@ -26,7 +26,8 @@ def look(limiter, at_s, held, available, *, swapped=0, swap=(0, 0), giving_way=0
     """Give `limiter` a measurement in MiB, and return the limit of its memory in MiB, or None."""
     machine = Machine(1024 * MB, available * MB, Swap(swap[0] * MB, swap[1] * MB))
     usage = MemoryUsage(held * MB, swapped * MB)
-    limiter.limit = limiter.next_limit(100 + at_s, usage, machine, giving_way * MB)
+    limiter.record(100 + at_s, usage, machine, giving_way * MB)
+    limiter.limit = limiter.next_limit(100 + at_s, machine)
     return limiter.limit and limiter.limit.memory // MB
 
 
@@ -47,8 +48,25 @@ def test_the_limit_rises_at_once_and_falls_late():
     assert look(limiter, 0, 100, 200) == 268
     assert look(limiter, 1, 102, 700) == 770
     assert look(limiter, 2, 104, 100) == 770
-    assert look(limiter, 1 + RECENT_S, 106, 100) == 770
-    assert look(limiter, 2 + RECENT_S, 108, 100) == 176
+    assert look(limiter, 2 + RECENT_S, 106, 100) == 770
+    assert look(limiter, 3 + RECENT_S, 108, 100) == 176
+
+
+def test_a_task_that_begins_to_grow_during_a_query_keeps_the_room_that_it_had():
+    limiter = Limiter()
+    look(limiter, 0, 100, 750)
+    assert look(limiter, 20, 100, 750) is None
+    assert look(limiter, 39, 100, 150) is None
+    assert look(limiter, 40, 120, 130) == 818
+
+
+def test_a_growing_task_cannot_reach_its_limit_between_two_looks():
+    """After a long query, that is what lets it take the memory which the database frees."""
+    limiter = Limiter()
+    assert look(limiter, 0, 120, 130) == 218
+    assert limiter.pause_s(100) * 5000 < 218 - 120
+    look(limiter, 20, 120, 130)
+    assert limiter.pause_s(120) == 1
 
 
 def test_a_task_has_a_limit_only_while_it_grows():
