@@ -413,6 +413,7 @@ class Task(Object, frozen=True, kw_only=True):
     new_directories: tuple[str, ...] = ()  # sources of bind mounts that its node may create
     health_rule: str = ""  # see common/probes/health_rules.py
     stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
+    is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property
     def stack(self) -> str:

@@ -167,7 +167,8 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     task.Task: FieldPermissions(
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
-        "assigned_generic_resources volumes waits_for new_directories health_rule stops_first",
+        "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
+        " is_preview",
     ),
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",

@@ -44,15 +44,16 @@ class TaskFiles:
         return self._agent.find(container.task_id) if container.task_id else None
 
     def is_stateful(self, container: Container) -> bool:
+        """Whether the container ranks as stateful, which none of a preview does."""
         task = self.task_of(container)
-        return task is not None and health_rules.is_stateful(task)
+        return task is not None and not task.is_preview and health_rules.is_stateful(task)
 
     def may_stop(self, container: Container) -> bool:
         """Whether the container belongs to a task that is neither stateful nor the proxy."""
         task = self.task_of(container)
         if task is None or container.is_corrupt:
             return False
-        return not (health_rules.is_stateful(task) or routes.is_proxy_task(task))
+        return not (self.is_stateful(container) or routes.is_proxy_task(task))
 
     def unfinished(self) -> list[Task]:
         return self._agent.unfinished() or []

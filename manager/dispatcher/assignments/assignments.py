@@ -133,7 +133,7 @@ class Assignments:
             case Network():
                 self._endpoints.put_network(object)
             case Stack():
-                self._previews.put(object)
+                self._put_stack(object)
             case ContainerAttachment() if object.is_ready:
                 self._endpoints.put_container(object)
 
@@ -391,6 +391,15 @@ class Assignments:
             if self._provisions.task_secrets(task):
                 self._mark_dirty(task)
         self._endpoints.refresh_node(node_id)
+
+    def _put_stack(self, stack: Stack) -> None:
+        name = stack.spec.name
+        was_preview = name in self._previews.stacks
+        self._previews.put(stack)
+        if was_preview != (name in self._previews.stacks):
+            for task in self.index.tasks.values():
+                if task.stack == name and task.id not in self._unsent:
+                    self._mark_dirty(task)
 
     def _put_service(self, service: Service) -> None:
         old = self.index.services.get(service.id)

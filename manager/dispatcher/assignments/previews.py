@@ -1,8 +1,9 @@
 """Keeps the tasks of previews, the stacks that expire, from ranking above other stacks' tasks.
 
 Whoever writes a pull request can make its services stateful, or give them a low `oom_score_adj`.
-When memory runs out, the kernel would then kill the tasks of production for them. Only the copy of
-a task that its node gets has the higher score, so that no task becomes outdated by it.
+When memory runs out, the kernel would then kill the tasks of production for them, and nothing would
+stop them from filling a disk. Only the copy of a task that its node gets is changed, so that no
+task becomes outdated by it.
 """
 
 from msgspec.structs import replace
@@ -30,13 +31,14 @@ class Previews:
             del self.stacks[stack.spec.name]
 
     def rank(self, task: Task) -> Task:
-        """Return `task` with at least the score of ordinary tasks, if it is one of a preview.
+        """Mark the task of a preview, and give it at least the score of ordinary tasks.
 
         A negative score stays: only an admin can set it.
         """
         container = task.spec.container_spec
         if not self.stacks or container is None or task.stack not in self.stacks:
             return task
+        task = replace(task, is_preview=True)
         if not 0 <= container.oom_score_adj < TASK_SCORE:
             return task
         container = replace(container, oom_score_adj=TASK_SCORE)

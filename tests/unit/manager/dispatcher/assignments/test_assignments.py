@@ -5,9 +5,12 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from common.model.base import ZERO_TIME, Annotations
+from common.model.extension_labels import STACK
 from common.model.network import Network
 from common.model.node import Node, NodeState, NodeStatus
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
+from common.model.stack import Stack, StackExpiry
 from common.model.task import (
     NetworkAttachment,
     NetworkAttachmentConfig,
@@ -147,6 +150,18 @@ def test_the_first_message_has_a_nodes_assigned_tasks_and_their_networks(
     assert len(mirror.kinds(Peer)) == 3
     assert len(mirror.kinds(ServiceEntry)) == 1
     assert len(mirror.kinds(OverlayEndpoint)) == 1
+
+
+def test_a_node_learns_when_a_stack_begins_or_ceases_to_expire(assignments: Assignments) -> None:
+    annotations = Annotations(name="pr_web", labels={STACK: "pr"})
+    observe(assignments, replace(task(1, 1, "a"), service_annotations=annotations))
+    mirror = connect(assignments, 1)
+    stack = Stack(id="pr", spec=Annotations(name="pr"))
+    preview = replace(stack, expiry=StackExpiry(created_at=ZERO_TIME))
+    mirror.take(observe(assignments, preview)["node-1"])
+    assert mirror.tasks["task-1"].is_preview
+    mirror.take(observe(assignments, stack)["node-1"])
+    assert not mirror.tasks["task-1"].is_preview
 
 
 def test_a_node_has_a_network_only_while_its_tasks_use_the_network(
