@@ -50,12 +50,20 @@ class _Stopped(NamedTuple):
     place: Place
 
 
+class _Rooms(NamedTuple):
+    """The space of a disk for any user, and for root."""
+
+    for_all: DiskSpace
+    for_root: DiskSpace
+
+
 class _Disk:
     """What is known of one disk. `directory` is on it."""
 
-    def __init__(self, directory: Path, room: DiskSpace) -> None:
+    def __init__(self, directory: Path, rooms: _Rooms) -> None:
         self.directory = directory
-        self.room = room
+        self.room, self.room_for_root = rooms
+        self.has_database = False  # whether a stateful task was on it at the last sample
         self.seen_at = 0.0
         self.samples = {inodes: deque[Sample](maxlen=_SAMPLES) for inodes in (False, True)}
         self.was_judged = {False: False, True: False}  # whether a stop was due at the last sample
@@ -131,6 +139,10 @@ class DiskGuard:
             self._evicted.remove(task_id)
             return True
 
+    def banned_paths(self, task: "Task") -> tuple[str, ...]:
+        hold = self._hold_of(task)
+        return hold.paths if hold else ()
+
     async def make_room(self, directory: Path, size: int) -> None:
         """Like `DiskReclaimer.make_room`, but the ballast must not be why something is refused."""
         await self._reclaimer.make_room(directory, size)
@@ -160,8 +172,7 @@ class DiskGuard:
     def _banned_paths(self, container: Container) -> tuple[str, ...]:
         tasks = self._reclaimer.tasks
         task = tasks.task_of(container) if tasks else None
-        hold = self._hold_of(task) if task else None
-        return hold.paths if hold else ()
+        return self.banned_paths(task) if task else ()
 
     async def _lift_holds(self, service_ids: Collection[str]) -> None:
         """Let these services write again. Until the holds are saved, a new daemon repeats that."""
@@ -191,7 +202,8 @@ class DiskGuard:
         held = (Path(hold.directory) for hold in holds.values())
         rooms = await read_in_thread(_read_rooms, {self._state_dir, *self._directories(), *held})
         self._disks = {at: self._disks.get(at) or _Disk(at, room) for at, room in rooms.items()}
-        await self._lift_holds([id for id, hold in holds.items() if not hold.is_needed(rooms)])
+        for_root = {directory: room.for_root for directory, room in rooms.items()}
+        await self._lift_holds([id for id, hold in holds.items() if not hold.is_needed(for_root)])
         for directory, room in rooms.items():
             try:
                 await self._check(self._disks[directory], room)
@@ -199,14 +211,16 @@ class DiskGuard:
                 log.warning("cannot guard the disk of %s: %s", directory, error)
         if any(disk.is_urgent for disk in self._disks.values()):
             return disk_policy.LOOK_URGENT_S
-        return min(map(disk_policy.next_look_s, rooms.values()), default=disk_policy.LOOK_MAX_S)
+        waits_s = (disk_policy.next_look_s(room.for_all) for room in rooms.values())
+        return min(waits_s, default=disk_policy.LOOK_MAX_S)
 
-    async def _check(self, disk: _Disk, room: DiskSpace) -> None:
+    async def _check(self, disk: _Disk, rooms: _Rooms) -> None:
         now = asyncio.get_running_loop().time()
-        of_bytes, of_inodes = disk_policy.levels(room, disk.room, now - disk.seen_at)
-        disk.room = room
+        of_bytes, of_inodes = disk_policy.levels(rooms.for_all, disk.room, now - disk.seen_at)
+        of_root, _ = disk_policy.levels(rooms.for_root, disk.room_for_root, now - disk.seen_at)
+        disk.room, disk.room_for_root = rooms
         disk.seen_at = now
-        disk.is_urgent = of_bytes.is_urgent or of_inodes.is_urgent
+        disk.is_urgent = of_bytes.is_urgent or of_inodes.is_urgent or of_root.is_urgent
         needs_space = of_bytes.needs_space or of_inodes.needs_space
         if needs_space and not disk.is_reclaiming and now >= disk.reclaim_at:
             disk.is_reclaiming = True
@@ -215,13 +229,14 @@ class DiskGuard:
         if disk.directory == self._state_dir:
             if self._ballast.exists and (of_bytes.needs_ballast or of_inodes.needs_ballast):
                 await run_in_thread_shielded(self._ballast.release)
-                disk.room = await read_in_thread(read_disk_space, disk.directory)
+                disk.room, disk.room_for_root = await read_in_thread(_read_disk, disk.directory)
+                of_root = of_root._replace(free=disk.room_for_root.free)
                 of_bytes = of_bytes._replace(free=disk.room.free)
                 of_inodes = of_inodes._replace(free=disk.room.free_files)
             elif not needs_space:
                 await self._create_ballast(disk, now)
-        await self._check_writers(disk, of_bytes, inodes=False)
-        await self._check_writers(disk, of_inodes, inodes=True)
+        await self._check_writers(disk, of_bytes, of_root, inodes=False)
+        await self._check_writers(disk, of_inodes, of_inodes, inodes=True)  # none are only root's
 
     async def _reclaim(self, disk: _Disk, expected: int) -> None:
         has_room = False
@@ -241,27 +256,35 @@ class DiskGuard:
             tasks = self._reclaimer.tasks
             if tasks is not None and any(map(tasks.is_stateful, self._engine.list())):
                 await run_in_thread_shielded(self._ballast.create, disk.room)
-                disk.room = await read_in_thread(read_disk_space, disk.directory)
+                disk.room, disk.room_for_root = await read_in_thread(_read_disk, disk.directory)
 
-    async def _check_writers(self, disk: _Disk, level: Level, *, inodes: bool) -> None:
+    async def _check_writers(
+        self, disk: _Disk, for_all: Level, for_root: Level, *, inodes: bool
+    ) -> None:
+        """Stop a runaway before a database lacks space, or else the Raft log, which root writes."""
         samples = disk.samples[inodes]
-        if not level.needs_measuring or self._reclaimer.tasks is None:
+        if not for_all.needs_measuring or self._reclaimer.tasks is None:
             if not inodes:
                 disk.scanned.clear()
             return
         while samples and disk.seen_at - samples[0].at > disk_policy.RUNAWAY_S:
             samples.popleft()
         free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
-        is_running_out = level.is_running_out(disk.measuring_s)
+        measuring_s = disk.measuring_s
+        level = for_all if disk.has_database else for_root
+        is_running_out = level.is_running_out(measuring_s)
         is_news = is_running_out and not disk.was_judged[inodes]
         if samples and abs(samples[-1].free - free) < level.step and not is_news:
             samples[-1] = samples[-1]._replace(at=disk.seen_at)
             return
-        disk.was_judged[inodes] = is_running_out
         writers, sample = await self._measure(disk, inodes=inodes)
+        disk.has_database = any(writer.is_stateful and writer.places for writer in writers)
+        level = for_all if disk.has_database else for_root
+        is_running_out = level.is_running_out(measuring_s)
+        disk.was_judged[inodes] = is_running_out
         before = disk_policy.baseline(samples, sample.free, level.step)
         samples.append(sample)
-        if before is None or not await self._is_needed_by_data(disk, writers):
+        if before is None or not await self._is_needed_by_data(disk):
             return
         growers = disk_policy.find_growers(writers, before, sample, inodes=inodes)
         if growers and is_running_out:
@@ -305,9 +328,9 @@ class DiskGuard:
             is_stateful=tasks is not None and tasks.is_stateful(container),
         )
 
-    async def _is_needed_by_data(self, disk: _Disk, writers: list[Writer]) -> bool:
+    async def _is_needed_by_data(self, disk: _Disk) -> bool:
         """Whether a stateful task or the Raft log is on the disk."""
-        if any(writer.is_stateful and writer.places for writer in writers):
+        if disk.has_database:
             return True
         raft = self._state_dir / SWARM_DIRECTORY / "raft"
         return await read_in_thread(_is_on_disk, raft, disk.directory)
@@ -328,12 +351,11 @@ class DiskGuard:
                 name = one.task.service_annotations.name
                 self._reclaimer.record(f"{TEMPORARY_FILES}: {name}", inodes=inodes)
         await run_in_thread_shielded(show_freed_space, disk.directory)
-        free = await read_in_thread(disk_writers.free_for_root, disk.directory, inodes=inodes)
-        disk.room = await read_in_thread(read_disk_space, disk.directory)
+        disk.room, disk.room_for_root = await read_in_thread(_read_disk, disk.directory)
+        level = disk_policy.levels(disk.room_for_root, disk.room_for_root, 0)[inodes]
         taken = disk_policy.total(runaways)
-        if free - now.free > taken // 2:
+        if level.free - now.free > taken // 2:
             return
-        level = disk_policy.levels(disk.room, disk.room, 0)[inodes]
         needed = disk_policy.room_to_write_again(level, taken)
         for one in stopped:
             earlier = self._holds.by_service.get(one.task.service_id)
@@ -341,7 +363,7 @@ class DiskGuard:
                 spec=spec_digest(one.task.spec),
                 directory=str(disk.directory),
                 inodes=inodes,
-                free=needed,
+                free=level.free + needed,
                 text=_warning(one, _amount(needed, inodes)),
                 paths=tuple(sorted({*_paths(one), *(earlier.paths if earlier else ())})),
             )
@@ -391,15 +413,15 @@ def _paths(stopped: _Stopped) -> list[str]:
     return [mount.destination for mount in mounts if mount.source == stopped.place.path]
 
 
-def _warning(stopped: _Stopped, free: str) -> str:
+def _warning(stopped: _Stopped, needed: str) -> str:
     name = stopped.task.service_annotations.name
     text = (
         f"{DISK_FULL}: {name} has filled {stopped.place.name}, and has only read-only access now; "
-        f"it writes again by itself when {free} are free, or at once after "
+        f"it writes again by itself when {needed} have been freed, or at once after "
         f"`shoal service update --force {name}`"
     )
     if stopped.place.kind == OWN_FILES:
-        text += f"; to delete those files, run there: shoal rm {stopped.container.id[:12]}"
+        text += f"; after that, delete the old files there: shoal rm {stopped.container.id[:12]}"
     return text
 
 
@@ -411,9 +433,13 @@ def _is_on_disk(path: Path, directory: Path) -> bool:
     return path.exists() and os.stat(path).st_dev == os.stat(directory).st_dev
 
 
-def _read_rooms(directories: Collection[Path]) -> dict[Path, DiskSpace]:
+def _read_disk(directory: Path) -> _Rooms:
+    return _Rooms(read_disk_space(directory), disk_writers.room_for_root(directory))
+
+
+def _read_rooms(directories: Collection[Path]) -> dict[Path, _Rooms]:
     rooms = {}
     for directory in directories:
         with contextlib.suppress(OSError):  # it was unmounted
-            rooms[directory] = read_disk_space(directory)
+            rooms[directory] = _read_disk(directory)
     return rooms

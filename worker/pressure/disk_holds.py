@@ -20,7 +20,7 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
     spec: str  # see `spec_digest`
     directory: str
     inodes: bool
-    free: int
+    free: int  # with the part that only root may use, which the runaway may have taken, too
     text: str  # the node's warning
     paths: tuple[str, ...] = ()  # mount points in the container, or "/"; 0.6.0 has stored none
 

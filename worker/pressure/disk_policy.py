@@ -65,7 +65,7 @@ class Level(NamedTuple):
 
     def is_runaway(self, taken: int) -> bool:
         """Whether those who took `taken` within RUNAWAY_S are why the space is running out."""
-        return taken >= max(RUNAWAY_FACTOR * self.after(self.stop_s), self.reserve // 8)
+        return taken >= max(RUNAWAY_FACTOR * self.free, self.reserve // 8)
 
 
 def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, Level]:
@@ -89,8 +89,8 @@ def next_look_s(room: DiskSpace) -> float:
 
 
 def room_to_write_again(level: Level, taken: int) -> int:
-    """Return the free space at which a service that was stopped at `level` may write again."""
-    return level.free + min(taken // 2, level.reserve)
+    """Return how much has to be freed until a service that was stopped may write again."""
+    return min(taken // 2, level.reserve)
 
 
 def missing_bytes(room: DiskSpace, size: int) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from common.disk import local_disks
+from common.disk.disk_space import DiskSpace
 from common.disk.mount_table import read_mounts
 from worker.engine.model.container import Container
 from worker.pressure.disk_policy import BIND, OWN_FILES, VOLUME, Place, Sample, Writer
@@ -37,10 +38,16 @@ def on_device(writers: Sequence[Writer], device: int) -> list[Writer]:
     ]
 
 
-def free_for_root(directory: Path, *, inodes: bool) -> int:
-    """Return the free bytes or inodes, with those that only root may use. Raises OSError."""
+def room_for_root(directory: Path) -> DiskSpace:
+    """Return the space of a disk, with the part that only root may use. Raises OSError."""
     disk = os.statvfs(directory)
-    return disk.f_ffree if inodes else disk.f_bfree * disk.f_frsize
+    unit = disk.f_frsize
+    return DiskSpace(disk.f_blocks * unit, disk.f_bfree * unit, disk.f_files, disk.f_ffree)
+
+
+def free_for_root(directory: Path, *, inodes: bool) -> int:
+    room = room_for_root(directory)
+    return room.free_files if inodes else room.free
 
 
 def take_sample(

@@ -12,7 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from common.clock import SystemClock
-from common.disk.disk_space import read_disk_space
+from common.config import SWARM_DIRECTORY
+from common.disk.disk_space import DiskSpace, read_disk_space
 from common.errors import ShoalError
 from common.ids import IdGenerator
 from common.model.alert import ShortageKind
@@ -264,6 +265,40 @@ async def test_nobody_is_stopped_where_no_data_needs_the_disk(disk: SmallDisk) -
         append(f"/proc/{app.pid}/root/export", bytes(MIB // 4))
         await disk.look()
     assert app.has_process
+
+
+async def test_a_preview_is_stopped_although_it_is_stateful(disk: SmallDisk) -> None:
+    database = await disk.start("db", "exec sleep 999", stateful="on")
+    task = replace(build.task(build.service("preview")), is_preview=True)
+    preview = await disk.start("preview", "exec sleep 999", stateful="on", like=task)
+    disk.fill(leaving=3 * RESERVE)
+    while preview.has_process:  # or until the disk is full, which raises an error
+        append(f"/proc/{preview.pid}/root/export", bytes(MIB // 4))
+        await disk.look()
+    assert database.has_process
+
+
+async def test_the_raft_log_can_use_the_space_that_is_kept_for_root(
+    disk: SmallDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_on_ext4(directory: Path) -> DiskSpace:
+        room = read_disk_space(directory)
+        return room._replace(free=max(room.free - RESERVE, 0))
+
+    monkeypatch.setattr("worker.pressure.disk_guard.read_disk_space", as_on_ext4)
+    (disk.directory / SWARM_DIRECTORY / "raft").mkdir(parents=True)
+    await disk.guard.open()
+    app = await disk.start("app", "exec sleep 999")
+    disk.fill(leaving=RESERVE + MIB)
+    while app.has_process:
+        append(f"/proc/{app.pid}/root/export", bytes(MIB // 4))
+        await disk.look()
+    assert 0 < read_disk_space(disk.directory).free < RESERVE // 4
+    successor = await disk.start("next", "exec sleep 999", like=disk.successor(app))
+    assert not can_write(successor, "/")
+    await disk.engine.remove(app.id)
+    await disk.look()
+    assert can_write(successor, "/")
 
 
 async def test_the_image_of_a_service_without_tasks_stays(disk: SmallDisk) -> None:

@@ -108,6 +108,16 @@ def test_only_a_runaway_is_stopped(
     assert runaways(free_mb, course, replicas=3) == 3 * is_stopped
 
 
+@pytest.mark.parametrize("reserve_mb", [200, 1000])
+@pytest.mark.parametrize(("free_mb", "taken_mb"), [(255, 135), (120, 135), (230, 600)])
+def test_a_file_that_fits_is_no_runaway_however_fast_it_is_written(
+    reserve_mb: int, free_mb: int, taken_mb: int
+) -> None:
+    level = Level(free_mb * MB, reserve_mb * MB, rate=1000 * MB)
+    assert not level.is_runaway(taken_mb * MB)
+    assert level.is_runaway(4 * free_mb * MB)
+
+
 def test_a_file_that_is_allocated_at_once_is_no_reason_to_stop() -> None:
     before = DiskSpace(20_000 * MB, 5000 * MB)
     level, _ = disk_policy.levels(before._replace(free=400 * MB), before, 0.1)
