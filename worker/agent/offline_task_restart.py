@@ -10,6 +10,7 @@ from common.model.extension_labels import ROUTE
 from common.model.task import RESTART_DELAY_NS, SECOND, RestartPolicy, Task, TaskState
 
 DELAY_MIN_S = 3.0  # an election takes less, and then the leader decides
+READ_ONLY_DELAY_S = 5.0  # between the starts of a program that ends because it cannot write
 
 
 def restart_delay_s(task: Task, state: TaskState, ages_s: Sequence[float]) -> float | None:
@@ -32,14 +33,19 @@ def restart_delay_s(task: Task, state: TaskState, ages_s: Sequence[float]) -> fl
     return max((RESTART_DELAY_NS if policy.delay is None else policy.delay) / SECOND, DELAY_MIN_S)
 
 
-def restarts_after_eviction(task: Task) -> bool:
-    """Whether a task that its node has stopped starts again, since it might get no successor.
+def restarts_after_eviction(task: Task, state: TaskState, *, has_own_files: bool) -> bool:
+    """Whether a task starts again that its node has stopped, or that has ended while read-only.
+
+    It does if it might get no successor, or if it has filled its own files, which a successor
+    would lack, and which would leave the task history with it.
 
     Jobs do not, nor does what may run only once and has no visitors, such as a migration.
     """
     if task.job_iteration is not None or task.desired_state is not TaskState.RUNNING:
         return False
     policy = task.spec.restart_policy or RestartPolicy()
+    if policy.condition == "on-failure" and state is TaskState.COMPLETE:
+        return False
     if policy.condition != "none":
-        return bool(policy.max_attempts)
+        return has_own_files or bool(policy.max_attempts)
     return ROUTE in task.service_annotations.labels or bool(task.ports)

@@ -29,7 +29,11 @@ from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
 from common.waiting import at_most, wait_for_event
 from worker.agent import http_error_grace
 from worker.agent.executor import Executor
-from worker.agent.offline_task_restart import restart_delay_s, restarts_after_eviction
+from worker.agent.offline_task_restart import (
+    READ_ONLY_DELAY_S,
+    restart_delay_s,
+    restarts_after_eviction,
+)
 from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
 from worker.agent.task_states import (
     ObservedContainer,
@@ -45,6 +49,7 @@ from worker.agent.task_states import (
 )
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.concurrency_limit import ConcurrencyLimit
+from worker.engine.filesystem.write_bans import ROOT
 from worker.proxy import not_listening_status
 
 log = logging.getLogger(__name__)
@@ -59,6 +64,10 @@ class Evictions(Protocol):
 
     async def take_eviction(self, task_id: str) -> bool:
         """Return whether the task's last end was such a stop, once the node has cleaned up."""
+        ...
+
+    def banned_paths(self, task: Task) -> tuple[str, ...]:
+        """Return the mount points, or ROOT, that the task gets read-only after such a stop."""
         ...
 
 
@@ -110,6 +119,7 @@ class TaskManager:
         self._revive = revive or status.boot_id not in ("", boot_id)
         self._has_leader = has_leader
         self._evictions = evictions
+        self._banned_at_start: tuple[str, ...] = ()  # it may end of that after room has returned
         self._restarts: list[float] = []  # times of the restarts that count for `max_attempts`
         self._removed = False
         self._is_released = False
@@ -235,9 +245,7 @@ class TaskManager:
                 message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
                 if err and self._evictions and await self._evictions.take_eviction(self.task.id):
                     reason = Reason.DISK_EVICTED
-                    self._revive = restarts_after_eviction(self.task)
-                if not self._revive:
-                    self._set_state(state, message, seen, err, reason)
+                await self._end(state, message, seen, err, reason)
             case TaskStep.REPORT_MISSING:
                 err = "task: the container has vanished"
                 self._set_state(TaskState.FAILED, "", None, err, Reason.CRASHED)
@@ -270,7 +278,30 @@ class TaskManager:
                 await self._executor.stop(self.task)
                 await self._executor.keep_journals(self.task)
                 ended = self._executor.container_state(self.task.id)
-                self._set_state(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
+                await self._end(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
+
+    async def _end(
+        self,
+        state: TaskState,
+        message: str,
+        seen: ObservedContainer | None,
+        err: str,
+        reason: Reason,
+    ) -> None:
+        """Report the task's end, or start its container again if that is part of an eviction."""
+        is_evicted = reason is Reason.DISK_EVICTED
+        banned = self._banned_paths() or self._banned_at_start
+        may_restart = restarts_after_eviction(self.task, state, has_own_files=ROOT in banned)
+        if not ((is_evicted or banned) and may_restart):
+            self._set_state(state, message, seen, err, reason)
+            return
+        self._revive, self._listen_since, self._check_since = True, None, None
+        self._set_state(TaskState.STARTING, "starting", seen, err)
+        if not is_evicted:
+            await wait_for_event(self._stopping, READ_ONLY_DELAY_S)
+
+    def _banned_paths(self) -> tuple[str, ...]:
+        return self._evictions.banned_paths(self.task) if self._evictions else ()
 
     def _restart_delay_s(self) -> float | None:
         if self._executor.writes_remote_volume(self.task.id):
@@ -334,6 +365,7 @@ class TaskManager:
     async def _start_if_free(self, task: Task) -> None:
         """Start the container, unless another one was told to stop while this task had to wait."""
         if not self._fence.start_blocker(task):
+            self._banned_at_start = self._banned_paths()
             with self._fence.mark_starting(task.id):
                 self._kept_files = await self._executor.start(task)
             self._revive = False

@@ -36,6 +36,10 @@ if [ -e /uploads/photo ]; then
     until touch /uploads/photo; do echo cannot write; sleep 1; done
     echo writes again; exec sleep 999
 fi; touch /uploads/photo"""
+WRITES_AT_ITS_START = """
+[ -e /uploads/photo ] || { touch /uploads/photo; fill-disk /uploads/rows.db 60; }
+touch /uploads/photo || { echo cannot write; exit 1; }
+echo writes again; exec sleep 999"""
 DOCKERFILE = """
 FROM scratch
 COPY busybox /bin/sleep
@@ -242,11 +246,24 @@ def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grow
     remove(node, "app", "uploads")
 
 
-@pytest.mark.usefixtures("filler")
-def test_data_outside_of_volumes_is_not_deleted(node: Machine) -> None:
-    script = "mkdir /uploads || exec sleep 999; touch /uploads/photo; fill-disk /uploads/rows.db 60"
-    create(node, "app", script, "--restart-delay", "1ms")
-    wait_until(lambda: states(node, "app") == ["failed", "running"], "a successor runs", WAIT_S)
+def test_an_app_that_must_write_at_its_start_returns_with_its_volume(
+    node: Machine, filler: str
+) -> None:
+    flags = ("--restart-condition", "none", "--publish", "8080:80")
+    create(node, "app", WRITES_AT_ITS_START, "--mount", "source=uploads,target=/uploads", *flags)
+    wait_for_log(node, "app", "cannot write")
+    node.exec("truncate", "-s", "0", filler)
+    wait_for_log(node, "app", "writes again")
+    assert states(node, "app") == ["running"]
+    remove(node, "app", "uploads")
+
+
+def test_data_outside_of_volumes_is_not_deleted(node: Machine, filler: str) -> None:
+    create(node, "app", f"mkdir -p /uploads; {WRITES_AT_ITS_START}", "--restart-delay", "1ms")
+    wait_for_log(node, "app", "cannot write")
+    node.exec("truncate", "-s", "0", filler)
+    wait_for_log(node, "app", "writes again")
+    assert states(node, "app") == ["running"]
     container = statuses(node, "app")[0]["ContainerStatus"]["ContainerID"]
     files = node.exec("ls", f"{node.state_dir}/containers/{container}/upper/uploads")
     assert files.split() == ["photo", "rows.db"]

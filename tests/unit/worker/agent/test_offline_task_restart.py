@@ -9,7 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.base import Version
-from common.model.task import SECOND, RestartPolicy, TaskState, TaskStatus, VolumeAttachment
+from common.model.task import (
+    SECOND,
+    PortConfig,
+    RestartPolicy,
+    TaskState,
+    TaskStatus,
+    VolumeAttachment,
+)
 from common.protocol.dispatcher import Assign
 from tests.support import build
 from tests.support.fakes.fake_engine import FakeEngine
@@ -24,9 +31,11 @@ def task_with(**policy):
 
 
 @contextlib.asynccontextmanager
-async def node(directory, task, has_leader=lambda: False):
+async def node(directory, task, has_leader=lambda: False, evictions=None):
     engine = FakeEngine(random.Random(1))
-    tasks = NodeTasks(engine, directory / "db", LoopClock(), "boot", 4, has_leader=has_leader)
+    tasks = NodeTasks(
+        engine, directory / "db", LoopClock(), "boot", 4, has_leader=has_leader, evictions=evictions
+    )
     async with asyncio.TaskGroup() as group:
         await tasks.resume_stored_tasks(group)
         tasks.apply_assignment(Assign(sequence=1, tasks=(task,)))
@@ -60,6 +69,56 @@ async def test_the_restart_policy_applies_without_a_leader(tmp_path, task, code,
                 engine.exit(task.id, code)
             await asyncio.sleep(10)
         assert len(engine.started) == 1 + restarts
+
+
+class Holds:
+    """A node that has stopped an earlier process of the task, and has made `paths` read-only."""
+
+    def __init__(self, *paths):
+        self.paths = paths
+
+    async def take_eviction(self, task_id):
+        return False
+
+    def banned_paths(self, task):
+        return self.paths
+
+
+SITE = replace(task_with(condition="none"), ports=(PortConfig(target_port=80),))
+
+
+@pytest.mark.parametrize(
+    ("task", "path", "code", "restarts"),
+    [
+        (SITE, "/uploads", 1, True),
+        (task_with(condition="on-failure", max_attempts=3), "/uploads", 1, True),
+        (task_with(), "/", 1, True),
+        (task_with(), "/", 0, True),
+        (task_with(), "/uploads", 1, False),  # the leader replaces it, and nothing is lost
+        (task_with(condition="on-failure"), "/", 0, False),
+        (task_with(condition="none"), "/", 1, False),
+    ],
+)
+async def test_an_exit_while_read_only_is_not_the_end(tmp_path, task, path, code, restarts):
+    async with node(tmp_path, task, lambda: True, Holds(path)) as (engine, _):
+        for _ in range(60):
+            if engine.container_state(task.id).is_live:
+                engine.exit(task.id, code)
+            await asyncio.sleep(1)
+        assert len(engine.started) in (range(10, 14) if restarts else (1,))
+
+
+async def test_the_policy_applies_again_once_the_task_has_started_writable(tmp_path):
+    holds = Holds("/uploads")
+    async with node(tmp_path, SITE, lambda: True, holds) as (engine, _):
+        engine.change(SITE.id, health="unhealthy")
+        await asyncio.sleep(30)
+        assert len(engine.started) == 2
+        holds.paths = ()
+        for _ in range(2):
+            engine.exit(SITE.id, 1)
+            await asyncio.sleep(30)
+            assert len(engine.started) == 3
 
 
 def test_a_task_with_a_cluster_volume_waits_for_the_leader():
