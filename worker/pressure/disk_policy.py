@@ -31,7 +31,11 @@ class Level(NamedTuple):
     free: int
     reserve: int
     rate: float = 0.0
-    stop_s: float = STOP_S
+    inodes: bool = False
+
+    @property
+    def stop_s(self) -> float:
+        return STOP_FILES_S if self.inodes else STOP_S
 
     def after(self, seconds: float) -> float:
         """Return what will be free after this time."""
@@ -65,7 +69,10 @@ class Level(NamedTuple):
 
     def is_runaway(self, taken: int) -> bool:
         """Whether those who took `taken` within RUNAWAY_S are why the space is running out."""
-        return taken >= max(RUNAWAY_FACTOR * self.free, self.reserve // 8)
+        # Counting files is slow, and the last inodes can be gone before the next count.
+        is_hurried = self.inodes and taken >= self.reserve // 2
+        left = self.after(self.stop_s) if is_hurried else self.free
+        return taken >= max(RUNAWAY_FACTOR * left, self.reserve // 8)
 
 
 def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, Level]:
@@ -76,7 +83,7 @@ def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, L
     file_rate = min(max(before.free_files - room.free_files, 0) / seconds, FASTEST_FILES)
     return (
         Level(room.free, room.reserved_bytes, byte_rate),
-        Level(room.free_files, room.reserved_files, file_rate, STOP_FILES_S),
+        Level(room.free_files, room.reserved_files, file_rate, inodes=True),
     )
 
 

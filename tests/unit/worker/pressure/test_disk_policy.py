@@ -118,6 +118,12 @@ def test_a_file_that_fits_is_no_runaway_however_fast_it_is_written(
     assert level.is_runaway(4 * free_mb * MB)
 
 
+def test_the_rate_of_new_files_counts_only_after_half_a_reserve() -> None:
+    level = Level(30_000, 32_000, rate=35_000, inodes=True)
+    assert not level.is_runaway(15_000)
+    assert level.is_runaway(16_000)
+
+
 def test_a_file_that_is_allocated_at_once_is_no_reason_to_stop() -> None:
     before = DiskSpace(20_000 * MB, 5000 * MB)
     level, _ = disk_policy.levels(before._replace(free=400 * MB), before, 0.1)
