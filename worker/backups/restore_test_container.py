@@ -11,7 +11,9 @@ from msgspec.structs import asdict, replace
 from common.errors import Conflict
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.mounts import Mount
+from common.probes.health_rules import LATE_CHECK_LABEL
 from worker.engine.config.container_settings import HOST_GATEWAY
+from worker.engine.health import is_checked_late
 from worker.engine.model.container import ContainerRecord, MountPoint
 from worker.volumes.directories import DATA
 
@@ -47,7 +49,11 @@ def restore_test_config(
     hosts = [line for line in hosts if line.partition(":")[2] not in own]
     hosts += [f"{name}:127.0.0.1" for name in sorted(names) if name]
     config = replace(
-        record.config, image=record.image_id, entrypoint=(record.path,), cmd=record.args, labels={}
+        record.config,
+        image=record.image_id,
+        entrypoint=(record.path,),
+        cmd=record.args,
+        labels={LATE_CHECK_LABEL: ""} if is_checked_late(record) else {},
     )
     return ContainerCreate(
         **asdict(config),

@@ -21,12 +21,14 @@ from typing import NamedTuple
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import ShoalError, Unavailable
-from common.model.task import SECOND, HealthConfig
+from common.model.mounts import Mount
+from common.model.task import SECOND, ContainerSpec, HealthConfig
 from common.probes.health_rules import LATE_CHECK_LABEL
+from common.volumes.stateful import is_stateful
 from worker.background_tasks import BackgroundTasks
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.exec import ExecManager
-from worker.engine.model.container import Container, HealthCheckResult
+from worker.engine.model.container import Container, ContainerRecord, HealthCheckResult
 from worker.engine.model.record_recovery import TASK_LABEL
 from worker.failure_warnings import PersistentFailures
 from worker.network import proc_net_sockets
@@ -159,10 +161,20 @@ def health_check_command(config: HealthConfig, shell: tuple[str, ...] | None) ->
     return config.test[1:]
 
 
-def _is_checked_late(container: Container) -> bool:
-    """Say whether early checks wait for a port. Of a container without a task, nothing is known."""
-    labels = container.config.labels or {}
-    return TASK_LABEL not in labels or LATE_CHECK_LABEL in labels
+def is_checked_late(record: ContainerRecord) -> bool:
+    """Say whether early checks wait for a port. For a task, its agent has decided that."""
+    config = record.config
+    labels = config.labels or {}
+    if TASK_LABEL in labels or LATE_CHECK_LABEL in labels:
+        return LATE_CHECK_LABEL in labels
+    mounts = (
+        Mount(type=point.type, target=point.destination, read_only=point.read_only)
+        for point in record.mounts
+    )
+    # An entrypoint that sets up a database gets the server's command as its arguments.
+    args = record.args if config.entrypoint else (record.path, *record.args)
+    spec = ContainerSpec(image=config.image, args=args, env=config.env or (), mounts=tuple(mounts))
+    return is_stateful(labels, spec)
 
 
 async def _wait_until_listening(container: Container, begin: float, deadline: float) -> None:
@@ -229,7 +241,7 @@ class HealthMonitors:
         age_s = max((self._clock.now() - container.current.started_at).total_seconds(), 0)
         expected_at = begin - age_s + docker_delay_s(config, 0)
         while container.has_process:
-            if verdict.status == "starting" and _is_checked_late(container):
+            if verdict.status == "starting" and is_checked_late(container.record):
                 await _wait_until_listening(container, begin, expected_at)
             await self._wait_for_backup(container)
             if container.state == "running":

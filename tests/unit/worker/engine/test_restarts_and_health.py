@@ -21,13 +21,15 @@ from common.model.task import (
     TaskState,
     TaskStatus,
 )
-from common.probes.health_rules import AWAITED, COMPOSE
+from common.probes.health_rules import AWAITED, COMPOSE, LATE_CHECK_LABEL
 from tests.support.fakes.fake_shim import Kept, NoNetworks, fake_engine
 from worker.agent.container_config import container_create_args
+from worker.backups.restore_test_container import restore_test_config
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.engine import Engine
 from worker.engine.logs.container_logs import LogQuery
 from worker.engine.model.container import Container
+from worker.engine.model.record_recovery import TASK_LABEL
 from worker.runtime.shim_client import ShimError
 
 
@@ -401,25 +403,25 @@ async def test_health_follows_the_results_of_the_checks(
         ({"start_period": 5 * SECOND, "start_interval": 2 * SECOND}, [2, 4, 6, 16, 26]),
     ],
 )
-async def test_a_program_that_does_not_listen_is_checked_when_docker_would(
+async def test_a_database_that_does_not_listen_is_checked_when_docker_would(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, times: dict[str, int], expected: list[int]
 ) -> None:
     probes = Probes(engine, monkeypatch)
     probes.good = False
     probes.listens = False
     check = HealthConfig(test=("CMD", "ok"), interval=10 * SECOND, retries=9, **times)
-    await run_container(engine, healthcheck=check)
+    await run_container(engine, healthcheck=check, cmd=("postgres",))
     begun = asyncio.get_running_loop().time()
     await asyncio.sleep(31)
     assert [at - begun for at in probes.at] == pytest.approx(expected, abs=0.1)
 
 
-async def test_a_program_is_checked_as_soon_as_it_listens(
+async def test_a_database_is_checked_as_soon_as_it_listens(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     probes = Probes(engine, monkeypatch)
     probes.listens = False
-    container = await run_container(engine, healthcheck=CHECK)
+    container = await run_container(engine, healthcheck=CHECK, cmd=("postgres",))
     await asyncio.sleep(2)
     assert probes.at == []
     probes.listens = True
@@ -447,6 +449,31 @@ async def test_a_task_without_a_port_is_checked_at_once_unless_it_may_be_a_datab
     container = await run_container(engine, healthcheck=CHECK, labels=labels)
     await asyncio.sleep(2)
     assert container.health == health
+
+
+@pytest.mark.parametrize(
+    ("fields", "health"),
+    [
+        ({}, "healthy"),
+        ({"labels": {TASK_LABEL: "t"}}, "healthy"),
+        ({"labels": {TASK_LABEL: "t", LATE_CHECK_LABEL: ""}}, "starting"),
+        ({"labels": {"shoal.stateful": "on"}}, "starting"),
+        ({"entrypoint": ("docker-entrypoint.sh",), "cmd": ("mysqld",)}, "starting"),
+    ],
+)
+async def test_only_a_database_and_the_trial_of_its_backup_wait_for_a_port(
+    engine: Engine,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    fields: dict[str, Any],
+    health: str,
+) -> None:
+    Probes(engine, monkeypatch).listens = False
+    container = await run_container(engine, healthcheck=CHECK, **fields)
+    trial = await engine.create(restore_test_config(container.record, tmp_path, (), tmp_path))
+    await engine.start(trial)
+    await asyncio.sleep(2)
+    assert (container.health, engine.find(trial).health) == (health, health)
 
 
 def _now_ns(engine: Engine) -> int:
