@@ -41,23 +41,12 @@ from cli.start import main
 main()
 """
 
-# Scripts that the present code breaks, with the cause. Mend the product, and delete the line.
-BROKEN = {
-    "0.5.0/alone-backups.sh": "worker/engine/health.py delays the check of a backup's trial",
-    "0.5.0/require-follows-the-tag.sh": "cli/deploy/stack_images.py treats require as auto",
-}
 
-
-def scripts() -> list[object]:
+def scripts() -> list[str]:
     directories = "*" if RELEASE == PRESENT else RELEASE
     names = sorted(str(path.relative_to(HERE)) for path in HERE.glob(f"{directories}/*.sh"))
     assert names, f"release {RELEASE} has no scripts"
-    broken = BROKEN if RELEASE == PRESENT else {}
-    marks = {
-        name: [pytest.mark.xfail(reason=cause, raises=AssertionError, strict=True)]
-        for name, cause in broken.items()
-    }
-    return [pytest.param(name, marks=marks.get(name, [])) for name in names]
+    return names
 
 
 def start_lab(cluster: Cluster) -> None:

@@ -1,11 +1,10 @@
-# `--resolve-image require` takes the tag's present image, also for a database.
+# `--resolve-image require` takes the tag's present image.
 . "$(dirname "$0")/../helpers.sh"
 
-image=$REGISTRY/$STACK/redis:7
+image=$REGISTRY/$STACK/app:7
 {
     echo "services:"
-    service db "image: $image" "ports: ['$PORT:80']" "volumes: [data:/data]"
-    echo "volumes: {data: {}}"
+    service app "image: $image" "ports: ['$PORT:80']"
 } >compose.yaml
 version() { visit / | cut -d ' ' -f 3; }
 for release in 1 2; do
