@@ -25,6 +25,10 @@ CASES = {
         "start git; write ann site/new.html; deploy ann; write ann site/new.html; deploy ann; "
         "clean ann; deploy ann"
     ),
+    "a yes whose deployment has failed beside the old task": (
+        "start git start-first; deploy ann; write ann uploads/photo.jpg; deploy ann fail +yes; "
+        "deploy ann"
+    ),
     "a clone after a download": (
         "start git readme; deploy ann; app write uploads/invoice.txt; download ann uploads; "
         "deploy ann +yes; deploy ci +yes"

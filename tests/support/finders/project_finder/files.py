@@ -36,6 +36,7 @@ class FileJudge:
         self._sent_without_git: set[str] = set()
         self._private: set[str] = set()  # were last deployed from no commit
         self._perhaps_deleted: set[str] = set()  # such files that the application has touched since
+        self._accepted: dict[str, str] = {}  # texts that have got a yes, and may not have arrived
         self._senders: dict[str, str] = {}  # of the files of a copy that are in no commit
 
     def touched(self, volume: str, name: str) -> None:
@@ -63,7 +64,8 @@ class FileJudge:
             is_old_version = new in self._deployed_texts and (is_first or command.goes_back)
             # With --keep-files, the deployment still has an edit that was not applied before.
             is_kept = "--keep-files" in command.flags and self._offers.get(name) == new
-            if not is_old_version and not (is_kept and name not in files):
+            is_accepted = self._accepted.pop(name, None) == new
+            if not is_old_version and not is_accepted and not (is_kept and name not in files):
                 _check_arrival(name, new, command, files, is_first=is_first)
             self._deployed_texts.add(new)
             is_in_git = name in files and files[name].is_in_git
@@ -84,6 +86,10 @@ class FileJudge:
         """Remember the versions that were equal or declined, and the files that have left."""
         for name, file in files.items():
             self._offers[name] = file.text
+            is_chosen = any(flag.endswith("=copy") for flag in command.flags)
+            is_sent = is_chosen or "--keep-files" not in command.flags
+            if command.has_stopped_for(posixpath.basename(name)) and is_sent:
+                self._accepted[name] = file.text
             volume = after.volume_of(name)
             history = self._histories.get((volume, name))
             if history is not None:
