@@ -29,6 +29,14 @@ CASES = {
         "start git start-first; deploy ann; write ann uploads/photo.jpg; deploy ann fail +yes; "
         "deploy ann"
     ),
+    "an automatic rollback past an earlier failure": (
+        "start git; deploy ann; app write data/rows; rename bob data; deploy bob +yes; "
+        "rename ann data; deploy ci fail +yes; pull bob; deploy bob fail guard"
+    ),
+    "a new line in an env file that was taken over": (
+        "start git; deploy ann; set ann DEBUG; env bob DEBUG; deploy bob +yes; env bob TOKEN; "
+        "deploy bob"
+    ),
     "a clone after a download": (
         "start git readme; deploy ann; app write uploads/invoice.txt; download ann uploads; "
         "deploy ann +yes; deploy ci +yes"

@@ -80,6 +80,9 @@ class Judge:
         variables.check_texts("a rollback brings other variables", target.values, outcome.stored)
         settled = dataclasses.replace(outcome.before, volumes=outcome.after.volumes)
         automatic = dataclasses.replace(command, verb="automatic rollback")
+        # The flag is the yes to the volumes of the last good deployment, but to no others.
+        if outcome.after.mounted == target.mounted:
+            settled = dataclasses.replace(settled, mounted=target.mounted)
         self._arrive(target, automatic, dataclasses.replace(outcome, before=settled))
 
     def rolled_back(self, command: Command, outcome: Outcome) -> None:

@@ -64,7 +64,7 @@ def _check_right_to_change(name: str, before: Values, checkout: Checkout, comman
         if command.who not in old.sources:
             raise Broken("an env file changes another's value without a yes", name)
         return
-    sources = _sources_of_file(name, before, checkout)
+    sources = _sources_of_file(name, before, checkout) - {ENV_SET}  # that belongs to no file
     if sources and command.who not in sources and command.who != "ci":
         raise Broken("another's env file adds a variable without a yes", name)
 
