@@ -21,6 +21,7 @@ MEASURE_S = 4.0  # writers are measured from this time before the reserve is rea
 STOP_S = 0.25  # time that is allowed for the next look, and for a kill
 STOP_FILES_S = 1.0  # the same for inodes, whose rate is less even and whose reserve is gone sooner
 RUNAWAY_S = 300.0  # what a task took before this time is old data
+RUNAWAY_BYTES = 256 << 20  # with less, it is old data that has filled the disk
 RUNAWAY_FACTOR = 4  # a runaway has taken so many times what is left
 OWN_FILES, VOLUME, BIND = "own files", "volume", "bind mount"
 
@@ -72,7 +73,8 @@ class Level(NamedTuple):
         # Counting files is slow, and the last inodes can be gone before the next count.
         is_hurried = self.inodes and taken >= self.reserve // 2
         left = self.after(self.stop_s) if is_hurried else self.free
-        return taken >= max(RUNAWAY_FACTOR * left, self.reserve // 8)
+        least = self.reserve // 8 if self.inodes else min(self.reserve, RUNAWAY_BYTES)
+        return taken >= max(RUNAWAY_FACTOR * left, least)
 
 
 def levels(room: DiskSpace, before: DiskSpace, seconds: float) -> tuple[Level, Level]:

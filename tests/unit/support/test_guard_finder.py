@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.finders.guard_finder import judge
 from tests.support.finders.guard_finder.case import NEIGHBORS, STEPS, Case, parse
-from tests.support.finders.guard_finder.draw import ROOM_MB, TASK_MB, WRITES_MB, draw
+from tests.support.finders.guard_finder.draw import ROOM_MB, RUNAWAY_MB, TASK_MB, WRITES_MB, draw
 from tests.support.finders.guard_finder.facts import Facts, Outcome
 
 CASES = [draw(seed) for seed in range(2000)]
@@ -61,7 +61,9 @@ def test_no_case_writes_like_a_runaway():
         written = sum(step.numbers[-1] for step in case.steps if step.kind in WRITES)
         old_data = case.find("old-data")
         assert written <= WRITES_MB, case
-        assert old_data is None or written <= old_data.numbers[0] / 3, case
+        if old_data is not None:
+            [free] = old_data.numbers
+            assert written <= free / 3 or written < min(free, RUNAWAY_MB), case
 
 
 def test_a_hundred_seeds_have_each_step_and_each_event_with_each_neighbor():

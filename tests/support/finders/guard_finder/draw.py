@@ -12,7 +12,8 @@ from tests.support.finders.guard_finder.case import NEIGHBORS, Case, Step
 # because a guard may act when the machine is about to stall.
 ROOM_MB = 850
 TASK_MB = 10  # the interpreter and the shim
-# A task that writes half a reserve within minutes, or more than it leaves, is a runaway.
+# A runaway writes at least RUNAWAY_MB within minutes, and several times what it leaves.
+RUNAWAY_MB = 256
 WRITES_MB = 280
 _LEAST_MB = 20
 
@@ -77,8 +78,8 @@ class _Story:
         self._add(self._dice.choice(("db", "db", "worker")), size)
 
     def _add_old_data(self) -> None:
-        free = self._dice.choice((450, 700, 850, 900, 950, 1000, 1050, 1100, 1800))
-        self._writes_left = min(WRITES_MB, free // 3)
+        free = self._dice.choice((450, 200, 850, 900, 950, 1000, 1050, 1100, 1800))
+        self._writes_left = min(WRITES_MB, free if free < RUNAWAY_MB else free // 3)
         self._add("old-data", free)
 
     def _add_event(self) -> None:

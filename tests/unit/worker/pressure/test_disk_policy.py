@@ -96,6 +96,7 @@ def runaways(free_mb: int, course: list[tuple[float, int]], replicas: int = 1) -
         (60, [(0, 0), (10, 300), (11, 340)], True),  # there was little room from the start
         (815, [(0, 0), (10, 70), (20, 135)], False),  # uploads inside the reserve
         (150, [(0, 0), (10, 100), (20, 200)], False),  # a burst of them on a nearly full disk
+        (5, [(0, 0), (10, 150), (20, 240)], False),  # they take the very last of it
         (300, [(0, 0), (10, 1500), (11, 1700)], False),  # a dump that fits
         (5, [(0, 0), (3000, 1900), (3200, 1950)], False),  # slow growth, to the very end
         (200, [(0, 0), (400, 1700), (500, 1750)], False),  # the dump is old data by now
@@ -116,6 +117,11 @@ def test_a_file_that_fits_is_no_runaway_however_fast_it_is_written(
     level = Level(free_mb * MB, reserve_mb * MB, rate=1000 * MB)
     assert not level.is_runaway(taken_mb * MB)
     assert level.is_runaway(4 * free_mb * MB)
+
+
+@pytest.mark.parametrize(("free_mb", "taken_mb"), [(8, 22), (1, 29), (10, 69)])
+def test_uploads_may_take_the_rest_of_a_small_disk(free_mb: int, taken_mb: int) -> None:
+    assert not Level(free_mb * MB, 100 * MB).is_runaway(taken_mb * MB)
 
 
 def test_the_rate_of_new_files_counts_only_after_half_a_reserve() -> None:
