@@ -42,7 +42,9 @@ def room_for_root(directory: Path) -> DiskSpace:
     """Return the space of a disk, with the part that only root may use. Raises OSError."""
     disk = os.statvfs(directory)
     unit = disk.f_frsize
-    return DiskSpace(disk.f_blocks * unit, disk.f_bfree * unit, disk.f_files, disk.f_ffree)
+    # ext4 counts 2 % of its blocks, at most 4096, as free, although not even root gets them.
+    blocks = max(disk.f_bfree - min(disk.f_blocks // 50, 4096), disk.f_bavail)
+    return DiskSpace(disk.f_blocks * unit, blocks * unit, disk.f_files, disk.f_ffree)
 
 
 def free_for_root(directory: Path, *, inodes: bool) -> int:
