@@ -288,7 +288,9 @@ class DiskGuard:
             return
         growers = disk_policy.find_growers(writers, before, sample, inodes=inodes)
         if growers and is_running_out:
-            runaways = disk_policy.find_runaways(growers, writers, samples, level, inodes=inodes)
+            runaways = disk_policy.find_runaways(
+                growers, writers, samples, level, inodes=inodes, measuring_s=disk.measuring_s
+            )
             if runaways:
                 async with self._evicting:
                     await self._evict(disk, runaways, sample, inodes=inodes)

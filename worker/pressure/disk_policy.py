@@ -68,11 +68,11 @@ class Level(NamedTuple):
         later_s = self.stop_s + 2 * measuring_s  # this measurement, and that of the next look
         return self.free < self.reserve // 4 or self.after(later_s) < 0
 
-    def is_runaway(self, taken: int) -> bool:
+    def is_runaway(self, taken: int, measuring_s: float = 0.0) -> bool:
         """Whether those who took `taken` within RUNAWAY_S are why the space is running out."""
-        # Counting files is slow, and the last inodes can be gone before the next count.
-        is_hurried = self.inodes and taken >= self.reserve // 2
-        left = self.after(self.stop_s) if is_hurried else self.free
+        # Many files take long to measure, and the rest can be gone before the next result.
+        blind_s = self.stop_s if self.inodes else 2 * measuring_s
+        left = self.after(blind_s) if taken >= self.reserve // 2 else self.free
         least = self.reserve // 8 if self.inodes else min(self.reserve, RUNAWAY_BYTES)
         return taken >= max(RUNAWAY_FACTOR * left, least)
 
@@ -175,6 +175,7 @@ def find_runaways(
     level: Level,
     *,
     inodes: bool,
+    measuring_s: float = 0.0,
 ) -> list[Growth]:
     """Return those of `growers` to stop, with what they took lately. Replicas count together."""
     now = samples[-1]
@@ -184,7 +185,7 @@ def find_runaways(
         taken = _growth(grower.writer, writers, first, now, inodes=inodes).amount
         by_service.setdefault(grower.writer.service_id, []).append(grower._replace(amount=taken))
     largest = max(by_service.values(), key=total, default=[])
-    return largest if level.is_runaway(total(largest)) else []
+    return largest if level.is_runaway(total(largest), measuring_s) else []
 
 
 def total(growths: Sequence[Growth]) -> int:

@@ -115,13 +115,19 @@ def test_a_file_that_fits_is_no_runaway_however_fast_it_is_written(
     reserve_mb: int, free_mb: int, taken_mb: int
 ) -> None:
     level = Level(free_mb * MB, reserve_mb * MB, rate=1000 * MB)
-    assert not level.is_runaway(taken_mb * MB)
+    assert not level.is_runaway(taken_mb * MB, measuring_s=0.01)
     assert level.is_runaway(4 * free_mb * MB)
 
 
 @pytest.mark.parametrize(("free_mb", "taken_mb"), [(8, 22), (1, 29), (10, 69)])
 def test_uploads_may_take_the_rest_of_a_small_disk(free_mb: int, taken_mb: int) -> None:
     assert not Level(free_mb * MB, 100 * MB).is_runaway(taken_mb * MB)
+
+
+def test_a_slow_measurement_brings_the_stop_forward_only_after_half_a_reserve() -> None:
+    level = Level(400 * MB, 1000 * MB, rate=200 * MB)
+    assert not level.is_runaway(499 * MB, measuring_s=1)
+    assert level.is_runaway(500 * MB, measuring_s=1)
 
 
 def test_the_rate_of_new_files_counts_only_after_half_a_reserve() -> None:
