@@ -9,6 +9,7 @@ import math
 import shutil
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -60,6 +61,7 @@ class NodeUpgrader:
         self._machines: dict[str, _Machine] = {}  # by the id of their node
         self._members: dict[str, Member] = {}
         self._steps: list[UpgradeStep] = []
+        self._returned: dict[str, str] = {}  # by id: the release that a node had before its last
         self._swarm: dict[str, Any] = {}  # the cluster when the plan was made
         self._unlock_key = ""
         self._backup: Path | None = None
@@ -73,11 +75,12 @@ class NodeUpgrader:
         self._examined.append(_Machine(login, facts))
 
     def unexamined(self) -> list[Member]:
-        """Return the nodes with an older release whose machines were not examined."""
+        """Return the nodes that are older or not back, and whose machines were not examined."""
         members = self._first_members()
         known = [upgrade_plan.identify(one.facts, members) for one in self._examined]
         others = (one for one in members.values() if one not in known)
-        return [one for one in upgrade_plan.in_order(others) if is_older(one.release, VERSION)]
+        due = (one for one in others if is_older(one.release, VERSION) or not one.is_working)
+        return upgrade_plan.in_order(due)
 
     def plan(self) -> None:
         """Check the cluster and the machines, and say what will be done. Changes nothing."""
@@ -291,7 +294,20 @@ class NodeUpgrader:
                 raise CliError(f"{self._members[min(removed)].name} has left the cluster meanwhile")
             member = upgrade_plan.in_order(members[id] for id in left)[0]
             self._upgrade_node(member, step.release)
+            self._check_returned()
             left.remove(member.id)
+
+    def _check_returned(self) -> None:
+        """Stop if a node has failed after its return, as a release can crash after a while."""
+        members = self._wait(self._fetch_members)
+        for id, before in self._returned.items():
+            if id in members and not members[id].is_working:
+                member = self._members[id]
+                try:
+                    self._wait(partial(self._check_node, id, member.release))
+                except CliError as error:
+                    message = self._stop_message(member, before, member.release, error)
+                    raise CliError(message) from error
 
     def _upgrade_node(self, member: Member, release: str) -> None:
         """Install `release` unless the node has it, and wait until the node works with it."""
@@ -305,7 +321,8 @@ class NodeUpgrader:
             self._wait(lambda: self._check_daemon(login, release))
             self._wait(lambda: self._check_node(member.id, release))
         except CliError as error:
-            raise CliError(self._stop_message(member, release, error)) from error
+            raise CliError(self._stop_message(member, before, release, error)) from error
+        self._returned[member.id] = before
         self._members[member.id] = member._replace(release=release)
         self._say(f"{member.name}: is ready with {release}")
 
@@ -335,9 +352,8 @@ class NodeUpgrader:
         if not member.is_working:
             raise CliError("it has no vote as a manager" if member.is_ready else "it is not ready")
 
-    def _stop_message(self, member: Member, release: str, error: CliError) -> str:
+    def _stop_message(self, member: Member, before: str, release: str, error: CliError) -> str:
         login, facts = self._machines[member.id]
-        before = self._members[member.id].release
         lines = [
             f"{member.name} has not returned with {release}: {error}",
             "The upgrade has stopped here, and no further node was changed.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import shlex
 import sys
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     type=DURATION,
     default="5m",
     show_default=True,
-    help="Stop if a node is not back this long after its installation.",
+    help="Stop if a node is not back this long after its installation; 0 waits without a limit.",
 )
 @click.argument("machines", metavar="[[USER@]HOST[:PORT]]...", nargs=-1)
 @pass_client
@@ -87,7 +88,7 @@ def upgrade(
     options = UpgradeOptions(
         packages=ReleasePackages(packages, find_clone()),
         backup_directory=backup_dir.resolve(),
-        timeout_s=timeout / 1e9,
+        timeout_s=timeout / 1e9 or math.inf,
         shows_key=sys.stdout.isatty(),
     )
     upgrader = NodeUpgrader(options=options, client=client, say=click.echo)

@@ -1,0 +1,103 @@
+"""`node upgrade` restarts no further node while one that has the new release is away."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cli.client.errors import CliError
+from cli.machines import upgrade_plan, upgrader
+from cli.machines.machine_facts import MachineFacts
+from cli.machines.upgrade_plan import Member
+from common.release_versions import FLOOR
+from common.version import VERSION
+
+MANAGER = {"is_manager": True, "has_vote": True}
+
+
+class Cluster(upgrader.NodeUpgrader):
+    """An upgrader whose machines are a table. `dies` fails right after its return."""
+
+    def __init__(self, *members: Member, dies: str = "") -> None:
+        packages = SimpleNamespace(
+            can_get=lambda *_: True,
+            is_at_hand=lambda *_: True,
+            get=lambda *_: SimpleNamespace(data=b""),
+        )
+        options = upgrader.UpgradeOptions(packages, Path(), timeout_s=0, shows_key=False)
+        super().__init__(options=options, client=None, say=lambda _: None)
+        self.nodes = {member.id: member for member in members}
+        self.dies = dies
+        self.installed: list[str] = []
+
+    def run(self) -> None:
+        self._add(self.nodes["m1"])
+        for member in self.unexamined():
+            self._add(member)
+        self.plan()
+        self.apply()
+
+    def _add(self, member):
+        facts = MachineFacts(
+            name=member.name,
+            node_id=member.id,
+            release=member.release,
+            package="shoal",
+            state="active",
+            arch="amd64",
+            systemd=True,
+            is_manager=member.is_manager,
+        )
+        self._examined.append(upgrader._Machine(SimpleNamespace(name=member.name), facts))
+
+    def _fetch_members(self):
+        found = dict(self.nodes)
+        if self.dies in self.installed:
+            self.nodes[self.dies] = found[self.dies]._replace(is_ready=False, has_vote=False)
+        return found
+
+    def _ask(self, request):
+        return {"Release": FLOOR, "Spec": {}}
+
+    def _install(self, login, package, release):
+        self.installed.append(login.name)
+        self.nodes[login.name] = self.nodes[login.name]._replace(release=release)
+
+    def _do_nothing(self, *_):
+        pass
+
+    _back_up = _replace_choice = _check_daemon = _do_nothing
+
+
+@pytest.fixture(autouse=True)
+def suitable_machines(monkeypatch):
+    monkeypatch.setattr(upgrade_plan, "system_blockers", lambda _: ())
+
+
+def node(name, release=FLOOR, **more):
+    return Member(name, name, name, release, **more)
+
+
+def managers():
+    return node("m1", is_leader=True, **MANAGER), node("m2", **MANAGER), node("m3", **MANAGER)
+
+
+def test_followers_come_before_the_leader():
+    cluster = Cluster(*managers())
+    cluster.run()
+    assert cluster.installed == ["m2", "m3", "m1"]
+
+
+def test_a_manager_that_fails_after_its_return_stops_the_upgrade():
+    cluster = Cluster(*managers(), dies="m2")
+    with pytest.raises(CliError, match=f"(?s)m2 has not returned.*The way back to {FLOOR}"):
+        cluster.run()
+    assert cluster.installed == ["m2"]
+
+
+def test_a_second_run_does_not_pass_over_a_worker_that_has_not_returned():
+    leader = node("m1", VERSION, is_leader=True, **MANAGER)
+    cluster = Cluster(leader, node("w1", VERSION, is_ready=False), node("w2"))
+    with pytest.raises(CliError, match="w1 has not returned"):
+        cluster.run()
+    assert cluster.installed == []
