@@ -1,4 +1,8 @@
-"""Finds the losses that only the checkout shows, and the leader cannot see. Does no I/O."""
+"""Finds the losses that only the checkout shows, and the leader cannot see. Does no I/O.
+
+They depend on the sender's shell and options, and on env files that are not sent. All other rules
+about losses are the leader's: see `manager/deployments/losses.py`.
+"""
 
 import os.path
 import shlex

@@ -23,6 +23,7 @@ from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import collect_stack_inputs, stored_source, unsafe_variable_uses
 from common.errors import Invalid
 from common.model.base import to_builtins
+from common.model.extension_labels import DEVICES
 from common.model.stack_inputs import ContentOptions
 
 if TYPE_CHECKING:
@@ -142,12 +143,22 @@ def _inputs(
     return dict(to_builtins(inputs))
 
 
+def _uses_host_paths(stack: Spec) -> bool:
+    """Whether a service has a bind mount or a device."""
+    specs = stack["Services"]
+    return any(DEVICES in spec.get("Labels", ()) for spec in specs) or any(
+        mount.get("Type") == "bind"
+        for spec in specs
+        for mount in spec["TaskTemplate"]["ContainerSpec"].get("Mounts", ())
+    )
+
+
 def _resolve_paths(
     client: Client | None, project: Project, spec: Spec, deployed: DeployedStack, choices: Choices
 ) -> list["ResolvedPath"]:
     """Raise Invalid with the problems of the files and paths, and those of the cluster."""
     paths: list[ResolvedPath] = []
-    if choices.path_flags or "x-shoal" in project.tree or preflight.uses_host_paths(spec):
+    if choices.path_flags or "x-shoal" in project.tree or _uses_host_paths(spec):
         # Imported here, as it takes long.
         from cli.project_paths.resolve_mounts import resolve_relative_mounts
 

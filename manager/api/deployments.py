@@ -40,7 +40,13 @@ from common.readiness_verdict import VerdictState
 from common.version import VERSION
 from manager.access import quotas
 from manager.access.authorization import authorize_changes
-from manager.api import admission, deployment_steps, service_warnings, stack_variables
+from manager.api import (
+    admission,
+    deployment_steps,
+    legacy_bind_paths,
+    service_warnings,
+    stack_variables,
+)
 from manager.api.stacks import StackChanges, Stacks, remove_stack_object
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
@@ -58,6 +64,7 @@ from manager.deployments import (
 )
 from manager.deployments.contents import DeploymentContents
 from manager.deployments.describe import DeploymentInfo, describe_deployment
+from manager.deployments.losses import Proposal
 from manager.deployments.overtaking import overtaken_reason
 from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
@@ -167,18 +174,73 @@ class Deployments:
             10 * tasks, lambda: describe_deployment(view, deployment, self._clock.now())
         )
 
-    def prepare_spec(self, spec: StackSpec) -> StackSpec:
-        """Return `spec` as it is deployed. Raises the errors of `Stacks.prepare_spec`."""
+    def prepare(self, request: DeploymentRequest) -> Proposal:
+        """Prepare the spec of a request. Raises Conflict, and as `Stacks.prepare_spec` does."""
+        legacy_bind_paths.check_binds_keep_data(self._store.view(), request.stack)
+        return Proposal(replace(request, stack=self._prepare_spec(request.stack)))
+
+    def prepare_at_once(self, spec: StackSpec) -> StackSpec:
+        """Like `prepare`, for `deploy_at_once`."""
+        legacy_bind_paths.check_binds_keep_data(self._store.view(), spec)
+        return self._stacks.prepare_spec(spec)
+
+    async def prepare_rollback(self, stack: str, request: RollbackRequest) -> Proposal:
+        """Like `prepare`, for the dry run of a rollback. Raises the errors of `roll_back`."""
+        target = _rollback_target(self._store.view(), stack, request)
+        with acting_as(None):  # as the transaction of a rollback sees it
+            whole = self._store.view()
+        return await self._stacks.in_thread_if_large(
+            contents.unpack(target).stack, lambda _: self._prepare_rollback(whole, target, request)
+        )
+
+    def _prepare_spec(self, spec: StackSpec) -> StackSpec:
         spec = self._stacks.prepare_spec(spec)
         return replace(spec, services=admission.admit_deployment(spec.services))
 
-    async def deploy(self, request: DeploymentRequest) -> DeployResponse:
+    def _prepare_rollback(
+        self, view: View, target: Deployment, request: RollbackRequest
+    ) -> Proposal:
+        spec = contents.rollback_spec(view, target)
+        if request.stack is not None:  # that of `target`, with other variables
+            legacy_bind_paths.check_binds_keep_data(view, request.stack)
+            spec = contents.with_data_of(request.stack, spec)
+            spec, _ = variable_losses.review_deployment(view, spec, overwrite=True)
+        spec = self._prepare_spec(spec)
+        version_changes.check(view, spec, {})
+        asked = DeploymentRequest(
+            stack=spec,
+            message=request.message or target.message,
+            request_id=request.request_id,
+            author=request.author,
+            notes=target.notes,
+        )
+        return Proposal(asked, target, is_chosen=bool(request.to))
+
+    def dry_run(self, tx: Tx, proposal: Proposal) -> DryRun:
+        """Make all changes of a deployment or a rollback at once. `tx` is a copy of the store."""
+        review = losses.review_proposal(tx, proposal)
+        parts = self._write_at_once(tx, proposal, review.spec)
+        return DryRun(parts, review.losses(tx))
+
+    def list_losses(self, proposal: Proposal) -> list[Loss]:
+        """Return the losses of `dry_run` that the caller may see, without judging its rights."""
+        view = self._store.view()
+        review = losses.review_proposal(view, proposal)
+        if review.starting:  # otherwise, a rehearsal can show no more
+            wanted = Tx(view.fork(), view.version, self._clock.now(), PROVISIONAL)
+            with contextlib.suppress(ShoalError):  # the request's own rehearsal will refuse it
+                self._write_at_once(wanted, proposal, review.spec)
+                return review.losses(wanted)
+        return review.spec_losses
+
+    async def deploy(self, proposal: Proposal) -> DeployResponse:
         """Start a deployment. Raises the errors of `Stacks.deploy`; nothing has changed then."""
+        request = proposal.request
+        spec = proposal.spec
         _check(request)
-        spec = await self._stacks.in_thread_if_large(request.stack, self.prepare_spec)
 
         def begin(tx: Tx) -> _StartResult:
-            review = _review(tx, spec, request)
+            review = losses.review_proposal(tx, proposal)
             expires = expiry.after_deployment(tx, review.spec, request.expires, tx.now)
             started = self._begin(tx, review.spec, request, untrusted=_untrusted(spec))
             expiry.store_expiry(tx, spec.name, expires)
@@ -191,9 +253,10 @@ class Deployments:
 
     async def deploy_at_once(self, spec: StackSpec, *, prune: bool) -> StackChanges:
         """Write the prepared `spec` without an order or a history, if that loses nothing."""
+        proposal = Proposal(DeploymentRequest(stack=spec, prune=prune))
 
         def write(tx: Tx) -> StackChanges:
-            review = losses.review_deployment(tx, spec, prune=prune)
+            review = losses.review_proposal(tx, proposal)
             if review.spec_losses or review.starting:
                 wanted = _copy(tx)
                 self._stacks.write_objects(wanted, review.spec, prune=prune)
@@ -202,18 +265,6 @@ class Deployments:
             return self._stacks.write_objects(tx, review.spec, prune=prune)
 
         return await self._stacks.commit(write, spec)
-
-    async def list_losses(self, request: DeploymentRequest) -> list[Loss]:
-        """Return what a deployment would lose. Raises the errors of `prepare_spec`."""
-        view = self._store.view()
-
-        def read(spec: StackSpec) -> list[Loss]:
-            review = _review(view, self.prepare_spec(spec), request)
-            expiry.after_deployment(view, review.spec, request.expires, self._clock.now())
-            rehearse = functools.partial(self._rehearse, spec=review.spec, prune=request.prune)
-            return self._list_losses(view, review, rehearse)
-
-        return await self._stacks.in_thread_if_large(request.stack, read)
 
     def images_by_deployment(self, stack: str) -> dict[int, set[str]]:
         """Return the images that a rollback to each number would need, and no service has now."""
@@ -234,30 +285,6 @@ class Deployments:
                 return _rollback_target(view, stack, request).number
         return 0
 
-    async def list_rollback_losses(self, stack: str, request: RollbackRequest) -> list[Loss]:
-        """Return what a rollback would lose. Raises the errors of `roll_back`."""
-        view = self._store.view()
-        target = _rollback_target(view, stack, request)
-
-        def read(_: StackSpec) -> list[Loss]:
-            review = self._review_rollback(view, target, request)
-            return self._list_losses(view, review, lambda tx: self._restore(tx, target, review))
-
-        return await self._stacks.in_thread_if_large(contents.unpack(target).stack, read)
-
-    def _list_losses(
-        self, view: View, review: losses.Review, rehearse: Callable[[Tx], object]
-    ) -> list[Loss]:
-        """Return the losses of `review`. It is rehearsed only if that can show more of them."""
-        if not review.starting:
-            return review.spec_losses
-        wanted = Tx(view.fork(), view.version, self._clock.now(), PROVISIONAL)
-        try:
-            rehearse(wanted)
-        except ShoalError:  # the deployment's own rehearsal will refuse it
-            return review.spec_losses
-        return review.losses(wanted)
-
     async def roll_back(self, stack: str, request: RollbackRequest) -> DeployResponse:
         """Start a deployment with the specs of an earlier one. Raises the errors of `deploy`."""
         _check(request)
@@ -270,28 +297,6 @@ class Deployments:
             spec = contents.rollback_spec(view, target)
         with stack_variables.impersonate_author(request.stack or StackSpec()):
             return await self._start(spec, request, write)
-
-    def dry_run(
-        self, tx: Tx, spec: StackSpec, *, prune: bool, overwrite_env: bool = False
-    ) -> DryRun:
-        """Make all changes of a deployment at once, for a dry run."""
-        review = losses.review_deployment(tx, spec, prune=prune, overwrite_env=overwrite_env)
-        unnumbered = replica_counts.services_omitting_replicas(review.spec)
-        keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
-        spec = replica_counts.with_current_replicas(tx, review.spec, keep_scale)
-        parts = self._rehearse(tx, spec, prune=prune)
-        if any(part.action != "keep" for part in parts):
-            for part in parts:
-                if (part.kind, part.action) == ("service", "keep"):
-                    deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
-        return DryRun(parts, review.losses(tx))
-
-    def dry_run_rollback(self, tx: Tx, stack: str, request: RollbackRequest) -> DryRun:
-        """Make all changes of a rollback at once, for a dry run."""
-        target = _rollback_target(self._store.visible_view(tx), stack, request)
-        review = self._review_rollback(tx, target, request)
-        parts = self._restore(tx, target, review)
-        return DryRun(parts, review.losses(tx))
 
     async def _start(
         self, spec: StackSpec, request: DeploymentOptions, begin: Callable[[Tx], _StartResult]
@@ -327,32 +332,17 @@ class Deployments:
             warnings=await run_cpu_bound(50 * len(deployment.steps), warnings),
         )
 
-    def _review_rollback(
-        self, view: View, target: Deployment, request: RollbackRequest
-    ) -> losses.Review:
-        spec = contents.rollback_spec(view, target)
-        if request.stack is not None:  # that of `target`, with other variables
-            spec = contents.with_data_of(request.stack, spec)
-            spec, _ = variable_losses.review_deployment(view, spec, overwrite=True)
-        spec = self.prepare_spec(spec)
-        version_changes.check(view, spec, {})
-        return losses.review_rollback(view, spec, is_chosen=bool(request.to))
-
     def _roll_back(
         self, tx: Tx, stack: str, request: RollbackRequest, *, is_automatic: bool = False
     ) -> _StartResult:
         """An automatic rollback needs no yes: the sender of the failed deployment has given it."""
         target = _rollback_target(tx, stack, request)
-        review = self._review_rollback(tx, target, request)
+        proposal = self._prepare_rollback(tx, target, request)
+        review = losses.review_proposal(tx, proposal)
         _free_proxy_ports(tx, review.spec)
-        asked = DeploymentRequest(
-            message=request.message or target.message,
-            request_id=request.request_id,
-            author=request.author,
-            notes=target.notes,
-        )
         # The specs of `target` were authorized, but not with other variables.
-        started = self._begin(tx, review.spec, asked, target, untrusted=_untrusted(request.stack))
+        untrusted = _untrusted(request.stack)
+        started = self._begin(tx, review.spec, proposal.request, target, untrusted=untrusted)
         if not is_automatic:
             losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
         elif stopped := review.stopped_starts(started.wanted):
@@ -362,8 +352,23 @@ class Deployments:
             )
         return started
 
-    def _restore(self, tx: Tx, target: Deployment, review: losses.Review) -> StackChanges:
-        spec = review.spec
+    def _write_at_once(self, tx: Tx, proposal: Proposal, spec: StackSpec) -> StackChanges:
+        """Write the result of all steps to a copy of the store. `spec` is the reviewed one."""
+        if proposal.target is not None:
+            return self._restore(tx, proposal.target, spec)
+        request = proposal.request
+        expiry.after_deployment(tx, spec, request.expires, tx.now)  # for its errors
+        unnumbered = replica_counts.services_omitting_replicas(spec)
+        keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
+        spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
+        parts = self._rehearse(tx, spec, prune=request.prune)
+        if any(part.action != "keep" for part in parts):
+            for part in parts:
+                if (part.kind, part.action) == ("service", "keep"):
+                    deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
+        return parts
+
+    def _restore(self, tx: Tx, target: Deployment, spec: StackSpec) -> StackChanges:
         _free_proxy_ports(tx, spec)
         keep = replica_counts.services_keeping_scale(
             tx, spec.name, replica_counts.stored_unset_replicas(contents.unpack(target))
@@ -522,7 +527,7 @@ class Deployments:
         for target in history.successful_deployments(earlier)[:1]:
             back = _copy(wanted)
             try:
-                self._restore(back, target, self._review_rollback(back, target, RollbackRequest()))
+                self.dry_run(back, self._prepare_rollback(back, target, RollbackRequest()))
                 _judge(wanted, back)
             except ShoalError as error:
                 error.args = (f"no rollback to deployment {target.number} is possible: {error}",)
@@ -562,12 +567,6 @@ def _check(request: DeploymentOptions) -> None:
             f"RequestID or Notes is too long: at most {NOTES_MAX} notes, and {ID_MAX} characters "
             "in each text"
         )
-
-
-def _review(view: View, spec: StackSpec, request: DeploymentRequest) -> losses.Review:
-    return losses.review_deployment(
-        view, spec, prune=request.prune, overwrite_env=request.overwrite_env
-    )
 
 
 def _rollback_target(view: View, stack: str, request: RollbackRequest) -> Deployment:

@@ -3,9 +3,11 @@
 It has no rules of its own: it rehearses each part of the stack alone, on a copy of the store.
 """
 
+import contextlib
 import datetime as dt
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -14,7 +16,7 @@ from common.errors import NotFound, ShoalError, suppressing_contextmanager
 from common.ids import IdGenerator
 from common.model.access_control import ImageAccessUnverified
 from common.model.caller_context import acting_as, non_admin_caller
-from common.model.deployment import DeploymentRequest
+from common.model.deployment import DeploymentRequest, Loss
 from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
@@ -25,6 +27,7 @@ from manager.access.stack_ownership import admin_only_error
 from manager.api.api import Api
 from manager.api.stacks import Stacks, put_service, remove_stack_object
 from manager.deployments.contents import spec_image
+from manager.deployments.losses import Proposal
 from manager.orchestrator import service_conflicts
 from manager.queries.stacks import stack_objects
 from manager.store.change import PROVISIONAL
@@ -35,31 +38,45 @@ _TRIALS_MAX = 20  # for the ports, networks, secrets or configs of one service
 _ERRORS_MAX = 50
 
 
-def list_validation_errors(
+class Accepted(NamedTuple):
+    """A deployment that would start after a yes to its `losses`."""
+
+    proposal: Proposal
+    losses: Sequence[Loss]
+
+
+class Refused(NamedTuple):
+    """The first error of a deployment, and the texts of all."""
+
+    error: ShoalError
+    texts: Sequence[str]
+
+
+def validate_deployment(
     store: Store, api: Api, asked: DeploymentRequest, now: dt.datetime
-) -> tuple[ShoalError | None, list[str]]:
-    """Return the first error of a deployment, and the texts of all. Its images need not exist."""
+) -> Accepted | Refused:
+    """Rehearse a deployment with the rights of its sender. Its images need not exist."""
     with acting_as(None):
         view = store.view()
-    spec, prune = asked.stack, asked.prune
+    deployments = api.deployments
+    spec = asked.stack
     if non_admin_caller() is not None:
         spec = _with_deployed_images(view, spec)
     try:
-        whole = api.deployments.prepare_spec(spec)
-        store.run_authorized(
-            lambda tx: api.deployments.dry_run(
-                tx, whole, prune=prune, overwrite_env=asked.overwrite_env
-            ),
-            _copy(view, now),
-        )
-    except ImageAccessUnverified:
-        pass  # the deployment itself has the real images, and their credentials
+        judged = deployments.prepare(replace(asked, stack=spec))
+        # The deployment itself has the real images, and their credentials.
+        with contextlib.suppress(ImageAccessUnverified):
+            run = store.run_authorized(lambda tx: deployments.dry_run(tx, judged), _copy(view, now))
+            if spec == asked.stack:
+                return Accepted(judged, run.losses)
+        # The losses depend on the real images.
+        proposal = judged if spec == asked.stack else deployments.prepare(asked)
+        return Accepted(proposal, deployments.list_losses(proposal))
     except ShoalError as error:
-        others = _of_parts(_copy(view, now), api.stacks, spec, prune=prune)
+        others = _of_parts(_copy(view, now), api.stacks, spec, prune=asked.prune)
         # A part's error may be the same one with a remedy.
         is_listed = any(text.startswith(str(error)) for text in others)
-        return error, others if is_listed else [str(error), *others]
-    return None, []
+        return Refused(error, others if is_listed else [str(error), *others])
 
 
 def _with_deployed_images(view: View, stack: StackSpec) -> StackSpec:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from common.errors import Conflict
-from common.model.deployment import Loss
+from common.model.deployment import Deployment, DeploymentRequest, Loss
 from common.model.stack import StackSpec
 from common.model.task import Task
 from manager.deployments import (
@@ -20,6 +20,18 @@ from manager.deployments import (
 from manager.store.view import View
 
 _NAMED_MAX = 10
+
+
+class Proposal(NamedTuple):
+    """A deployment or a rollback whose spec is prepared. `Deployments` makes them."""
+
+    request: DeploymentRequest
+    target: Deployment | None = None  # to which a rollback goes
+    is_chosen: bool = False  # the sender has named `target`, and so has chosen its variables
+
+    @property
+    def spec(self) -> StackSpec:
+        return self.request.stack
 
 
 class Review(NamedTuple):
@@ -39,31 +51,21 @@ class Review(NamedTuple):
         return [*self.spec_losses, *dict.fromkeys(stopped)]
 
 
-def review_deployment(
-    view: View, spec: StackSpec, *, prune: bool, overwrite_env: bool = False
-) -> Review:
-    """Complete the prepared `spec` with what it takes over from the deployed stack."""
-    spec, variables = variable_losses.review_deployment(view, spec, overwrite=overwrite_env)
-    return _review(view, spec, variables, prune=prune, is_rollback=False)
-
-
-def review_rollback(view: View, spec: StackSpec, *, is_chosen: bool) -> Review:
-    """Like `review_deployment`, for the spec of an earlier deployment.
-
-    `is_chosen`: the sender has named its number, and so has chosen its variables.
-    """
-    spec = data_losses.carry_renames(view, spec)
-    spec = variable_losses.carry_options(view, spec)
-    variables = [] if is_chosen else variable_losses.rollback_losses(view, spec)
-    return _review(view, spec, variables, prune=True, is_rollback=True)
-
-
-def _review(
-    view: View, spec: StackSpec, variables: list[Loss], *, prune: bool, is_rollback: bool
-) -> Review:
+def review_proposal(view: View, proposal: Proposal) -> Review:
+    """Complete the spec with what it takes over from the deployed stack, and find its losses."""
+    request = proposal.request
+    is_rollback = proposal.target is not None
+    if is_rollback:
+        spec = data_losses.carry_renames(view, proposal.spec)
+        spec = variable_losses.carry_options(view, spec)
+        variables = [] if proposal.is_chosen else variable_losses.rollback_losses(view, spec)
+    else:
+        spec, variables = variable_losses.review_deployment(
+            view, proposal.spec, overwrite=request.overwrite_env
+        )
     spec, files = project_files.complete(view, spec, is_rollback=is_rollback)
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
-    data = data_losses.find(view, spec, prune=prune, is_rollback=is_rollback)
+    data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
     return Review(spec, [*data, *files, *variables], unfinished_starts.find(view, spec.name))
 
 

@@ -99,7 +99,8 @@ class Cluster(World):
                     self.too_early.append(task.name)
 
     async def start(self, spec, **more):
-        return (await self.deployments.deploy(DeploymentRequest(stack=spec, **more))).deployment
+        proposal = self.deployments.prepare(DeploymentRequest(stack=spec, **more))
+        return (await self.deployments.deploy(proposal)).deployment
 
     async def ended(self, number):
         def has_ended(view):

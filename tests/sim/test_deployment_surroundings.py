@@ -9,6 +9,7 @@ from common.errors import Conflict, Forbidden
 from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import Cluster
+from common.model.deployment import DeploymentRequest
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
 from common.model.node import Availability
@@ -87,8 +88,8 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
             await secrets.create(replace(own, name="s_login"))
         await secrets.create(replace(own, name="s_other"))
         # Its own deployment ends that of the admin.
-        spec = cluster.deployments.prepare_spec(stack(3))
-        await cluster.api.planner.plan(lambda tx: cluster.deployments.dry_run(tx, spec, prune=True))
+        proposal = cluster.deployments.prepare(DeploymentRequest(stack=stack(3)))
+        await cluster.api.planner.plan(lambda tx: cluster.deployments.dry_run(tx, proposal))
         await cluster.start(stack(3))
         await secrets.rotate("s_key", own)
     cluster.leader.start()

@@ -15,7 +15,7 @@ from common.ids import IdGenerator
 from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
-from common.model.deployment import Deployment
+from common.model.deployment import Deployment, DeploymentRequest
 from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON, SOURCES
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
@@ -243,7 +243,7 @@ async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cl
     """That is how earlier clients deploy, and how `service update` works."""
 
     def with_job(version):
-        return cluster.deployments.prepare_spec(stack(version))
+        return cluster.deployments.prepare(DeploymentRequest(stack=stack(version))).spec
 
     for version in (1, 2, 3):
         await cluster.api.stacks.deploy(with_job(version))
@@ -254,7 +254,9 @@ async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cl
 
 
 async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(cluster):
-    await cluster.api.stacks.deploy(cluster.deployments.prepare_spec(stack(1)))
+    await cluster.api.stacks.deploy(
+        cluster.deployments.prepare(DeploymentRequest(stack=stack(1))).spec
+    )
     await asyncio.sleep(60)
     cluster.agents.fails["web:2"] = TaskState.FAILED
     ended = await cluster.deploy(stack(2), rollback_on_failure=True)
@@ -277,7 +279,9 @@ async def test_a_rollback_to_the_stack_as_found_does_not_run_its_migration(clust
 async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster):
     secrets = *stack(1).secrets, SecretSpec(name="s_old", data=b"x")
     await cluster.api.stacks.deploy(
-        cluster.deployments.prepare_spec(replace(stack(1), secrets=secrets))
+        cluster.deployments.prepare(
+            DeploymentRequest(stack=replace(stack(1), secrets=secrets))
+        ).spec
     )
     await asyncio.sleep(60)
     cluster.agents.fails["web:2"] = TaskState.FAILED

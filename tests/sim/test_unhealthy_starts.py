@@ -122,13 +122,19 @@ async def test_a_change_of_a_stateful_service_that_is_starting_needs_a_yes(clust
     with pytest.raises(Conflict, match="s_db has not been healthy yet"):
         await cluster.start(stack(2, replicas=0))
     assert wanted_task(cluster).id == task_id
-    [loss] = await cluster.deployments.list_losses(DeploymentRequest(stack=stack(3)))
-    assert await cluster.deployments.list_rollback_losses("s", RollbackRequest()) == [loss]
+    deployments = cluster.deployments
+    proposal = deployments.prepare(DeploymentRequest(stack=stack(3)))
+    rollback = await deployments.prepare_rollback("s", RollbackRequest())
+    [loss] = deployments.list_losses(proposal)
+    assert deployments.list_losses(rollback) == [loss]
     planned = []
     await cluster.api.planner.plan(
-        lambda tx: planned.extend(cluster.deployments.dry_run(tx, stack(3), prune=True).losses)
+        lambda tx: planned.extend(deployments.dry_run(tx, proposal).losses)
     )
-    assert planned == [loss]
+    await cluster.api.planner.plan(
+        lambda tx: planned.extend(deployments.dry_run(tx, rollback).losses)
+    )
+    assert planned == [loss, loss]
     cluster.agents.starts_s = 0.1
     assert (await cluster.deploy(stack(3), accepted_losses=(loss.id,))).state == "succeeded"
 

@@ -119,9 +119,7 @@ def deploy(
     deployed = loaded.checkout.deployed
     if expires is not None:
         loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
-    losses = []
-    if expires or preflight.is_needed(spec, loaded.stack.builds, deployed):
-        losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
+    losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
     consent.confirm([*losses, *loaded.losses], loaded.doubts, is_accepted=accept_losses)
     if loaded.stack.builds:
         _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)

@@ -21,7 +21,7 @@ from cli.output import format as fmt
 from common.compose import stack_spec
 from common.compose.project import Project
 from common.errors import Invalid
-from common.model.deployment import VARIABLE, Loss
+from common.model.deployment import Loss
 
 _NOTES_MAX = 200  # as many as a deployment stores
 
@@ -105,7 +105,7 @@ def load_stack(
             stack = pipeline.prepare_stack(client, project, deployed, choices)
         finally:  # a note may have the cause of an error
             digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
-        losses = checkout_losses.find_losses(checkout, stack.spec)
+        losses = [] if options.overwrite_env else checkout_losses.find_losses(checkout, stack.spec)
         doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec)
         fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
         for note in checkout_losses.shell_notes(checkout):
@@ -132,10 +132,8 @@ def load_stack(
     for note in images.notes:
         _note(note)
     request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
-    if options.overwrite_env:
-        losses = [loss for loss in losses if loss.kind != VARIABLE]
-        if deployed.checks_losses:
-            request["OverwriteEnv"] = True
+    if options.overwrite_env and deployed.checks_losses:
+        request["OverwriteEnv"] = True
     return LoadedStack(checkout, stack, request, losses, doubts, digests, source)
 
 

@@ -5,15 +5,16 @@ Import it on first use: only managers need what it imports.
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 
 from common.audit_context import current_audit_context
 from common.cpu_offload import run_cpu_bound
 from common.errors import Forbidden, Hidden, Invalid, ShoalError
 from common.model.caller_context import acting_as, non_admin_caller
-from common.model.deployment import DeploymentRequest
+from common.model.deployment import DeploymentRequest, Loss
 from common.model.node import Node
 from common.model.stack import StackSpec
-from manager.api.stack_validation import list_validation_errors
+from manager.api.stack_validation import Accepted, Refused, validate_deployment
 from manager.diagnosis import preflight
 from manager.volume_operations.host_path_query import query_host_paths
 from node.api.cluster import spec_validation
@@ -39,24 +40,30 @@ async def check_node_requirements(daemon: Backend, stack: StackSpec) -> prefligh
     return preflight.PreflightReport()
 
 
-async def check_deployment(daemon: Backend, asked: DeploymentRequest) -> preflight.PreflightReport:
-    """Like `check_node_requirements`, plus each error that would refuse the request."""
+async def check_deployment(
+    daemon: Backend, asked: DeploymentRequest
+) -> tuple[preflight.PreflightReport, Sequence[Loss]]:
+    """Like `check_node_requirements`, plus each error that would refuse it, or else its losses."""
     manager = leading_manager(daemon)
     api, now = manager.api, daemon.clock.now()
-    first, errors = await api.stacks.in_thread_if_large(
-        asked.stack, lambda _: list_validation_errors(manager.store, api, asked, now)
+    result = await api.stacks.in_thread_if_large(
+        asked.stack, lambda _: validate_deployment(manager.store, api, asked, now)
     )
-    if isinstance(first, Forbidden | Hidden):  # the client will not send the real request
-        current_audit_context().refusal = first
+    errors: list[str] = []
+    if isinstance(result, Refused):
+        errors += result.texts
+        if isinstance(result.error, Forbidden | Hidden):  # the client will not send the request
+            current_audit_context().refusal = result.error
     for spec in asked.stack.services:
         await asyncio.sleep(0)  # a stack can have thousands of services
         try:
             await spec_validation.check_service_specs([spec], daemon.config, api.services.get)
         except ShoalError as error:
             errors.append(str(error))
-    if not errors:
-        prepared = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
-        errors += await version_refusals(daemon, manager, prepared)
+    if isinstance(result, Accepted) and not errors:
+        errors += await version_refusals(daemon, manager, result.proposal.spec)
     found = await check_node_requirements(daemon, asked.stack)
     found.refusals[:0] = errors
-    return found
+    if isinstance(result, Refused) or found.refusals:
+        return found, ()
+    return found, result.losses

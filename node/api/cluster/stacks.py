@@ -27,8 +27,8 @@ from node.api.server.route import Route, json_response
 from node.api.server.streaming import JSON_LINES, stream_json_objects
 
 if TYPE_CHECKING:
-    from manager.api.deployments import DryRun
     from manager.deployments.describe import DeploymentInfo
+    from manager.deployments.losses import Proposal
     from manager.store.store import Tx
 
 
@@ -77,7 +77,7 @@ class StackRoutes:
         spec = await params.read_body(request, StackSpec)
         await _check(self._daemon, request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
-        prepared = await api.stacks.in_thread_if_large(spec, api.stacks.prepare_spec)
+        prepared = await api.stacks.in_thread_if_large(spec, api.deployments.prepare_at_once)
         await _check_versions(self._daemon, prepared)
         if not params.strict_flag(request, "dryRun"):
             done = await api.deployments.deploy_at_once(prepared, prune=prune)
@@ -86,7 +86,7 @@ class StackRoutes:
             for id in ids:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
-            warnings = await self._with_losses(warnings, prepared)
+            warnings = await self._with_data_warnings(warnings, prepared)
             return json_response({"Parts": done, "Warnings": warnings or None})
         return json_response(
             await self._plan(
@@ -96,7 +96,7 @@ class StackRoutes:
             )
         )
 
-    async def _with_losses(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
+    async def _with_data_warnings(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
         more = await data_loss_warnings.warnings_before_start(self._daemon, spec)
         return list(dict.fromkeys([*warnings, *more]))
 
@@ -113,22 +113,29 @@ class StackRoutes:
         planner = leading_manager(self._daemon).api.planner
         warn = service_warnings.for_deployment(spec) if lists_losses else None
         plan = await planner.plan(lambda tx: parts.extend(change(tx)), warn)
-        warnings = await self._with_losses(plan.warnings, spec) if spec else plan.warnings
+        warnings = await self._with_data_warnings(plan.warnings, spec) if spec else plan.warnings
         shown = to_builtins(replace(plan, warnings=()))
         return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 
-    async def _plan_with_losses(
-        self, dry_run: Callable[["Tx"], "DryRun"], spec: StackSpec | None = None
-    ) -> dict[str, Any]:
+    async def _review(self, proposal: "Proposal") -> dict[str, Any]:
+        """Return the plan and the losses of a deployment or a rollback."""
+        deployments = leading_manager(self._daemon).api.deployments
         losses: list[Loss] = []
 
         def change(tx: "Tx") -> Sequence[StackObjectChange]:
-            result = dry_run(tx)
+            result = deployments.dry_run(tx, proposal)
             losses.extend(result.losses)
             return result.parts
 
-        plan = await self._plan(change, spec)
+        plan = await self._plan(change, proposal.spec if proposal.target is None else None)
         return plan | {"Losses": _to_json(losses)}
+
+    async def _prepare(self, request: web.Request, asked: DeploymentRequest) -> "Proposal":
+        await _check(self._daemon, request, asked.stack)
+        api = leading_manager(self._daemon).api
+        return await api.stacks.in_thread_if_large(
+            asked.stack, lambda _: api.deployments.prepare(asked)
+        )
 
     async def list_deployments(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
@@ -190,12 +197,10 @@ class StackRoutes:
             return json_response(await self._dry_run(request, asked))
         if params.strict_flag(request, "checkOnly"):
             raise Invalid("checkOnly can only be used with dryRun")
-        await _check(self._daemon, request, asked.stack)
-        api = leading_manager(self._daemon).api
-        spec = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
-        await _check_versions(self._daemon, spec)
-        started = await api.deployments.deploy(asked)
-        warnings = await self._with_losses(started.warnings, spec)
+        proposal = await self._prepare(request, asked)
+        await _check_versions(self._daemon, proposal.spec)
+        started = await leading_manager(self._daemon).api.deployments.deploy(proposal)
+        warnings = await self._with_data_warnings(started.warnings, proposal.spec)
         return json_response(replace(started, warnings=tuple(warnings)))
 
     async def _dry_run(self, request: web.Request, asked: DeploymentRequest) -> dict[str, Any]:
@@ -205,30 +210,23 @@ class StackRoutes:
 
         _check_name(request, asked.stack)
         manager = leading_manager(self._daemon)
-        api = manager.api
         if params.strict_flag(request, "checkOnly"):
-            found = await stack_preflight.check_deployment(self._daemon, asked)
-            lost = [] if found.refusals else await api.deployments.list_losses(asked)
+            found, losses = await stack_preflight.check_deployment(self._daemon, asked)
             return {
                 "Problems": found.errors,
                 "IsRefused": bool(found.refusals),
                 "Risks": found.risks,
-                "Losses": _to_json(lost),
+                "Losses": _to_json(losses),
             }
         try:
-            await _check(self._daemon, request, asked.stack)
-            spec = await api.stacks.in_thread_if_large(asked.stack, api.deployments.prepare_spec)
-            plan = await self._plan_with_losses(
-                lambda tx: api.deployments.dry_run(
-                    tx, spec, prune=asked.prune, overwrite_env=asked.overwrite_env
-                ),
-                spec,
-            )
+            proposal = await self._prepare(request, asked)
+            plan = await self._review(proposal)
         except (Invalid, NotFound, NotSupported, Conflict, Forbidden) as error:
-            found = await stack_preflight.check_deployment(self._daemon, asked)
+            found, _ = await stack_preflight.check_deployment(self._daemon, asked)
             if any(text.startswith(str(error)) for text in found.errors):
                 error.args = ("\n".join(found.errors),)
             raise
+        spec = proposal.spec
         found = await stack_preflight.check_node_requirements(self._daemon, spec)
         found.refusals += await version_checks.version_refusals(self._daemon, manager, spec)
         conflicts = file_conflicts.warnings(manager.store.view(), spec.name)
@@ -243,7 +241,8 @@ class StackRoutes:
         asked = await params.read_body(request, RollbackRequest)
         if asked.stack is not None:
             await _check(self._daemon, request, asked.stack)
-        deployments = leading_manager(self._daemon).api.deployments
+        api = leading_manager(self._daemon).api
+        deployments = api.deployments
         number = deployments.rollback_number(name, asked)
         images = deployments.images_by_deployment(name).get(number, set())
         if await self._without_images({number: images}):
@@ -253,13 +252,13 @@ class StackRoutes:
             )
         if not params.strict_flag(request, "dryRun"):
             return json_response(await deployments.roll_back(name, asked))
-        if params.strict_flag(request, "checkOnly"):
-            losses = await deployments.list_rollback_losses(name, asked)
-            return json_response({"Losses": _to_json(losses)})
-        plan = await self._plan_with_losses(
-            lambda tx: deployments.dry_run_rollback(tx, name, asked)
+        proposal = await deployments.prepare_rollback(name, asked)
+        if not params.strict_flag(request, "checkOnly"):
+            return json_response(await self._review(proposal))
+        losses = await api.stacks.in_thread_if_large(
+            proposal.spec, lambda _: deployments.list_losses(proposal)
         )
-        return json_response(plan)
+        return json_response({"Losses": _to_json(losses)})
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         removed = await leading_manager(self._daemon).api.stacks.remove(request.match_info["name"])
@@ -293,9 +292,6 @@ async def _check_versions(daemon: Backend, prepared: StackSpec) -> None:
 
 
 async def _check(daemon: Backend, request: web.Request, spec: StackSpec) -> None:
-    from manager.api import legacy_bind_paths  # only managers need it
-
     _check_name(request, spec)
-    legacy_bind_paths.check_binds_keep_data(leading_manager(daemon).store.view(), spec)
     find = leading_manager(daemon).api.services.get
     await spec_validation.check_service_specs(spec.services, daemon.config, find)

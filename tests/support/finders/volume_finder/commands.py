@@ -120,7 +120,8 @@ class Commands:
         stack = StackSpec(name=STACK, services=tuple(specs))
         accepted = self._accept_losses(stack, prune=prune, is_rollback=False)
         request = DeploymentRequest(stack=stack, prune=prune, accepted_losses=accepted)
-        self._told((await self._cluster.api.deployments.deploy(request)).warnings)
+        deployments = self._cluster.api.deployments
+        self._told((await deployments.deploy(deployments.prepare(request))).warnings)
 
     async def _roll_back(self, name: str) -> None:
         view = self._cluster.store.view()
@@ -134,7 +135,7 @@ class Commands:
         self, stack: StackSpec, *, prune: bool, is_rollback: bool
     ) -> tuple[str, ...]:
         """Say yes to each volume that is left behind, because the user has chosen another one."""
-        spec = self._cluster.api.deployments.prepare_spec(stack)
+        spec = self._cluster.api.deployments.prepare(DeploymentRequest(stack=stack)).spec
         view = self._cluster.store.view()
         losses = data_losses.find(view, spec, prune=prune, is_rollback=is_rollback)
         for loss in losses:

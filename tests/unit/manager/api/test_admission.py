@@ -61,7 +61,8 @@ async def write_stack(api, *specs):
 
 
 async def deploy(api, *specs):
-    await api.deployments.deploy(DeploymentRequest(stack=StackSpec(name="s", services=specs)))
+    request = DeploymentRequest(stack=StackSpec(name="s", services=specs))
+    await api.deployments.deploy(api.deployments.prepare(request))
 
 
 async def roll_back_stack(api, spec):

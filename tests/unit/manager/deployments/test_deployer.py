@@ -18,7 +18,9 @@ async def test_a_busy_leader_takes_up_a_new_deployment_while_others_wait():
         spec = StackSpec(
             name=name, services=(build.service(f"{name}_web", replicas=replicas).spec,)
         )
-        await world.api.deployments.deploy(DeploymentRequest(stack=spec))
+        await world.api.deployments.deploy(
+            world.api.deployments.prepare(DeploymentRequest(stack=spec))
+        )
     deployer = Deployer(world.api.deployments, NoRoutes())
     deployer.load_state(world.store.view())
 

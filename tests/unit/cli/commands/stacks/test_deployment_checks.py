@@ -14,7 +14,7 @@ class Leader:
     def __init__(self):
         self.stack = {"Services": []}
         self.last = {"Number": 1, "State": "succeeded", "Notes": []}
-        self.digest, self.changes, self.problems, self.steps = "a", [], [], []
+        self.digest, self.problems, self.steps = "a", [], []
 
     def call(self, method, path, body=None, query=None, **_):
         if path.startswith("/distribution"):
@@ -26,7 +26,7 @@ class Leader:
             history = {
                 "TakesProjectFiles": True,
                 "Deployments": [self.last],
-                "Changes": self.changes,
+                "Changes": [],
             }
             services = [{"Spec": one} for one in self.stack["Services"]]
             return {"/services": services, "/shoal/stacks/s": self.stack}.get(path, history)
@@ -56,22 +56,10 @@ def leader(tmp_path, monkeypatch):
     return made
 
 
-def test_a_release_of_new_code_alone_is_not_checked_again(leader):
-    leader.run()
-    assert leader.steps == ["look up", "check", "build"]
-    assert leader.run().exit_code == 0
-    assert leader.steps == ["look up", "build"]
-
-
-@pytest.mark.parametrize("news", ["file", "image", "failure", "service", "bind", "device"])
-def test_any_other_release_is_checked(leader, news):
-    keys = {"bind": "volumes: ['/a:/a:ro']", "device": "devices: [/dev/a]"}.get(news, "")
-    leader.run(keys)
-    leader.digest = "b" if news == "image" else "a"
-    leader.last["State"] = "failed" if news == "failure" else "succeeded"
-    leader.changes = [{}] if news == "service" else []
-    leader.run("init: true" if news == "file" else keys)
-    assert "check" in leader.steps
+def test_each_release_is_checked_before_its_build(leader):
+    for _ in range(2):
+        assert leader.run().exit_code == 0
+        assert leader.steps == ["look up", "check", "build"]
 
 
 def test_a_missing_image_is_named_with_the_other_problems(leader):

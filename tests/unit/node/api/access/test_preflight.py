@@ -6,10 +6,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from common.compose import project, stack_spec
+from common.model.deployment import SUCCEEDED, Deployment
 from common.model.host_paths import PathsFoundOnNode
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.api.stacks import Stacks
+from manager.deployments import losses
 
 PATH = "/shoal/stacks/app/deployments"
 # Keys of a service, each with words of its problem
@@ -86,6 +90,25 @@ async def test_what_can_work_is_no_problem(api):
     mounts = "volumes: ['/srv/a:/a:ro', '/etc/timezone:/etc/timezone:ro']"
     found = await check(api, mounts, "scale: 0, privileged: true", "ports: ['127.0.0.1:5432:5432']")
     assert found == {"Problems": [], "IsRefused": False, "Risks": [], "Losses": []}
+
+
+@pytest.mark.parametrize("query", ["", "?dryRun=1", "?dryRun=1&checkOnly=1"])
+@pytest.mark.parametrize("route", ["deployments", "rollback"])
+async def test_a_request_is_prepared_and_reviewed_once(api, monkeypatch, route, query):
+    def count(owner, name):
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *args: calls.append(name) or function(*args))
+
+    await api.admin("POST", PATH, request("init: true"))
+    [first] = api.store.view().find(Deployment, stack="app")
+    await api.store.update(lambda tx: tx.put(replace(first, state=SUCCEEDED)))
+    await api.admin("POST", PATH, request("init: false"))
+    calls = []
+    count(Stacks, "prepare_spec")
+    count(losses, "review_proposal")
+    body = request("tty: true") if route == "deployments" else {"To": 1}
+    await api.admin("POST", f"/shoal/stacks/app/{route}{query}", body)
+    assert calls == ["prepare_spec", "review_proposal"]
 
 
 async def test_a_stuck_service_does_not_block_its_stack(api):
