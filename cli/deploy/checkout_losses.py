@@ -14,7 +14,7 @@ from cli.deploy.remembered_options import GivenOptions
 from common.compose import env_files
 from common.compose.container_spec import Spec
 from common.compose.env_store import stored_env_values
-from common.compose.sensitive_names import may_name_key
+from common.compose.sensitive_names import is_plain_setting
 from common.compose.variable_usage import newly_unset_variables, referenced_variables
 from common.model.deployment import OPTION, VARIABLE, Loss
 from common.model.stack_inputs import PROJECT, ContentOptions, StackInputs, variables_by_place
@@ -23,10 +23,10 @@ _PLACES = {"HOME", "PWD"}  # each shell has them
 
 
 def find_losses(checkout: Checkout, spec: Spec) -> list[Loss]:
-    """Return what needs a yes, also in a script: keys that the sender has not chosen."""
+    """Return what needs a yes, also in a script: what may be a key that nobody has chosen."""
     emptied = [name for name in _emptied(checkout, spec) if not _is_written(checkout, name)]
     changes = (*map(_emptied_loss, emptied), *_mixed_env_files(checkout))
-    return [loss for loss in changes if may_name_key(loss.subject)]
+    return [loss for loss in changes if not _is_setting(checkout, loss.subject)]
 
 
 def find_doubts(checkout: Checkout, given: GivenOptions, spec: Spec) -> list[Loss]:
@@ -57,6 +57,15 @@ def shell_notes(checkout: Checkout) -> Iterator[str]:
     if only_there:
         verb = "is" if len(only_there) == 1 else "are"
         yield f"{', '.join(only_there)} {verb} from your shell"
+
+
+def _is_setting(checkout: Checkout, name: str) -> bool:
+    chosen = checkout.project.env_store.chosen.values()
+    values = [line.text for lines in chosen for line in lines if line.name == name]
+    last_shell = (checkout.deployed.inputs or StackInputs()).shell
+    if name in last_shell:
+        values.append(last_shell[name])
+    return is_plain_setting(name, values)
 
 
 def _emptied(checkout: Checkout, spec: Spec) -> list[str]:

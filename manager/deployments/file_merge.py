@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.compose.sensitive_names import is_private_key
+from common.compose.sensitive_names import may_have_key
 from common.model.audit import sanitize_audit_text
 from common.model.deployment import FILE, Loss
 from common.model.project_mounts import ProjectFile
@@ -217,13 +217,14 @@ class FileMerge:
 
     def _may_remove(self, change: PathChange, name: str) -> bool:
         """Return whether a file that git is not known to have goes unasked."""
+        if _is_key(change, name):
+            return False
         if self._is_old_command:  # it cannot say what git has, and takes no yes
             may_be_upload = change.is_volume and name in self._inherited
             return name not in self._origins.senders and not may_be_upload
-        if not _is_plain_copy(change, name):
+        if change.is_volume:
             return False
-        has_git = self._origins.has_git or change.path in self._checkout.paths_in_git
-        return self._is_own(name) or is_within_any(name, self._checkout.chosen_paths) or not has_git
+        return self._is_own(name) or is_within_any(name, self._checkout.chosen_paths)
 
     def _entry_loss(self, change: PathChange, name: str, before: ProjectFile | None) -> Loss:
         flag = f"--path {shlex.quote(f'{change.path}=copy')}"
@@ -351,9 +352,12 @@ class FileMerge:
 
 def _is_plain_copy(change: PathChange, name: str) -> bool:
     """Return whether a file is in no volume and is no key, so that it is just part of a release."""
+    return not change.is_volume and not _is_key(change, name)
+
+
+def _is_key(change: PathChange, name: str) -> bool:
     versions = (files[name] for files in (change.deployed, change.sent) if name in files)
-    is_key = any(is_private_key(name, file.data or b"") for file in versions)
-    return not change.is_volume and not is_key
+    return any(may_have_key(name, file.data or b"") for file in versions)
 
 
 def _loss(name: str, what: str, keep: str) -> Loss:

@@ -2,7 +2,7 @@
 
 Each value remembers its caller, and the full path of its file. A file that another person or
 checkout has under the same name is mostly one for development. A role's values
-are its own under any path, because each CI job may get a new directory.
+are its own in any directory, because each CI job may get a new directory.
 """
 
 import posixpath
@@ -134,7 +134,7 @@ def keep_unused(stored: StackInputs, sent: Sending) -> StackInputs:
             line
             for line in old.variables
             if (old.path, line.name) not in present
-            and not _is_from(line, sent, file.sources)
+            and not _is_from(line, file.sources, stored, sent)
             and not (old.path == PROJECT and (line.is_pinned or line.name in words))
         ]
         if kept:
@@ -192,7 +192,8 @@ def _file_losses(
 
 def _is_foreign(file: EnvFile, stored: list[EnvVariable], last: Sending, sent: Sending) -> bool:
     """Whether new lines in `file` are more likely a developer's settings than the stack's."""
-    if sent.is_role:  # CI writes its file for the deployment
+    falls_back = any(_falls_back(line, file.sources, last.inputs, sent) for line in stored)
+    if sent.is_role and not falls_back:  # CI writes its file for the deployment
         return False
     if from_files := [line for line in stored if not line.is_pinned]:
         return not any(_may_change(line, file.sources, last, sent) for line in from_files)
@@ -203,7 +204,7 @@ def _is_foreign(file: EnvFile, stored: list[EnvVariable], last: Sending, sent: S
 
 def _may_change(line: EnvVariable, paths: Collection[str], last: Sending, sent: Sending) -> bool:
     """Whether the files at `paths` may change or remove the stored `line` unasked."""
-    if _is_from(line, sent, paths):
+    if _is_from(line, paths, last.inputs, sent):
         return True
     name = posixpath.basename(line.source)
     if any(name in ("", posixpath.basename(path)) for path in paths if path in sent.in_git):
@@ -223,8 +224,29 @@ def _is_named(path: str, sent: Sending) -> bool:
     return posixpath.basename(path) in map(posixpath.basename, named)
 
 
-def _is_from(line: EnvVariable, sent: Sending, paths: Collection[str]) -> bool:
-    return line.stored_by == sent.caller and (line.source in paths or sent.is_role)
+def _is_from(line: EnvVariable, paths: Collection[str], stored: StackInputs, sent: Sending) -> bool:
+    """Whether the sender has stored `line` from one of `paths`, or from an earlier job's file."""
+    if line.stored_by != sent.caller:
+        return False
+    if line.source in paths:
+        return True
+    if not sent.is_role or _falls_back(line, paths, stored, sent):
+        return False
+    names = {posixpath.basename(path) for path in paths}
+    is_same_name = not line.source or posixpath.basename(line.source) in names
+    # Any other name has been chosen, also by a command of release 0.5.0, which sends no options.
+    return is_same_name or bool(names - {".env"}) or any(_is_named(path, sent) for path in paths)
+
+
+def _falls_back(
+    line: EnvVariable, paths: Collection[str], stored: StackInputs, sent: Sending
+) -> bool:
+    """Whether the checkout's .env takes the place of a file that --env-file has named."""
+    if stored.options is None or set(paths) != {posixpath.join(sent.inputs.directory, ".env")}:
+        return False
+    # The names are relative to the directory of an earlier job.
+    ends = (name.rpartition("../")[2] for name in stored.options.env_files if name != ".env")
+    return any(line.source.endswith(f"/{end}") for end in ends)
 
 
 def _is_near(line: EnvVariable, sent: Sending) -> bool:

@@ -685,3 +685,43 @@ def test_a_private_copy_is_readable_unless_it_has_a_key(team):
         Path(name).chmod(0o700)
     team.run(DEPLOY)
     assert [name for name, file in entries(team).items() if file.mode == 0o700] == ["/k"]
+
+
+@pytest.mark.parametrize("name", ["d/db_password.txt", "d/.htpasswd", "d/photo.jpg"])
+def test_without_git_a_colleague_removes_no_file_unasked(team, name):
+    team.enter("ann", compose("./d:/d:ro") | {"d/a": "a", name: "only here"})
+    team.run(DEPLOY)
+    team.caller = "bob"
+    team.enter("bob", compose("./d:/d:ro") | {"d/a": "a"})
+    assert f"./{name} is missing" in team.run(DEPLOY, fails=True)
+    assert_no_change(team, "--keep-files")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_key"),
+    [
+        ("d/db_password.txt", True),
+        ("d/secrets/db", True),
+        ("d/.env.production", True),
+        ("d/password-reset.js", False),
+        ("d/password-reset.js.gz", False),
+        ("d/compass.json", False),
+    ],
+)
+def test_its_sender_neither_changes_nor_removes_a_password_unasked(team, name, is_key):
+    commit(team, "ann", compose("./d:/d:ro") | {"d/a": "a", ".gitignore": name})
+    team.enter("ann", {name: "live"})
+    team.run(f"{DEPLOY} --path ./d=copy")
+    team.enter("ann", {name: "dev"})
+    team.run(DEPLOY, fails=is_key)
+    Path(name).unlink()
+    team.run(DEPLOY, fails=is_key)
+    assert files(team).get(f"/{name}") == ("live" if is_key else None)
+
+
+@KINDS
+def test_the_command_of_0_5_0_removes_no_key(team, monkeypatch, mount):
+    team.enter("ann", compose(mount) | {"d/a": "a", "d/tls.key": "k"})
+    deploy_as_0_5_0(team, monkeypatch)
+    Path("d/tls.key").unlink()
+    assert "./d/tls.key is missing" in deploy_as_0_5_0(team, monkeypatch, fails=True)

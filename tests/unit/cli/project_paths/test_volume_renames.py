@@ -379,3 +379,24 @@ def test_a_variable_chooses_another_volume_unless_that_has_a_database(team, serv
     assert "v-1 keeps" in team.run("stack env set s RELEASE=4")
     team.update(write_data)
     assert "needs a yes" in deploy(team, {service: f"other:{target}"}, fails=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "env_file"),
+    [
+        ("${STAGE:-dev}_uploads", ""),
+        ("${STAGE:-dev}_${KIND}", "KIND=uploads"),
+        ("${STAGE}_uploads", "STAGE=dev"),
+    ],
+)
+def test_a_forgotten_variable_chooses_no_volume(team, monkeypatch, name, env_file):
+    def release(**more):
+        return deploy(team, {"web": "data:/uploads"}, data={"name": name}, **more)
+
+    team.enter("checkout", {".env": env_file})
+    monkeypatch.setenv("STAGE", "prod")
+    release()
+    monkeypatch.delenv("STAGE")
+    assert "prod_uploads" in release(fails=True)
+    monkeypatch.setenv("STAGE", "next")
+    assert "prod_uploads keeps" in release()

@@ -537,3 +537,53 @@ def test_overwrite_env_hands_all_values_over(team):
     team.enter("ci", {".env": "PASSWORD=second\nMASTER=second"})
     team.run("stack deploy")
     assert team.env["MASTER"] == "second"
+
+
+@pytest.mark.parametrize("flags", ["", "--env-file .env"])
+@pytest.mark.parametrize("file", ["../secrets/prod.env", "../secrets/.env"])
+def test_a_role_does_not_fall_back_to_the_env_file_of_its_checkout(team, file, flags):
+    team.role = "deploy"
+    team.enter("ci", {"compose.yaml": PLAIN, ".env": "KEY=dev", file: "KEY=live"})
+    team.run(f"stack deploy --env-file {file}")
+    assert "KEY gets the value" in team.run(f"stack deploy {flags}", fails=True)
+    assert team.env == {"KEY": "live"}
+    team.run(f"stack deploy {flags} --accept-losses")
+    team.enter("next-job", {"compose.yaml": PLAIN, ".env": "KEY=next"})
+    team.run(f"stack deploy {flags}")
+
+
+@pytest.mark.parametrize("file", ["{}.env", "../secrets{}/.env"])
+def test_a_role_names_another_env_file_in_each_job(team, file):
+    team.role = "deploy"
+    for job in "12":
+        team.enter(f"job{job}", {"compose.yaml": PLAIN, file.format(job): f"KEY={job}"})
+        team.run(f"stack deploy --env-file {file.format(job)}")
+        assert team.env == {"KEY": job}
+
+
+UNCHOSEN = pytest.mark.parametrize(
+    ("name", "value", "stops"),
+    [
+        ("DB_HOST", "live", True),
+        ("DB_PW", "1", True),
+        ("STRIPE_SK", "live", True),
+        ("PEPPER", "live", True),
+        ("RELEASE_TOKEN", "live", True),
+        ("LOG_LEVEL", "debug", False),
+        ("NEW_MENU", "true", False),
+    ],
+)
+
+
+@UNCHOSEN
+def test_only_a_plain_setting_comes_from_the_env_file_that_is_not_named(team, name, value, stops):
+    team.enter("ann", {".env": f"{LIVE}{name}=0", "prod.env": f"{LIVE}{name}={value}"})
+    said = team.run("stack deploy --env-file prod.env", fails=stops)
+    assert f"{name} reaches the services from .env" in said
+
+
+@UNCHOSEN
+def test_only_a_plain_setting_of_the_shell_is_emptied_unasked(team, name, value, stops):
+    team.enter("ann", {"compose.yaml": PLAIN.replace("KEY:-none", name)})
+    team.run("stack deploy", env={name: value})
+    assert f"value of {name} is lost" in team.run("stack deploy", fails=stops)
