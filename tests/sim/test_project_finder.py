@@ -132,3 +132,38 @@ def test_a_random_sequence_keeps_the_rules(finder, seed):
 def test_the_finder_notices_a_missing_guard(finder, monkeypatch, module, guard, name, finding):
     monkeypatch.setattr(module, guard, lambda *_, **__: [])
     assert finding in finder.run(CASES[name].split("; ")).kind
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param(
+            "start git; deploy ann; app write uploads/photo.jpg; edit bob uploads/photo.jpg; "
+            "deploy bob; app delete uploads/photo.jpg; deploy bob",
+            id="the application deletes its file of a conflict",
+            marks=pytest.mark.xfail(
+                strict=True, reason="the conflict stays, but the finder takes the name for free"
+            ),
+        ),
+        pytest.param(
+            "start git export; deploy ann; app write config/extra/more.ini; "
+            "edit ann config/extra/more.ini; write bob config/extra/more.ini; deploy bob +yes; "
+            "deploy ci",
+            id="CI without git replaces a file that has never arrived",
+            marks=pytest.mark.xfail(
+                strict=True, reason="the leader does not know that the volume has declined the file"
+            ),
+        ),
+        pytest.param(
+            "start; deploy ann; edit bob config/app.ini; deploy ci; upload ann config/app.ini; "
+            "deploy ann fail guard",
+            id="a failed release has the text that the application has written",
+            marks=pytest.mark.xfail(
+                strict=True, reason="an equal file counts as deployed, so the rollback replaces it"
+            ),
+        ),
+    ],
+)
+def test_a_sequence_that_still_breaks_a_rule(finder, steps):
+    result = finder.run(steps.split("; "))
+    assert result.broken is None, "\n".join(result.log)
