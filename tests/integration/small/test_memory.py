@@ -131,6 +131,17 @@ def test_the_stages_of_a_build_share_one_limit_that_its_error_names(machine, tmp
     assert bystanders_are_whole(machine)
 
 
+def test_a_deployment_whose_build_runs_out_of_memory_changes_nothing(machine, tmp_path: Path):
+    (tmp_path / "Dockerfile").write_text(f"FROM {greedy.NAME}\nRUN eat-memory 2000\n")
+    file = tmp_path / "compose.yaml"
+    file.write_text(json.dumps({"services": {"web": {"build": "."}}}))
+    done = shoal(machine, "stack", "deploy", "--resolve-image", "never", "-c", str(file), "built")
+    assert done.returncode == 1
+    assert "out of memory" in done.stdout + done.stderr
+    assert machine.api.get("/services", filters={"name": ["built_web"]}) == []
+    assert bystanders_are_whole(machine)
+
+
 def test_a_task_that_the_node_has_no_room_for_says_so(machine):
     create(machine, "leak", "exec eat-memory 2000 1 300")
 

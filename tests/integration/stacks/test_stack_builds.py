@@ -257,22 +257,6 @@ def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) ->
     assert [service["Spec"] for service in project.via.api.get("/services")] == [before]
 
 
-@pytest.mark.xfail(
-    reason="the guard keeps /proc/meminfo open, and needs a MemAvailable that falls",
-    raises=AssertionError,
-    strict=True,
-)
-def test_a_build_that_is_out_of_memory_changes_nothing(project: Project) -> None:
-    # The machine seems to have 64 MB left, and the shell doubles a text until it has 256 MB.
-    step = "RUN text=x; while [ ${#text} -lt 200000000 ]; do text=$text$text; done"
-    project.write("web/Dockerfile", DOCKERFILE.replace("AS compile", f"AS compile\n{step}", 1))
-    small = project.via.directory / "meminfo"
-    small.write_text("MemTotal: 999999 kB\nMemAvailable: 65536 kB\n")
-    with mounted(project.via, "/proc/meminfo", "--bind", str(small)):
-        assert "out of memory" in project.deploy(code=1)
-    assert project.via.api.get("/services") == []
-
-
 def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> None:
     _, second, third, _ = project.lab.machines
     full = "-t", "tmpfs", "-o", "size=64k", "full"
