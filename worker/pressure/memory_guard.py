@@ -244,8 +244,8 @@ class MemoryGuard:
         usage = self._look_at(slot)
         now_s = self._monotonic()
         giving_way = 0 if slot == self._slots.builds else self._giving_way
-        limiter.record(now_s, usage, self._machine, giving_way)
-        limit = limiter.next_limit(now_s, self._machine)
+        limiter.record(now_s, usage, self._machine)
+        limit = limiter.next_limit(now_s, self._machine, giving_way)
         if limit == limiter.limit:
             return
         # The slot may be gone, or have grown; the next look then corrects the limit.
@@ -257,7 +257,10 @@ class MemoryGuard:
             limiter.limit = limit
 
     def _look_at(self, slot: str) -> MemoryUsage:
-        """Look at the machine, and return what `slot` used at that moment, or rather more."""
+        """Look at the machine, and return what `slot` used at that moment, or rather less.
+
+        The highest room of many looks counts, so the largest error upward would decide the limit.
+        """
         after = self._usage(slot)
         for _ in range(_READINGS_MAX):
             before = after
@@ -265,7 +268,7 @@ class MemoryGuard:
             after = self._usage(slot)
             if abs(after.total - before.total) <= _STEADY:
                 break
-        return max(before, after)
+        return min(before, after)
 
     def _set_scores(self, tasks: list[_Running], first: _Running | None) -> None:
         """Make the task `first` the kernel's first choice, unless a user has set its score."""

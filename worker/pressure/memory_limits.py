@@ -3,7 +3,6 @@
 Without a limit, the kernel kills only after it has evicted the code of every program, and the whole
 machine stalls for seconds. So what is growing gets all available memory but a small headroom. A
 limit that is too high costs that stall, as with Docker. One that is too low kills a healthy task.
-So each doubt is decided for the higher limit.
 """
 
 from collections import deque
@@ -60,26 +59,21 @@ class Limiter:
         self._grew_at = 0.0
         self._pressed_at = 0.0
         self._room = 0  # what the slot could hold at the last measurement
-        # Earlier rooms, falling, with the time until which each may have lasted
+        # Earlier values of `_room`, the highest first, each with the time when it was replaced
         self._rooms: deque[tuple[float, int]] = deque()
 
     def note_kill(self) -> None:
         """Keep the limit: a pool of workers replaces those that were killed."""
         self._high = 0
 
-    def record(
-        self, now_s: float, usage: MemoryUsage, machine: Machine, giving_way: int = 0
-    ) -> None:
-        """Note a measurement.
-
-        `giving_way` is the memory of containers that the kernel kills first, so it counts as free.
-        """
+    def record(self, now_s: float, usage: MemoryUsage, machine: Machine) -> None:
+        """Note a measurement."""
         while self._rooms and self._rooms[-1][1] <= self._room:
             self._rooms.pop()
         self._rooms.append((now_s, self._room))
         while now_s - self._rooms[0][0] > RECENT_S:
             self._rooms.popleft()
-        self._room = usage.held + machine.available + giving_way - HEADROOM
+        self._room = usage.held + machine.available - HEADROOM
         self._usage = usage
         if usage.total >= self._high + MB:
             self._high = usage.total
@@ -96,12 +90,15 @@ class Limiter:
             return _LONGEST_PAUSE_S
         return max((self.limit.total - self._usage.total) / _FASTEST, _PAUSE_NEAR_LIMIT_S)
 
-    def next_limit(self, now_s: float, machine: Machine) -> MemoryLimit | None:
-        """Return the limit that the slot should have after the measurement of `now_s`."""
+    def next_limit(self, now_s: float, machine: Machine, giving_way: int = 0) -> MemoryLimit | None:
+        """Return the limit that the slot should have after the measurement of `now_s`.
+
+        `giving_way` is the memory of containers that the kernel kills first, so it counts as free.
+        """
         if now_s - max(self._grew_at, self._pressed_at) > RECENT_S:
             return None
         usage = self._usage
-        room = max(self._room, self._rooms[0][1])
+        room = max(self._room + giving_way, self._rooms[0][1])
         swap = max(usage.swapped + machine.swap.free - machine.swap.total // 10, 0)
         # While swap is free, the kernel has to be able to move the idle pages of neighbors there.
         memory = room + max(swap - usage.swapped, 0)

@@ -26,8 +26,8 @@ def look(limiter, at_s, held, available, *, swapped=0, swap=(0, 0), giving_way=0
     """Give `limiter` a measurement in MiB, and return the limit of its memory in MiB, or None."""
     machine = Machine(1024 * MB, available * MB, Swap(swap[0] * MB, swap[1] * MB))
     usage = MemoryUsage(held * MB, swapped * MB)
-    limiter.record(100 + at_s, usage, machine, giving_way * MB)
-    limiter.limit = limiter.next_limit(100 + at_s, machine)
+    limiter.record(100 + at_s, usage, machine)
+    limiter.limit = limiter.next_limit(100 + at_s, machine, giving_way * MB)
     return limiter.limit and limiter.limit.memory // MB
 
 
@@ -93,7 +93,11 @@ def test_a_pool_that_replaces_its_killed_workers_keeps_its_limit():
 
 
 def test_a_task_may_take_the_memory_of_builds():
-    assert look(Limiter(), 0, 100, 200, giving_way=300) == 568
+    limiter = Limiter()
+    assert look(limiter, 0, 100, 200, giving_way=300) == 568
+    # The build has ended, which the guard has yet to learn. Its memory must not stay counted twice.
+    look(limiter, 1, 110, 490, giving_way=300)
+    assert look(limiter, 2, 120, 480) == 568
 
 
 def test_a_leak_leaves_a_tenth_of_the_swap():
