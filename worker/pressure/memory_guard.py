@@ -223,7 +223,7 @@ class MemoryGuard:
         self._limiters = {slot: self._limiters.get(slot) or Limiter() for slot in of_slots}
         for slot, limiter in self._limiters.items():
             if slot in killed_in:
-                limiter.note_kill()
+                limiter.note_kill(now_s)
             limiter.record(now_s, of_slots[slot], self._machine)
 
     def _set_limits(self, limited: list[_Running]) -> None:

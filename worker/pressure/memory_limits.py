@@ -5,6 +5,7 @@ machine stalls for seconds. So what is growing gets all available memory but a s
 limit that is too high costs that stall, as with Docker. One that is too low kills a healthy task.
 """
 
+import math
 from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -16,6 +17,7 @@ MB = 1 << 20
 HEADROOM = 32 * MB  # for the code of all other programs
 RECENT_S = 10.0
 _SLACK = 16 * MB  # above what a slot holds, for the code that it runs
+_READINGS_AT_LIMIT = 4  # so many in a row have to show that there is more room
 _FASTEST = 6000 * MB  # that programs take in a second
 _PAUSE_NEAR_LIMIT_S = 0.01
 _SHORTEST_PAUSE_S = 0.1
@@ -56,24 +58,19 @@ class Limiter:
         self.limit: MemoryLimit | None = None  # the caller sets it, once the kernel has accepted it
         self._usage = MemoryUsage()
         self._high = 0
-        self._grew_at = 0.0
-        self._pressed_at = 0.0
+        self._grew_at = -math.inf
+        self._pressed_at = -math.inf
+        self._readings = deque[int](maxlen=_READINGS_AT_LIMIT)
         self._room = 0  # what the slot could hold at the last measurement
         # Earlier values of `_room`, the highest first, each with the time when it was replaced
         self._rooms: deque[tuple[float, int]] = deque()
 
-    def note_kill(self) -> None:
+    def note_kill(self, now_s: float) -> None:
         """Keep the limit: a pool of workers replaces those that were killed."""
-        self._high = 0
+        self._pressed_at = now_s
 
     def record(self, now_s: float, usage: MemoryUsage, machine: Machine) -> None:
         """Note a measurement."""
-        while self._rooms and self._rooms[-1][1] <= self._room:
-            self._rooms.pop()
-        self._rooms.append((now_s, self._room))
-        while now_s - self._rooms[0][0] > RECENT_S:
-            self._rooms.popleft()
-        self._room = usage.held + machine.available - HEADROOM
         self._usage = usage
         if usage.total >= self._high + MB:
             self._high = usage.total
@@ -83,6 +80,19 @@ class Limiter:
         # It may be the limit that keeps the slot from growing.
         if self.limit and usage.total > self.limit.total - _SLACK:
             self._pressed_at = now_s
+        self._readings.append(usage.held + machine.available - HEADROOM)
+        # At the limit, a killed process's memory is free for an instant, and its siblings take it
+        # again. A reading in that instant counts it twice.
+        is_pressed = now_s - self._pressed_at <= RECENT_S
+        self._set_room(now_s, min(self._readings) if is_pressed else self._readings[-1])
+
+    def _set_room(self, now_s: float, room: int) -> None:
+        while self._rooms and self._rooms[-1][1] <= self._room:
+            self._rooms.pop()
+        self._rooms.append((now_s, self._room))
+        while now_s - self._rooms[0][0] > RECENT_S:
+            self._rooms.popleft()
+        self._room = room
 
     def pause_s(self, now_s: float) -> float:
         """Return how long the limit can be left alone."""

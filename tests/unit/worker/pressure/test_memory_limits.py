@@ -40,7 +40,10 @@ def test_a_limit_allows_what_is_available_and_never_kills_by_itself(looks):
         now_s += pause_s
         held = min(wanted, limit or wanted)
         limit = look(limiter, now_s, held, available)
-        assert limit is None or limit >= max(held, held + available - HEADROOM // MB)
+        assert limit is None or limit >= held
+        for _ in range(3):
+            limit = look(limiter, now_s, held, available)
+        assert limit is None or limit >= held + available - HEADROOM // MB
 
 
 def test_the_limit_rises_at_once_and_falls_late():
@@ -88,8 +91,15 @@ def test_a_leak_that_its_limit_has_stopped_keeps_that_limit():
 def test_a_pool_that_replaces_its_killed_workers_keeps_its_limit():
     limiter = Limiter()
     look(limiter, 0, 740, 60)
-    limiter.note_kill()
+    limiter.note_kill(119)
     assert look(limiter, 20, 720, 80) == 768
+
+
+def test_at_the_limit_only_room_that_lasts_raises_it():
+    limiter = Limiter()
+    look(limiter, 0, 700, 100)
+    assert [look(limiter, 1, 765, available) for available in (35, 65, 65, 35)] == [768] * 4
+    assert [look(limiter, 2, 765, 135) for _ in range(4)] == [768, 768, 768, 868]
 
 
 def test_a_task_may_take_the_memory_of_builds():
