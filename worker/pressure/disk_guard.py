@@ -7,12 +7,14 @@ import asyncio
 import contextlib
 import logging
 import os
+import threading
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY
 from common.disk.disk_space import DiskSpace, read_disk_space
@@ -192,9 +194,24 @@ class DiskGuard:
         try:
             while True:
                 wait_s = await self._look()
-                await asyncio.sleep(wait_s)
+                await self._wait(wait_s)
         finally:
             await self._background.close()
+
+    async def _wait(self, wait_s: float) -> None:
+        """Wait for the next look. While there is room, a thread waits for a change instead."""
+        rooms = {directory: disk.room for directory, disk in self._disks.items()}
+        is_short = any(disk_policy.missing_bytes(room, 0) for room in rooms.values())
+        if is_short or self._holds.by_service or wait_s < disk_policy.LOOK_MIN_S:
+            await asyncio.sleep(wait_s)
+            return
+        stop = threading.Event()
+        try:
+            calm_s = await run_in_own_thread(partial(_wait_for_change, rooms, wait_s, stop))
+        finally:
+            stop.set()
+        for disk in self._disks.values():
+            disk.seen_at += calm_s  # or the rate of a new writer would seem low
 
     async def _look(self) -> float:
         """Check all disks, and return the time until the next look."""
@@ -433,6 +450,19 @@ def _amount(count: int, inodes: bool) -> str:
 
 def _is_on_disk(path: Path, directory: Path) -> bool:
     return path.exists() and os.stat(path).st_dev == os.stat(directory).st_dev
+
+
+def _wait_for_change(
+    rooms: Mapping[Path, DiskSpace], pause_s: float, stop: threading.Event
+) -> float:
+    """Return when a disk has changed, or after LOOK_MAX_S: for how long none had changed."""
+    calm_s = 0.0
+    with contextlib.suppress(OSError):  # it was unmounted
+        while not stop.wait(pause_s) and calm_s + pause_s < disk_policy.LOOK_MAX_S:
+            if any(disk_policy.has_changed(old, read_disk_space(at)) for at, old in rooms.items()):
+                break
+            calm_s += pause_s
+    return calm_s
 
 
 def _read_disk(directory: Path) -> _Rooms:

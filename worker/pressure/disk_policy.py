@@ -97,6 +97,14 @@ def next_look_s(room: DiskSpace) -> float:
     return min(max(seconds / 2, LOOK_MIN_S), LOOK_MAX_S)
 
 
+def has_changed(before: DiskSpace, now: DiskSpace) -> bool:
+    """Whether the free bytes or inodes have changed by more than a hundredth of their reserve."""
+    return (
+        abs(now.free - before.free) > now.reserved_bytes // 100
+        or abs(now.free_files - before.free_files) > now.reserved_files // 100
+    )
+
+
 def room_to_write_again(level: Level, taken: int) -> int:
     """Return how much has to be freed until a service that was stopped may write again."""
     return min(taken // 2, level.reserve)

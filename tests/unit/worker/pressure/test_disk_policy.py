@@ -130,6 +130,13 @@ def test_a_slow_measurement_brings_the_stop_forward_only_after_half_a_reserve() 
     assert level.is_runaway(500 * MB, measuring_s=1)
 
 
+def test_a_few_small_writes_need_no_look() -> None:
+    before = DiskSpace(20_000 * MB, 5000 * MB, 400_000, 300_000)
+    assert not disk_policy.has_changed(before, before._replace(free=4995 * MB, free_files=299_950))
+    assert disk_policy.has_changed(before, before._replace(free=4980 * MB))
+    assert disk_policy.has_changed(before, before._replace(free_files=299_800))
+
+
 def test_the_rate_of_new_files_counts_only_after_half_a_reserve() -> None:
     level = Level(30_000, 32_000, rate=35_000, inodes=True)
     assert not level.is_runaway(15_000)

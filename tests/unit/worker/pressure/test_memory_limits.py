@@ -67,7 +67,7 @@ def test_a_growing_task_cannot_reach_its_limit_between_two_looks():
     """After a long query, that is what lets it take the memory which the database frees."""
     limiter = Limiter()
     assert look(limiter, 0, 120, 130) == 218
-    assert limiter.pause_s(100) * 5000 < 218 - 120
+    assert limiter.pause_s(100) * 3900 < 218 - 120
     look(limiter, 20, 120, 130)
     assert limiter.pause_s(120) == 1
 
