@@ -7,7 +7,6 @@ import subprocess
 import tarfile
 import tempfile
 import urllib.parse
-import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -83,7 +82,7 @@ def find_clone() -> Path | None:
         origin = json.loads(installed.read_text("direct_url.json") or "{}")
         url = urllib.parse.urlsplit(origin.get("url", ""))
         if url.scheme == "file":
-            places.append(Path(urllib.request.url2pathname(url.path)))
+            places.append(Path(urllib.parse.unquote(url.path)))
     return next((place for place in places if (place / ".git").exists()), None)
 
 

@@ -177,7 +177,7 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
-WRITTEN_AGAIN: set[tuple[str, str]] = set()
+WRITTEN_AGAIN = {("task", "IsPreview")}  # only the copy of a task that its node gets has it
 
 
 def test_every_field_that_the_release_before_lacks_is_in_new_fields() -> None:

@@ -21,6 +21,7 @@ from worker.engine.live_restore import ContainerRestorer
 from worker.engine.logs.forwarder import LogForwarder
 from worker.engine.logs.forwarder_manager import LogForwarders
 from worker.engine.model.container import Container, ContainerRecord, ContainerState
+from worker.engine.model.record_recovery import TASK_LABEL
 from worker.failure_warnings import WARN_AFTER_S, PersistentFailures
 from worker.logdrivers.connection import LogServerConnection
 
@@ -49,6 +50,7 @@ async def test_a_health_check_that_cannot_run_is_a_warning() -> None:
     )
     container = Mock(state="running")
     container.current.started_at = ZERO_TIME
+    container.record.config.labels = {TASK_LABEL: "task"}
     container.config.healthcheck = HealthConfig(test=("CMD", "true"), interval=5 * SECOND)
     monitors.start(container)
     await warns_until_it_works(monitors.failures, run)
