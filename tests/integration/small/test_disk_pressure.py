@@ -21,7 +21,8 @@ from worker.pressure.disk_writers import ENTRIES_MAX
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
-SIZE = Size(disk=400 * MB, inodes=10_000)
+# A quarter of the inodes of a disk with 4 GB. `use-inodes` can take 10,000 between two looks.
+SIZE = Size(disk=416 * MB, inodes=65_536)
 WAIT_S = 60
 RESERVE = 18 * MB
 # Each commit needs a new inode and new blocks. The first failure ends the task.
