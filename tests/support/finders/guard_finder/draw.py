@@ -95,7 +95,10 @@ class _Story:
             kinds += ["query", "query"]
         if self._free_on_first() >= _LEAST_MB + TASK_MB:
             kinds.append("job")
-        spare = free - (self._site + TASK_MB if self._event == "release" else 0)
+        spare = free
+        if self._event == "release":
+            # By design, a release stops first unless two copies of the present size fit.
+            spare = (free - self._site - self._grown - TASK_MB) // 2
         if spare >= _LEAST_MB:
             kinds.append("grow")
         match dice.choice(kinds):
