@@ -10,9 +10,10 @@ from bench.containers import procs as containers_procs
 from bench.containers.procs import cpu_s
 
 # The child uses CPU time and ends. The parent waits for it, then for the end of its own input.
+# The kernel rounds user and system time down to ticks, so the child uses more than 0.5 s.
 _PARENT = """
 import subprocess, sys
-busy = "import time\\nwhile time.process_time() < 0.5: pass"
+busy = "import time\\nwhile time.process_time() < 0.55: pass"
 subprocess.run([sys.executable, "-c", busy], check=True)
 open("/proc/self/comm", "w").write(sys.argv[1])
 print("ended", flush=True)

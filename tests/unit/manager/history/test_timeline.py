@@ -186,17 +186,17 @@ async def test_the_timeline_is_kept_over_a_restart(store, tmp_path: Path):
         store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=keys
     )
     async with running(first):
-        await put(store, build.node("m1"))
+        await put(store, build.node("first-machine"))
         await recorded(first, 1)
     await put(store, build.node("m2"))  # at this moment, no recorder runs
 
-    assert b"m1" not in (tmp_path / "timeline").read_bytes()
+    assert b"first-machine" not in (tmp_path / "timeline").read_bytes()
     second = HistoryRecorder(
         store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=keys
     )
     async with running(second):
         await recorded(second, 2)
-    assert [entry.name for entry in second.timeline] == ["m1", "m2"]
+    assert [entry.name for entry in second.timeline] == ["first-machine", "m2"]
 
 
 async def test_a_failed_save_of_the_timeline_is_repeated(
