@@ -131,7 +131,7 @@ def _stored_options(checkout: Checkout) -> ContentOptions | None:
 
 
 def dropped_file_warnings(checkout: Checkout) -> Iterator[str]:
-    """Name a second -f that may have been forgotten."""
+    """Warn of each compose file that the last deployment had, and this one leaves out."""
     before = _stored_options(checkout)
     files = checkout.options.files
     if before is None or not files or not set(files) < set(before.files):

@@ -209,7 +209,7 @@ def _may_change(line: EnvVariable, paths: Collection[str], last: Sending, sent: 
     name = posixpath.basename(line.source)
     if any(name in ("", posixpath.basename(path)) for path in paths if path in sent.in_git):
         return True
-    # Under the same name, it may be a colleague's copy. Another name is a choice.
+    # An env file of the same name may be a colleague's copy; one of another name was chosen.
     is_choice = any(_is_named(path, sent) and posixpath.basename(path) != name for path in paths)
     is_same_checkout = (last.caller, last.inputs.directory) == (sent.caller, sent.inputs.directory)
     is_own = line.stored_by == sent.caller and (is_same_checkout or _is_near(line, sent))

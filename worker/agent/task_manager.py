@@ -63,11 +63,11 @@ class Evictions(Protocol):
     """Knows the tasks that their node has stopped because they filled its disk."""
 
     async def take_eviction(self, task_id: str) -> bool:
-        """Return whether the task's last end was such a stop, once the node has cleaned up."""
+        """Wait for the node's clean-up, and return whether it has evicted the task."""
         ...
 
     def banned_paths(self, task: Task) -> tuple[str, ...]:
-        """Return the mount points, or ROOT, that the task gets read-only after such a stop."""
+        """Return the mount points, or ROOT, that the task gets read-only after an eviction."""
         ...
 
 

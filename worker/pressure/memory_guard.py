@@ -68,7 +68,7 @@ class MemoryGuard:
         self._machine = Machine()  # at the last look
         self._measured = Measurement(self._machine, {}, {}, Growth())
         self._held_by_builds = 0
-        self._task_growth = Growth()  # of the tasks that have a slot
+        self._task_growth = Growth()  # of the tasks that the guard may limit
         self._limiters: dict[str, Limiter] = {}  # by slot
         self._limited: set[str] = set()  # the slots of the grower and of builds
         self._giving_way = 0  # what containers with a higher score than the grower's hold
