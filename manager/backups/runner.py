@@ -48,6 +48,7 @@ class BackupRunner:
         self._own_id = own_id
         self._before = before
         self._turn = asyncio.Lock()
+        self._checking = asyncio.Lock()
         self._saving: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._requests = 0
         self._last_version: dt.datetime | None = None
@@ -123,6 +124,7 @@ class BackupRunner:
             clock=self._clock,
             repository=self._repository(view, plan),
             turn=self._turn,
+            checking=self._checking,
             saving=self._saving,
             own_id=self._own_id,
             before=self._before,

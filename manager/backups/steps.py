@@ -70,6 +70,7 @@ class BackupSteps:
         clock: Clock,
         repository: RemoteRepository,
         turn: asyncio.Lock,
+        checking: asyncio.Lock,
         saving: MutableMapping[str, asyncio.Lock],
         own_id: str,
         before: Before,
@@ -77,6 +78,8 @@ class BackupSteps:
     ) -> None:
         """Only the holder of `turn` writes to the repository. `own_id` is the id of this node.
 
+        The holder of `checking` checks volumes, or removes versions that a check could be reading.
+        It is taken before `turn`, so that no backup waits for a service on trial.
         `saving` has a lock for each volume, so that no second dump overwrites one that is copied.
         `say` reports to the user who has asked for the steps; scheduled ones have none.
         """
@@ -85,6 +88,7 @@ class BackupSteps:
         self._repository = repository
         self._plan = repository.plan
         self._turn = turn
+        self._checking = checking
         self._saving = saving
         self._own_id = own_id
         self._before = before
@@ -264,6 +268,10 @@ class BackupSteps:
         ]
 
     async def remove_expired(self, at: dt.datetime) -> list[str]:
+        if self._checking.locked() and not self._is_scheduled:  # the user waits only for backups
+            self._notify("note: expired versions are removed later, because a check runs")
+            return []
+
         async def work() -> list[str]:
             try:
                 return await self._remove(at)
@@ -277,7 +285,7 @@ class BackupSteps:
         return await self._attempt(work(), [REPOSITORY], running_restore, self._failed)
 
     async def _remove(self, at: dt.datetime) -> list[str]:
-        async with self._turn:
+        async with self._checking, self._turn:
             status = self._store.view().get(BackupStatus, REPOSITORY) or BackupStatus(id="")
             found = await self._repository.snapshots(self._own_id)
             # The user may have chosen to keep more while this step was waiting.
@@ -326,9 +334,12 @@ class BackupSteps:
 
     async def _check(self, group: Sequence[CoveredVolume]) -> list[str]:
         node, names = self._home(group), [target.name for target in group]
-        async with self._turn:
-            self._notify(f"checking {_names(group)} on {nodes.hostname_or_id(node)}")
-            newest = await self._newest(node.id, names)
+        if self._checking.locked():
+            self._notify("waiting for another check, or for the removal of expired versions")
+        async with self._checking:
+            async with self._turn:  # a backup that is under way makes the version to check
+                self._notify(f"checking {_names(group)} on {nodes.hostname_or_id(node)}")
+                newest = await self._newest(node.id, names)
             volumes = tuple(replace(v, name=t.volume) for v, t in zip(newest, group, strict=True))
             tasks, unstarted, notes = tasks_to_verify(self._store.view(), group)
             result = await self._do(

@@ -39,6 +39,7 @@ class Nodes:
         self.layer_data = ()  # of each task
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
+        self.checking = 0
         self._numbers = itertools.count(1)
         self.plans = BackupPlans(
             store=self.store, asks=self, ids=IdGenerator(random.Random(3)), own_id="n1"
@@ -69,14 +70,19 @@ class Nodes:
             found = BackupResult(layer_data=dict.fromkeys(task.task_ids, self.layer_data))
             return VolumeReply(request_id="", is_done=True, backup=found)
         self.tasks.append(task)
-        writes = task.action not in (actions.LIST, actions.MEASURE, actions.RESTORE)
+        writes = task.action not in (actions.LIST, actions.MEASURE, actions.RESTORE, actions.CHECK)
+        checks = task.action == actions.CHECK
+        self.checking += checks
         self.writing += writes
         try:
             assert self.writing <= 1
+            assert self.checking <= 1
+            assert not (self.checking and task.action in (actions.FORGET, actions.PRUNE))
             seconds = self.seconds.get(task.action, 1)
             await asyncio.sleep(10**7 if task.action in self.hangs else seconds)
         finally:
             self.writing -= writes
+            self.checking -= checks
         if self.error:
             raise Conflict(self.error)
         return VolumeReply(request_id="", is_done=True, backup=self._do(node_id, task))

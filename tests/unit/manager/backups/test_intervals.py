@@ -16,7 +16,7 @@ from manager.api import service_warnings
 from manager.backups import coverage, retention, runner, schedule
 from manager.backups.snapshot_selection import choose_for_intervals
 from manager.specs import extensions
-from tests.unit.manager.backups.repository import KIT, nodes
+from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.orchestrator.conftest import full_world
 from tests.unit.manager.volume_operations.disks import disks
 
@@ -186,3 +186,21 @@ def test_a_version_of_a_stack_is_a_time():
         chosen("2026-01-01T00")
     with pytest.raises(NotFound, match="has no version '2025'"):
         chosen("2025")
+
+
+async def test_a_slow_check_delays_no_backup_of_another_stack(disks, nodes):
+    await disks.create("shop_db", "shop_data", labels=SHOP | {BACKUP_EVERY: "5m"})
+    await disks.create("pr_db", "pr_data", labels={STACK: "pr"})
+    await nodes.enable()
+    await nodes.run()
+    nodes.tasks.clear()
+    nodes.seconds[actions.CHECK] = 2 * HOUR
+    checks = asyncio.gather(*(error_of(nodes.backups.verify(["pr"])) for _ in range(2)))
+    await asyncio.sleep(HOUR + 10 * MINUTE)
+    assert len(nodes.done(actions.SAVE)) >= 13
+    async with asyncio.timeout(MINUTE):
+        assert await nodes.run("shop") == await nodes.run() == ""
+    assert (len(nodes.done(actions.CHECK)), nodes.done(actions.FORGET)) == (1, [])
+    assert await checks == ["", ""]
+    await asyncio.sleep(MINUTE)
+    assert nodes.done(actions.FORGET)
