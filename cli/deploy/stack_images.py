@@ -5,8 +5,6 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.client.parallel_requests import fetch_in_parallel
@@ -20,9 +18,7 @@ from cli.deploy.pull_policies import (
 from cli.flags import resolve_image
 from cli.flags.resolve_image import Pinned, Spec
 from common.compose.swarm_ignored_keys import DeployedStack, container_spec
-from common.model.task import ContainerSpec
-from common.volumes import stateful
-from common.volumes.image_settings import ImageSettings, with_image_env
+from common.volumes.service_kind import ServiceRole, classify_json
 
 
 class ImageReport(NamedTuple):
@@ -148,14 +144,8 @@ def names_same_image(spec: Spec, before: Spec) -> bool:
 
 
 def _stateful_reason(spec: Spec, deployed: DeployedStack) -> str:
-    if {"ReplicatedJob", "GlobalJob"} & (spec.get("Mode") or {}).keys():
-        return ""
-    fields = ("Image", "Command", "Args", "Env", "Mounts")
-    given = {name: value for name, value in container_spec(spec).items() if name in fields}
-    container = msgspec.convert(msgspec.to_builtins(given, enc_hook=str), ContainerSpec)
-    image = ImageSettings(env=tuple(deployed.image_env.get(spec["Name"], ())))
-    container = with_image_env(container, image)
-    return stateful.stateful_reason(spec.get("Labels") or {}, container)
+    kind = classify_json(spec, deployed.image_env.get(spec["Name"], ()))
+    return "" if kind.role is ServiceRole.ONE_TIME else kind.stateful_reason
 
 
 def _image(spec: Spec) -> str:

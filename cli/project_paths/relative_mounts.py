@@ -5,8 +5,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-import msgspec
-
 from common.compose.container_spec import Spec
 from common.compose.error_collector import Keys
 from common.compose.paths import RelativeBindSource
@@ -14,8 +12,7 @@ from common.compose.project import Project
 from common.compose.stack_labels import MountDecision
 from common.compose.swarm_ignored_keys import container_spec
 from common.model.extension_labels import AUTOSCALE, VOLUMES
-from common.model.task import ContainerSpec
-from common.volumes import db_detection, stateful
+from common.volumes.service_kind import classify_json
 
 
 class RelativeMount(NamedTuple):
@@ -62,16 +59,9 @@ def parent_directories(path: str) -> Iterator[str]:
 def database_directories(stack: Spec) -> Iterator[Path]:
     """Yield the directories in which `docker compose up` would keep the stack's databases."""
     for service in filter(bind_mounts, stack["Services"]):
-        container = _typed_container(service)
-        database = stateful.known_database(service.get("Labels") or {}, container)
-        data = db_detection.find_data_directory(container, database)
+        data = classify_json(service).data
         if data is not None and data.mount.type == "bind":
             yield Path(data.mount.source, data.path)
-
-
-def _typed_container(service: Spec) -> ContainerSpec:
-    plain = msgspec.to_builtins(container_spec(service), enc_hook=str)
-    return msgspec.convert(plain, ContainerSpec)
 
 
 _SETTINGS = ".cfg .cnf .conf .hcl .ini .json .properties .toml .xml .yaml .yml .acl"
@@ -112,9 +102,7 @@ def needs_writable_copy(use: RelativeMount) -> bool:
 
     Entrypoints run `chown -R` on the data directory, and Redis Sentinel writes to its settings.
     """
-    container = _typed_container(use.service)
-    database = db_detection.detect_database(container)
-    directories = db_detection.data_directories(container, database) if database else []
+    directories = classify_json(use.service | {"Labels": {}}).data_directories
     target = PurePosixPath(use.mount["Target"])
     is_in_data = any(target.is_relative_to(directory) for directory in directories)
     return use.is_writable and (is_in_data or target.name == "sentinel.conf")

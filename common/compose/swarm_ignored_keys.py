@@ -166,13 +166,9 @@ def _allow_completion(spec: Spec, service: _Service) -> None:
 
 
 def _is_database(spec: Spec) -> bool:
-    from common.model.task import ContainerSpec  # imported here, as it takes long
-    from common.volumes.stateful import is_database_server
+    from common.volumes.service_kind import classify_json  # imported here, as it takes long
 
-    given = container_spec(spec)
-    command, args = (tuple(given.get(key) or ()) for key in ("Command", "Args"))
-    container = ContainerSpec(image=given.get("Image", ""), command=command, args=args)
-    return is_database_server(spec.get("Labels") or {}, container)
+    return classify_json(spec).is_database_server
 
 
 def _name_anonymous_volumes(spec: Spec, service: _Service) -> None:

@@ -48,7 +48,7 @@ REBALANCE = "shoal.rebalance"
 VOLUMES = "shoal.volumes"  # home or anywhere; on a service also per-node or shared
 # A deployment sets this on a service: others of its file that run its program in another role
 VOLUMES_WITH = "shoal.volumes.with"
-STATEFUL = "shoal.stateful"  # on or off; without it, common/volumes/stateful.py decides
+STATEFUL = "shoal.stateful"  # on or off; without it, common/volumes/service_kind.py decides
 DATA_VERSION = "shoal.data_version"  # the major version that a database's files have
 REPLICATED = "shoal.replicated"  # on, off, or the name of a group whose replicas copy each other
 UPGRADE = "shoal.upgrade"  # on the cluster: auto, hold or finish

@@ -7,8 +7,7 @@ The leader chooses `Task.health_rule`; the node applies it, and reports the resu
 import datetime as dt
 
 from common.model.task import ContainerSpec, HealthConfig, Task
-from common.volumes import db_detection, stateful
-from common.volumes.image_settings import reported_settings, with_image_env
+from common.volumes import service_kind
 
 # The values of `Task.health_rule`. "" is Swarm's rule.
 COMPOSE = "compose"
@@ -23,11 +22,7 @@ DISABLE = "healthcheck: {disable: true}"
 
 def is_stateful(task: Task) -> bool:
     """Say whether `task` is stateful, also by what its node has reported of its image."""
-    container = task.spec.container_spec
-    if container is None:
-        return False
-    container = with_image_env(container, reported_settings(task))
-    return stateful.is_stateful(task.service_annotations.labels, container)
+    return service_kind.classify_task(task).is_stateful
 
 
 def is_checked_late(task: Task, *, has_state: bool) -> bool:
@@ -38,7 +33,7 @@ def is_checked_late(task: Task, *, has_state: bool) -> bool:
 def has_data(task: Task) -> bool:
     """Say whether the successor of `task` would find what it has left half done."""
     container = task.spec.container_spec or ContainerSpec()
-    return is_stateful(task) or bool(db_detection.writable_directories(container))
+    return is_stateful(task) or bool(service_kind.writable_directories(container))
 
 
 def has_own_check(task: Task) -> bool:

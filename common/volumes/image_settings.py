@@ -1,14 +1,25 @@
 """What an image's own configuration says about its data. That beats the table of databases."""
 
-from collections.abc import Iterable
+import posixpath
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from common.model.task import ContainerSpec, Task
+from common.volumes import server_commands
+from common.volumes.database_table import DATABASES
 
-# Where the image has its data, which version it is, and whether it upgrades old files by itself
-_VARIABLES = ("PGDATA", "PG_MAJOR", "PGTARGET", "MYSQL_VERSION", "MONGO_VERSION")
+# Among an image's variables: the server that its command starts. Empty: it is known to start none.
+PROGRAM = "shoal.program"
+DIRECTORY_VARIABLES = frozenset(
+    name for one in DATABASES for name in one.settings.split() if not name.startswith("-")
+)
+_VARIABLES = (
+    *sorted(DIRECTORY_VARIABLES),
+    *(name for one in DATABASES for name in one.version_variables.split()),
+    "PGTARGET",  # the image upgrades old files by itself
+    "PG_VERSION",  # on Debian, it names the distribution's release
+    "PG_SHA256",  # only the images for Alpine build PostgreSQL from its source
+)
 _LENGTH_MAX = 256
 
 
@@ -18,27 +29,29 @@ class ImageSettings(NamedTuple):
     volumes: tuple[str, ...] = ()
     env: tuple[str, ...] = ()
 
+    @property
+    def variables(self) -> dict[str, str]:
+        return dict(entry.partition("=")[::2] for entry in self.env)
 
-def telling_variables(env: Iterable[str]) -> tuple[str, ...]:
-    """Return the few entries of `env` that describe a database. None of them is a secret."""
+
+def telling_variables(
+    env: Iterable[str], entrypoint: Sequence[str] | None = None, cmd: Sequence[str] | None = None
+) -> tuple[str, ...]:
+    """Return the few entries of `env` that describe a database, and PROGRAM. None is a secret."""
     by_name = {entry.partition("=")[0]: entry for entry in env if len(entry) <= _LENGTH_MAX}
-    return tuple(by_name[name] for name in _VARIABLES if name in by_name)
+    found = tuple(by_name[name] for name in _VARIABLES if name in by_name)
+    server = server_commands.find_server(entrypoint or (), cmd or ())
+    if server is None or not server.is_main:
+        return found
+    return (*found, f"{PROGRAM}={posixpath.basename(server.words[0])}")
 
 
 def reported_settings(task: Task) -> ImageSettings:
     """Return what the node of `task` has reported of its image."""
-    # A node reports the container's variables, and those of the spec say nothing about the image.
+    # A node reports on the container, and what the spec has put there says nothing about the image.
     container = task.spec.container_spec or ContainerSpec()
-    return ImageSettings(task.status.image_volumes, _not_set_by(container, task.status.image_env))
-
-
-def with_image_env(container: ContainerSpec, image: ImageSettings | None) -> ContainerSpec:
-    """Return `container` with the variables that it inherits from `image`."""
-    if image is None or not image.env:
-        return container
-    return replace(container, env=(*container.env, *_not_set_by(container, image.env)))
-
-
-def _not_set_by(container: ContainerSpec, env: Iterable[str]) -> tuple[str, ...]:
-    names = {entry.partition("=")[0] for entry in container.env}
-    return tuple(entry for entry in env if entry.partition("=")[0] not in names)
+    own = {entry.partition("=")[0] for entry in container.env}
+    if container.command or container.args:
+        own.add(PROGRAM)
+    env = tuple(entry for entry in task.status.image_env if entry.partition("=")[0] not in own)
+    return ImageSettings(task.status.image_volumes, env)

@@ -7,7 +7,7 @@ import itertools
 import re
 from typing import NamedTuple
 
-from common.volumes import db_detection
+from common.volumes import service_kind
 from common.volumes.database_table import MONGODB as MONGODB_ROW
 from common.volumes.database_table import MYSQL as MYSQL_ROW
 from common.volumes.database_table import POSTGRESQL as POSTGRESQL_ROW
@@ -65,7 +65,7 @@ def image_version(image: str, settings: ImageSettings | None) -> MajorVersion | 
         if name in _VARIABLES:
             return parse_version(_VARIABLES[name], value)
     name, tag = _name_and_tag(image)
-    if db_detection.image_database(image) is POSTGRESQL_ROW and (match := _PG_IN_TAG.search(tag)):
+    if service_kind.image_database(image) is POSTGRESQL_ROW and (match := _PG_IN_TAG.search(tag)):
         return parse_version(POSTGRESQL, match[1])
     for program, (names, pattern) in _TAGS.items():
         if name in names.split() and re.match(rf"({pattern})(?!\d)", tag):
@@ -109,8 +109,7 @@ def _bounds(series: Series) -> list[Series]:
 
 
 def _variables(settings: ImageSettings | None) -> dict[str, str]:
-    entries = (entry.partition("=") for entry in (settings or ImageSettings()).env)
-    return {name: value for name, _, value in entries}
+    return settings.variables if settings else {}
 
 
 def _name_and_tag(image: str) -> tuple[str, str]:

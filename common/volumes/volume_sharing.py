@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from common.model.task import ContainerSpec, Task
-from common.volumes import stateful
+from common.volumes import service_kind
 
 
 def may_run_concurrently(task: Task, stopping: Task, staying: Iterable[Task]) -> bool:
@@ -25,7 +25,7 @@ def may_run_concurrently(task: Task, stopping: Task, staying: Iterable[Task]) ->
 
 
 def _is_database_server(task: Task) -> bool:
-    return stateful.is_database_server(task.service_annotations.labels, task.spec.container_spec)
+    return service_kind.classify_task(task).is_database_server
 
 
 def _container(task: Task) -> ContainerSpec:

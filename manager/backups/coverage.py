@@ -22,7 +22,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import ContainerSpec, Task
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, original_volume_name
-from common.volumes import stateful
+from common.volumes import service_kind
 from manager.backups import schedule, writable_layer_data
 from manager.backups.repository import find_backup_plan
 from manager.queries import cluster_volumes, ephemeral_data, group_majority, nodes
@@ -350,7 +350,7 @@ def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     if is_job := service.spec.mode.is_job:
         declared = None  # a job mostly runs a server's image as a client, with an empty VOLUME
     # Global services mostly run a server's image as an agent.
-    is_server = stateful.is_database_server(service.spec.labels, container)
+    is_server = service_kind.classify_service(service).is_database_server
     is_agent = service.spec.mode.global_ is not None and not is_server
     is_scratch = is_job or is_agent or sharing.policy_label(service) == local_volumes.ANYWHERE
     for path, reason in ephemeral_data.ephemeral_paths(

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from common.model.stack import StackSpec
 from common.model.stack_inputs import PROJECT
-from common.volumes import stateful
+from common.volumes import service_kind
 from manager.deployments import contents, history
 from manager.deployments.data_mounts import DataMount, describe_stack_data
 from manager.store.view import View
@@ -64,9 +64,7 @@ def _choices(spec: StackSpec) -> list[_Choice]:
     given = {name for name, value in values.items() if value}
     overrides = {line.name for line in lines if line.is_pinned} | inputs.shell.keys()
     services = [
-        service
-        for service in spec.services
-        if not stateful.is_stateful(service.labels, service.task_template.container_spec)
+        service for service in spec.services if not service_kind.classify_spec(service).is_stateful
     ]
     return [
         _Choice(mount, references[mount.source] & given, references[mount.source] & overrides)

@@ -13,8 +13,8 @@ from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.project_mounts import normalize_target
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
-from common.volumes import db_detection, stateful
 from common.volumes.database_table import DatabaseKind
+from common.volumes.service_kind import ServiceKind, classify_spec
 from manager.specs import extensions, local_volumes
 from manager.volume_rules import consumers
 
@@ -97,8 +97,7 @@ def describe_stack_data(specs: Iterable[ServiceSpec], labels: Mapping[str, str])
             mount._replace(is_file=mount.path in files) for mount in _data_mounts(spec, container)
         ]
         data.mounts.extend(mounts)
-        kind = stateful.known_database(spec.labels, container)
-        if kind is not None and (database := locate_database(spec, container, kind)) is not None:
+        if (database := locate_database(spec, classify_spec(spec))) is not None:
             data.databases.append(database)
     return data
 
@@ -130,16 +129,19 @@ def _data_mounts(spec: ServiceSpec, container: ContainerSpec) -> Iterator[DataMo
         )
 
 
-def locate_database(
-    spec: ServiceSpec, container: ContainerSpec, kind: DatabaseKind
-) -> Database | None:
-    """Return where the server in `container` has its data; None if in a mount without a record."""
-    data = db_detection.find_data_directory(container, kind)
+def locate_database(spec: ServiceSpec, kind: ServiceKind) -> Database | None:
+    """Return where the database of `spec` has its data.
+
+    Return None without a database, or if its data is in a mount without a record.
+    """
+    data = kind.data
+    if kind.database is None:
+        return None
     if data is None:
-        return Database(spec.name, kind, None, _TOP)
-    for mount in _data_mounts(spec, container):
+        return Database(spec.name, kind.database, None, _TOP)
+    for mount in _data_mounts(spec, spec.task_template.container_spec or ContainerSpec()):
         if mount.target == _target(data.mount.target) and mount.source == data.mount.source:
-            return Database(spec.name, kind, mount, data.path)
+            return Database(spec.name, kind.database, mount, data.path)
     return None
 
 

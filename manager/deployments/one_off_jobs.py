@@ -29,7 +29,7 @@ from common.model.task import (
     TaskStatus,
 )
 from common.model.task_template import build_template_context, expand_mount_source
-from common.volumes import db_detection
+from common.volumes import service_kind
 from manager.queries import visibility
 from manager.queries.lookup import not_found
 from manager.queries.nodes import (
@@ -249,7 +249,7 @@ def _check_not_twice(
     database. Other commands, such as a client or a shell, may share the files.
     """
     written = _written(container)
-    is_database = db_detection.is_db_server_command(container)
+    is_database = _names_server(container)
     if not written or not (is_database or _is_own_command(service, container)):
         return
     name, ids = service.spec.name, {node.id for node in nodes}
@@ -259,7 +259,7 @@ def _check_not_twice(
         if other is None or task.status.state.has_ended or user:
             continue
         if of.labels.get(labels.RUN_OF) == name:
-            is_rival = db_detection.is_db_server_command(other) or _is_own_command(service, other)
+            is_rival = _names_server(other) or _is_own_command(service, other)
         else:
             is_rival = task.service_id == service.id or (
                 is_database and not set(written).isdisjoint(_written(other))
@@ -286,7 +286,7 @@ def check_no_conflicting_run(view: View, before: Service, wanted: Service) -> No
         own = run.spec.task_template.container_spec
         if run.spec.labels.get(labels.RUN_OF) != name or run.pending_delete or own is None:
             continue
-        is_server = db_detection.is_db_server_command(own) or _is_own_command(before, own)
+        is_server = _names_server(own) or _is_own_command(before, own)
         has_ended = any(task.status.state.has_ended for task in view.find(Task, service_id=run.id))
         if is_server and not has_ended and (written := _written(own)):
             raise Conflict(
@@ -302,12 +302,16 @@ def _written(container: ContainerSpec) -> list[str]:
     return [mount.source for mount in mounts if mount.source and not mount.read_only]
 
 
+def _names_server(container: ContainerSpec) -> bool:
+    return service_kind.classify({}, container).is_named_by_command
+
+
 def _is_own_command(service: Service, container: ContainerSpec) -> bool:
     """Whether `container` runs the service's command, perhaps with more or other options."""
     own, args = service.spec.task_template.container_spec or ContainerSpec(), container.args
     if container.command != own.command:
         return False
-    return db_detection.uses_default_command(container) or (
+    return service_kind.uses_default_command(container) or (
         bool(own.args) and args[: len(own.args)] == own.args
     )
 

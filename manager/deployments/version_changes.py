@@ -22,8 +22,8 @@ from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import DatabaseFiles, VolumeRecord
 from common.reason_codes import Reason
 from common.release_versions import is_older
-from common.volumes import db_detection, major_versions, stateful
-from common.volumes.image_settings import ImageSettings, with_image_env
+from common.volumes import major_versions, service_kind
+from common.volumes.image_settings import ImageSettings
 from common.volumes.major_versions import MajorVersion
 from manager.deployments import contents, history
 from manager.deployments.data_losses import holds_data
@@ -51,13 +51,14 @@ class _Server(NamedTuple):
 
     @property
     def files(self) -> DatabaseFiles:
+        row = major_versions.ROWS[self.version.program]
         return DatabaseFiles(
             service=self.spec.name,
             program=self.version.program,
             version=self.version.number,
             subpath=str(self.mount.subpath),
             directory=str(self.directory),
-            is_configured=bool(db_detection.configured_data_directory(_container(self.spec))),
+            is_configured=not service_kind.classify_spec(self.spec, assumed=row).is_guess,
         )
 
 
@@ -212,14 +213,13 @@ class _Comparison:
         version = major_versions.image_version(container.image, settings)
         if version is None:
             return None
-        kind = major_versions.ROWS[version.program]
-        named = db_detection.detect_database(container) or db_detection.started_database(container)
-        is_default = not container.command and db_detection.uses_default_command(container)
-        if named is not kind and not is_default:
-            return None  # a client, or an entrypoint that may upgrade the files
+        row = major_versions.ROWS[version.program]
+        # With another command, it is a client, or an entrypoint that may upgrade the files.
+        assumed = row if service_kind.runs_image_command(container) else None
         # The table comes second: a volume at its path has the files that the image is meant for.
-        for effective in (with_image_env(container, settings), container):
-            database = locate_database(spec, effective, kind)
+        for image in (settings, None):
+            kind = service_kind.classify_spec(spec, image, assumed=assumed)
+            database = locate_database(spec, kind) if kind.database is row else None
             if database is not None and database.mount is not None:
                 return _Server(spec, version, database.mount, database.directory)
         return None
@@ -236,9 +236,7 @@ class _Comparison:
 
 
 def _may_have_data(spec: ServiceSpec) -> bool:
-    if spec.mode.is_job or stateful.is_turned_off(spec.labels):
-        return False
-    return bool(db_detection.writable_directories(_container(spec)))
+    return not spec.mode.is_job and bool(service_kind.writable_directories(_container(spec)))
 
 
 def _gets_files(new: DatabaseFiles, old: DatabaseFiles) -> bool:

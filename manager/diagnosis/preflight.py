@@ -23,7 +23,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
 from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
-from common.volumes import stateful
+from common.volumes import service_kind
 from common.volumes.database_table import DATABASE_PORTS
 from manager.deployments.service_order import is_one_time_job
 from manager.queries import visibility
@@ -246,7 +246,7 @@ def _missing_directories(
 
 
 def _risks(view: View, nodes: _Nodes, spec: ServiceSpec) -> Iterator[str]:
-    is_database = stateful.is_database_server(spec.labels, _container(spec))
+    is_database = service_kind.classify_spec(spec).is_database_server
     for port in defaults.endpoint_ports(spec):
         if (is_database or port.target_port in DATABASE_PORTS) and is_wildcard_address(
             port.host_ip

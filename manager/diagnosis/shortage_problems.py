@@ -16,7 +16,7 @@ from common.protocol.node_resources import ResourceReport
 from common.protocol.problem import Problem
 from common.protocol.shortages import Growth
 from common.reason_codes import Reason
-from common.volumes.stateful import is_stateful
+from common.volumes.service_kind import classify_service
 from manager.diagnosis.advice import (
     NAMES_MAX,
     REASONS_MAX,
@@ -175,7 +175,7 @@ def _memory_remedies(view: View, node: Node, grower: Consumer | None) -> list[Wo
     if grower is None or service is None:
         return [_more_memory(node), "see what uses it: " + command("top")]
     name = service.spec.name
-    if is_stateful(service.spec.labels, service.spec.task_template.container_spec):
+    if classify_service(service).is_stateful:
         # A limit would only get it killed sooner.
         return [_more_memory(node), f"lower the caches or connections in the settings of {name}"]
     tasks = [task for task in _tasks_on(view, service.id, node.id) if task.desired_state.to_run]

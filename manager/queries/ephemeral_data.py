@@ -16,9 +16,9 @@ from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.protocol.problem import Problem
-from common.volumes import db_detection, stateful
-from common.volumes.database_table import REDIS, DatabaseKind
-from common.volumes.image_settings import ImageSettings, reported_settings, with_image_env
+from common.volumes.database_table import REDIS
+from common.volumes.image_settings import ImageSettings, reported_settings
+from common.volumes.service_kind import ServiceKind, classify, classify_task
 from manager.specs import extensions
 from manager.specs.local_volumes import ANYWHERE
 from manager.store.view import View
@@ -48,10 +48,7 @@ def deployment_warnings(service: Service, declared: ImageSettings | None) -> lis
 def _is_cache(spec: ServiceSpec) -> bool:
     """Whether `spec` runs Redis or a relative, and nothing shows that its data should last."""
     container = spec.task_template.container_spec or ContainerSpec()
-    if (
-        db_detection.detect_database(container) is not REDIS
-        or extensions.parse_stored(spec).stateful
-    ):
+    if classify({}, container).database is not REDIS or extensions.parse_stored(spec).stateful:
         return False
     if container.mounts or container.configs or project_mounts.from_spec(container):
         return False
@@ -119,13 +116,13 @@ def ephemeral_paths(
 ) -> dict[str, str]:
     """Return each path whose files end with a task, and why. `declared` is None if unknown."""
     found, mounts = {}, _mounts(container)
-    container = with_image_env(container, declared)
     paths = set(map(_clean, filter(None, (declared or ImageSettings()).volumes)))
-    database = stateful.known_database(labels, container)
-    if declared is not None and database is not None:
-        if path := _unmounted_data(container, database, paths):
-            found[path] = "its database has its data there, and no volume holds it"
-        paths -= _volumes_around_data(container, paths)
+    kind = classify(labels, container, declared)
+    if declared is not None and kind.database is not None:
+        if path := _unmounted_data(container, kind, paths):
+            verb = "probably has" if kind.is_guess else "has"
+            found[path] = f"its database {verb} its data there, and no volume holds it"
+        paths -= _volumes_around_data(container, kind, paths)
     if not any("--configsvr" in word for word in (*container.command, *container.args)):
         paths.discard("/data/configdb")  # only MongoDB's config servers use it
     for path in sorted({*mounts, *paths}):
@@ -138,42 +135,42 @@ def ephemeral_paths(
 def ephemeral_database_path(labels: Mapping[str, str], task: Task) -> str:
     """Return the path of a stateful service's data if that ends with `task`, or ""."""
     declared = reported_settings(task)
-    container = with_image_env(task.spec.container_spec or ContainerSpec(), declared)
-    if not stateful.is_database_server(labels, container):
+    container = task.spec.container_spec or ContainerSpec()
+    kind = classify_task(task, labels)
+    if not kind.is_database_server:
         return ""
     lost = ephemeral_paths(labels, container, declared)
-    if (database := db_detection.detect_database(container)) is None:
+    if kind.database is None:
         # It is stateful by its label alone, so any anonymous volume may hold its data.
         return next(iter(lost), "")
-    for directory in map(PurePosixPath, db_detection.data_directories(container, database)):
+    for directory in map(PurePosixPath, kind.data_directories):
         above = filter(directory.is_relative_to, (*lost, *_mounts(container)))
         if path := max(above, key=len, default=""):
             return path if path in lost else ""
     return ""
 
 
-def _volumes_around_data(container: ContainerSpec, declared: Collection[str]) -> set[str]:
+def _volumes_around_data(
+    container: ContainerSpec, kind: ServiceKind, declared: Collection[str]
+) -> set[str]:
     """Return the VOLUME paths that hold no data, as the data directory in them has a mount."""
-    directory = PurePosixPath(db_detection.configured_data_directory(container))
+    directory = PurePosixPath(kind.configured_directory)
     holders = [PurePosixPath(path) for path in _mounts(container) if directory.is_relative_to(path)]
     return {path for path in declared if any(PurePosixPath(path) in h.parents for h in holders)}
 
 
-def _unmounted_data(
-    container: ContainerSpec, database: DatabaseKind, declared: Collection[str]
-) -> str:
-    """Return the data directory of `database`, if neither a mount nor a VOLUME holds it."""
+def _unmounted_data(container: ContainerSpec, kind: ServiceKind, declared: Collection[str]) -> str:
+    """Return the data directory of the database, if neither a mount nor a VOLUME holds it."""
     words = (*container.command, *container.args)
     if ("--save", "") in itertools.pairwise(words) and "yes" not in words:  # Redis as a cache
         return ""
-    others = declared or db_detection.possible_data_mounts(container)
-    if others and not db_detection.configured_data_directory(container):
+    possible = kind.data_directories
+    if kind.is_guess and len(possible) > 1 and (declared or kind.data_mounts):
         return ""  # the image or a configuration file may name one of them
     volumes = {*_mounts(container), *declared}
-    possible = db_detection.data_directories(container, database)
     if any(PurePosixPath(one).is_relative_to(path) for one in possible for path in volumes):
         return ""
-    return min(possible, key=lambda one: ("bitnami" in one) != ("bitnami" in container.image))
+    return possible[0]
 
 
 def _reason(path: str, own: Mount | None, above: Mount | None) -> str:

@@ -5,13 +5,13 @@ The choice is not part of the spec, so that it never makes a task outdated.
 
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
-from common.model.extension_labels import ROUTE
 from common.model.service import Service
 from common.model.task import Task
 from common.probes import health_rules
 from common.reason_codes import Reason
 from common.release_versions import is_older
-from manager.specs import defaults, extensions
+from common.volumes.service_kind import ServiceRole, classify_service
+from manager.specs import extensions
 from manager.store.view import View
 
 _RELEASE = "0.6.0"
@@ -27,22 +27,20 @@ def choose_health_rule(view: View, task: Task) -> str:
         if any(step.name == service.spec.name for step in deployment.steps):
             if _is_awaited(view, deployment, task):
                 return health_rules.AWAITED
-            if _looks_like_worker(service, task) and not _has_passed_before(view, task):
+            if _may_misfit_image_check(service, task) and not _has_passed_before(view, task):
                 return health_rules.WORKER
             return health_rules.COMPOSE
     return ""
 
 
-def _looks_like_worker(service: Service, task: Task) -> bool:
-    """Say whether `task` has its own command, no port, and at most the check of its image."""
+def _may_misfit_image_check(service: Service, task: Task) -> bool:
+    """Say whether `task` is a worker with its own command, and at most the check of its image."""
     container = task.spec.container_spec
     if container is None or not (container.command or container.args):
         return False
-    if defaults.endpoint_ports(service.spec) or ROUTE in service.spec.labels:
-        return False
-    if service.spec.mode.is_job:
-        return False
-    return not (health_rules.has_own_check(task) or health_rules.is_stateful(task))
+    kind = classify_service(service)
+    is_plain_worker = kind.role is ServiceRole.WORKER and not kind.is_stateful
+    return is_plain_worker and not health_rules.has_own_check(task)
 
 
 def _has_passed_before(view: View, task: Task) -> bool:

@@ -132,7 +132,7 @@ class ServiceExtensions:
     - `open_to`: the stacks that may name the service in their own labels
     - `volumes`: how tasks share volumes, and whether they wait; "" means the cluster's policy
     - `volumes_with`: the services that may run the same program on its volumes
-    - `stateful`: the label's value; `common/volumes/stateful.py` decides, also without it
+    - `stateful`: the label's value; `common/volumes/service_kind.py` decides, also without it
     - `data_version`: the major version of a database's files, after an upgrade in place
     - `replicated`: the group whose replicas copy each other, "on" or "" (`replication_groups.py`)
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME

@@ -7,8 +7,7 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 from collections.abc import Iterator
 
 from common.model.service import Service, ServiceSpec
-from common.volumes import stateful
-from common.volumes.image_settings import ImageSettings, with_image_env
+from common.volumes import service_kind
 from manager.specs import defaults, extensions, local_volumes
 
 
@@ -39,9 +38,8 @@ def database_volume(service: Service) -> str:
 def _database_sources(service: Service) -> Iterator[str]:
     # The previous spec counts, because the new one may have an image whose name says nothing.
     for spec in filter(None, (service.spec, service.previous_spec)):
-        if (container := spec.task_template.container_spec) is not None:
-            # The table's directory counts, too: the next image may have its data there.
-            inherited = with_image_env(container, ImageSettings(env=service.image_env))
-            for effective in (inherited, container):
-                mounts = stateful.state_mounts(service.spec.labels, effective)
-                yield from (mount.source for mount in mounts)
+        # The table's directory counts, too: the next image may have its data there.
+        for image in (service_kind.stored_settings(service.image_env), None):
+            container = spec.task_template.container_spec
+            kind = service_kind.classify(service.spec.labels, container, image)
+            yield from (mount.source for mount in kind.data_mounts)

@@ -11,7 +11,8 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_bind_record_name
-from common.volumes import db_detection, stateful
+from common.volumes import service_kind
+from common.volumes.service_kind import ServiceKind
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
@@ -162,25 +163,19 @@ def classify_conflict(
     spec, slot = (task.spec, task.slot) if task is not None else (other.spec.task_template, -1)
     a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, spec))
     is_same_image = not image_repo_and_digest(a.image).isdisjoint(image_repo_and_digest(b.image))
-    database = stateful.known_database(one.spec.labels, a, b if is_same_image else None)
-    if database != stateful.known_database(other.spec.labels, b, a if is_same_image else None):
-        database = None
+    our_kind, their_kind = _kinds(one, a, other, b, is_same_image=is_same_image)
+    both_serve = our_kind.is_database_server and their_kind.is_database_server
+    is_one_database = both_serve and our_kind.database == their_kind.database
+    database = our_kind.database if is_one_database else None
     is_same = is_same_image and (a.command, a.args) == (b.command, b.args)
-    are_servers = database is not None or (
-        is_same_image
-        and stateful.is_database_server(one.spec.labels, a)
-        and stateful.is_database_server(other.spec.labels, b)
-    )
+    are_servers = database is not None or (is_same_image and both_serve)
     if one.id == other.id or not (are_servers or (is_same and not _are_siblings(one, other))):
         return WriterConflict.NONE
     names = volume_record_name(one, volume), volume_record_name(other, volume)
     ours, theirs = writable_mounts(one, names[0]), writable_mounts(other, names[1], slot, spec)
     if not ours or not theirs:
         return WriterConflict.NONE
-    our_data, their_data = (
-        db_detection.find_data_directory(a, database),
-        db_detection.find_data_directory(b, database),
-    )
+    our_data, their_data = (our_kind.data, their_kind.data) if database else (None, None)
     if our_data and their_data:
         if our_data.mount in ours and their_data.mount in theirs:
             if our_data.path == their_data.path:
@@ -210,6 +205,23 @@ def classify_conflict(
     return WriterConflict.TWINS if is_alike and names[0] == names[1] else WriterConflict.POSSIBLE
 
 
+def _kinds(
+    one: Service, a: ContainerSpec, other: Service, b: ContainerSpec, *, is_same_image: bool
+) -> tuple[ServiceKind, ServiceKind]:
+    """Classify two services. The command of one can show what the image of both is."""
+
+    def classify(service: Service, own: ContainerSpec, beside: ContainerSpec) -> ServiceKind:
+        shown = service_kind.classify({}, beside)
+        is_shown = is_same_image and shown.is_named_by_command and shown.is_database_server
+        assumed = shown.database if is_shown and service_kind.runs_image_command(own) else None
+        # What is known of the image of one holds for both, also before the other has a task.
+        env = service.image_env or (one.image_env + other.image_env if is_same_image else ())
+        image = service_kind.stored_settings(env)
+        return service_kind.classify(service.spec.labels, own, image, assumed=assumed)
+
+    return classify(one, a, b), classify(other, b, a)
+
+
 def _holds_settings(mount: Mount) -> bool:
     return bool(_FOR_SETTINGS.search(mount.target)) and not _FOR_DATA.search(mount.target)
 
@@ -228,9 +240,7 @@ def _are_siblings(one: Service, other: Service) -> bool:
 
 def has_database_on_volume(service: Service, volume: str) -> bool:
     """Whether `service` runs a known database server with its data in `volume`."""
-    container = service.spec.task_template.container_spec or ContainerSpec()
-    database = stateful.known_database(service.spec.labels, container)
-    data = db_detection.find_data_directory(container, database)
+    data = service_kind.classify_service(service).data
     return data is not None and data.mount in writable_mounts(
         service, volume_record_name(service, volume)
     )

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from common.model.extension_labels import VOLUMES_WITH
 from common.model.service import ServiceSpec
 from common.model.task import ContainerSpec
-from common.volumes import stateful
+from common.volumes import service_kind
 from manager.volume_rules.consumers import image_repo_and_digest
 
 
@@ -21,7 +21,7 @@ def label_sibling_services(specs: Sequence[ServiceSpec]) -> tuple[ServiceSpec, .
     groups: dict[object, dict[str, frozenset[str]]] = defaultdict(dict)
     for spec in specs:
         container = spec.task_template.container_spec or ContainerSpec()
-        data = stateful.state_mounts(spec.labels, container)
+        data = service_kind.classify_spec(spec).data_mounts
         for mount in container.mounts:
             if mount.source and not mount.read_only and not data:
                 for image in image_repo_and_digest(container.image):

@@ -35,8 +35,8 @@ from common.model.task_template import (
 )
 from common.oom_scores import STATEFUL_SCORE, TASK_SCORE
 from common.probes import health_rules
-from common.volumes.image_settings import ImageSettings, telling_variables, with_image_env
-from common.volumes.stateful import is_stateful
+from common.volumes.image_settings import ImageSettings
+from common.volumes.service_kind import classify
 from common.whole_numbers import is_whole_number
 from worker.agent.task_secrets import secret_and_config_files
 from worker.engine.config.device_requests import parse_device_mapping
@@ -161,8 +161,8 @@ def _health_labels(task: Task, image_env: Iterable[str]) -> dict[str, str]:
 
 
 def _has_state(task: Task, image_env: Iterable[str]) -> bool:
-    spec = with_image_env(container_spec(task), ImageSettings(env=telling_variables(image_env)))
-    return is_stateful(task.service_annotations.labels, spec)
+    image = ImageSettings(env=tuple(image_env))
+    return classify(task.service_annotations.labels, container_spec(task), image).is_stateful
 
 
 def _host(

@@ -640,6 +640,7 @@ def _log_query(task_id: str, request: LogRequest) -> LogQuery:
 def _seen(container: "Container") -> ObservedContainer:
     # If a container with corrupt files has run, report how it ended. Otherwise, report the damage.
     has_run = container.current.status != "created"
+    config = container.record.config
     return ObservedContainer(
         id=container.id,
         state=container.state,
@@ -655,7 +656,7 @@ def _seen(container: "Container") -> ObservedContainer:
         image_volumes=tuple(
             path[:_PATH_MAX] for path in sorted(container.record.config.volumes or ())[:_PATHS_MAX]
         ),
-        image_env=telling_variables(container.record.config.env or ()),
+        image_env=telling_variables(config.env or (), config.entrypoint, config.cmd),
     )
 
 

@@ -20,6 +20,7 @@ from common.model.routes import NODE_HAPROXY
 from common.model.task import Task
 from common.protocol.layer_peers import ImageOffer
 from common.reason_codes import Reason
+from common.volumes.image_settings import telling_variables
 from worker.agent.container_config import container_spec
 from worker.agent.polling import BRIEF_S
 from worker.images.store.manifest import parse_platform
@@ -96,11 +97,12 @@ class TaskImages:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
     def environment(self, name: str) -> tuple[str, ...]:
-        """Return the variables that an image sets; none if this node lacks the image."""
+        """Return the `telling_variables` of an image; none if this node lacks the image."""
         try:
-            return self._images.get(name).config.env or ()
+            config = self._images.get(name).config
         except NotFound:
             return ()
+        return telling_variables(config.env or (), config.entrypoint, config.cmd)
 
     async def ensure_present(self, name: str, find_peers: FindPeers) -> None:
         """Like `ensure_pulled`, but no registry is asked. Raises NotFound, Unavailable."""

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from common.disk.disk_usage import disk_usage
 from common.model.task import ContainerSpec
-from common.volumes import db_detection
 from common.volumes.database_table import DatabaseKind
+from common.volumes.service_kind import ServiceKind, classify
 from worker.engine.model.container import ContainerRecord, MountPoint
 
 
@@ -22,26 +22,27 @@ def has_volume_data(record: ContainerRecord, sizes: Mapping[str, int]) -> bool:
 
 def running_database(record: ContainerRecord) -> DatabaseKind | None:
     """Return the known database whose server the container runs."""
-    spec = _as_spec(record)
-    # With another entry point and no command, a database's image mostly runs a client.
-    return db_detection.detect_database(spec) if spec.args else None
+    kind = _classify(record)
+    return kind.database if kind.is_database_server else None
 
 
-def _as_spec(record: ContainerRecord) -> ContainerSpec:
+def _classify(record: ContainerRecord) -> ServiceKind:
     config = record.config
     spec = ContainerSpec(image=config.image, args=(record.path, *record.args), env=config.env or ())
-    if db_detection.is_db_server_command(spec):
-        return spec
-    return replace(spec, args=config.cmd or ())
+    kind = classify({}, spec)
+    # With another entry point and no command, a database's image mostly runs a client.
+    if kind.is_named_by_command or not config.cmd:
+        return kind
+    return classify({}, replace(spec, args=config.cmd))
 
 
 def describe_missing_data(record: ContainerRecord, sizes: Mapping[str, int]) -> str:
     """Return which data of the container the backups lack, with the remedy, or ""."""
-    spec = _as_spec(record)
-    if (database := running_database(record)) is not None:
-        for directory in db_detection.data_directories(spec, database):
+    kind = _classify(record)
+    if kind.is_database_server:
+        for directory in kind.data_directories:
             point = _mount_with(record, directory)
-            if point is None and directory == db_detection.configured_data_directory(spec):
+            if point is None and not kind.is_guess:
                 return _in_no_backup(directory)
             if point is None or (point.anonymous and not disk_usage(Path(point.source))):
                 continue  # a configuration file may name another directory

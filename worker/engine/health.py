@@ -24,7 +24,7 @@ from common.errors import ShoalError, Unavailable
 from common.model.mounts import Mount
 from common.model.task import SECOND, ContainerSpec, HealthConfig
 from common.probes.health_rules import LATE_CHECK_LABEL
-from common.volumes.stateful import is_stateful
+from common.volumes.service_kind import classify
 from worker.background_tasks import BackgroundTasks
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.exec import ExecManager
@@ -174,7 +174,7 @@ def is_checked_late(record: ContainerRecord) -> bool:
     # An entrypoint that sets up a database gets the server's command as its arguments.
     args = record.args if config.entrypoint else (record.path, *record.args)
     spec = ContainerSpec(image=config.image, args=args, env=config.env or (), mounts=tuple(mounts))
-    return is_stateful(labels, spec)
+    return classify(labels, spec).is_stateful
 
 
 async def _wait_until_listening(container: Container, begin: float, deadline: float) -> None:

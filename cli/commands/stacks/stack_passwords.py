@@ -8,7 +8,6 @@ import shlex
 from typing import TYPE_CHECKING
 
 import click
-import msgspec
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, ServicesNotReady
@@ -16,9 +15,8 @@ from cli.commands.services.service_create_update import scale
 from cli.commands.services.service_exec import exec_in_service
 from cli.commands.stacks.stack_exec import resolve_service
 from cli.commands.stacks.stack_run import run_in_stack
-from common.model.task import ContainerSpec
-from common.volumes import db_detection
 from common.volumes.database_table import MYSQL, POSTGRESQL
+from common.volumes.service_kind import ServiceKind, classify_json
 
 if TYPE_CHECKING:
     from cli.client.api_types import Service
@@ -101,15 +99,13 @@ def reset_password(ctx: click.Context, /, stack: str, service: str) -> None:
     client: Client = ctx.obj
     stored = client.get(f"/services/{resolve_service(client, stack, service)}")
     name = stored["Spec"]["Name"]
-    given = stored["Spec"]["TaskTemplate"]["ContainerSpec"]
-    fields = {key: given[key] for key in ("Image", "Command", "Args", "Mounts") if key in given}
-    container = msgspec.convert(fields, ContainerSpec)
-    database = db_detection.detect_database(container) or db_detection.started_database(container)
-    if database == POSTGRESQL:
+    # The label that turns a database's care off says nothing about its passwords.
+    kind = classify_json(stored["Spec"] | {"Labels": {}}, stored.get("ImageEnv") or ())
+    if kind.database == POSTGRESQL:
         command = ("sh", "-ec", _FUNCTIONS + _POSTGRESQL)
         code = ctx.invoke(exec_in_service, ref=name, command=command, env=(), user="", workdir="")
-    elif database == MYSQL:
-        code = _reset_mysql(ctx, stack, stored, container)
+    elif kind.database == MYSQL:
+        code = _reset_mysql(ctx, stack, stored, kind)
     else:
         raise CliError(f"{name} is not PostgreSQL, MySQL or MariaDB; use its own client")
     if code:
@@ -120,17 +116,16 @@ def reset_password(ctx: click.Context, /, stack: str, service: str) -> None:
     click.echo(f"{name} has the passwords of its variables.")
 
 
-def _reset_mysql(
-    ctx: click.Context, stack: str, service: "Service", container: ContainerSpec
-) -> int:
+def _reset_mysql(ctx: click.Context, stack: str, service: "Service", kind: ServiceKind) -> int:
     """Run the script in place of the server, and return its exit code."""
     name = service["Spec"]["Name"]
     replicas = service["Spec"]["Mode"].get("Replicated", {}).get("Replicas")
     if replicas not in (0, 1):
         raise CliError(f"{name} has several servers; change the passwords with their client")
-    if not db_detection.possible_data_mounts(container):
+    if not kind.data_mounts:
         raise CliError(f"{name} has no named volume, so a stop would delete its data")
-    words = (*container.command, *container.args)
+    container = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    words = (*container.get("Command", ()), *container.get("Args", ()))
     options = itertools.dropwhile(lambda word: word == "--" or not word.startswith("--"), words)
     advice = f"To start {name} again: shoal service scale {name}={replicas}"
     try:

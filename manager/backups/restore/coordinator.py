@@ -15,7 +15,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service, VolumeSwap
 from common.model.task import Task, TaskState
 from common.protocol.exec import BackupDownload
-from common.volumes import stateful
+from common.volumes import service_kind
 from manager.backups.repository import RemoteRepository, find_backup_plan
 from manager.backups.restore import other_stack, replicated_groups, silent_homes
 from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
@@ -332,9 +332,7 @@ def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Ite
     names = [
         service.spec.name
         for service in services
-        if stateful.is_database_server(
-            service.spec.labels, service.spec.task_template.container_spec
-        )
+        if service_kind.classify_service(service).is_database_server
     ]
     if request.source and services:
         yield (

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from common.model.extension_labels import STACK
 from common.model.service import Service
-from common.volumes import db_detection
+from common.volumes import service_kind
 from common.volumes.database_table import KAFKA, MYSQL, POSTGRESQL, QUEUES, ZOOKEEPER, DatabaseKind
 from manager.backups.restore.request import RestoreRequest
 from manager.backups.restore.volume_selection import RestoreSelection
@@ -46,7 +46,6 @@ def password_advice(services: Iterable[Service]) -> Iterator[str]:
 
 
 def _database(service: Service) -> DatabaseKind | None:
-    container = service.spec.task_template.container_spec
-    if container is None:
-        return None
-    return db_detection.detect_database(container) or db_detection.started_database(container)
+    # Queued jobs and passwords are in the files, whatever the label shoal.stateful says.
+    image = service_kind.stored_settings(service.image_env)
+    return service_kind.classify({}, service.spec.task_template.container_spec, image).database

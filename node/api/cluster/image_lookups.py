@@ -39,7 +39,8 @@ async def _look_up(
 ) -> ImageSettings | None:
     with contextlib.suppress(ShoalError):
         config = daemon.images.get(image).config
-        return ImageSettings(tuple(config.volumes or ()), telling_variables(config.env or ()))
+        env = telling_variables(config.env or (), config.entrypoint, config.cmd)
+        return ImageSettings(tuple(config.volumes or ()), env)
     # A digest and platforms show that the client has asked the registry, so we may do so, too.
     placement = spec.task_template.placement
     was_asked = "@" in image and placement is not None and bool(placement.platforms)

@@ -63,12 +63,15 @@ async def declared_settings(repository: ImageSource, reference: Reference) -> Im
         raise Invalid(f"the index of {name} leads to another index")
     config = manifests.parse_config(await repository.read_blob(found.config), None, name).config
     paths = (config or {}).get("Volumes")
-    env = (config or {}).get("Env")
-    entries = env if isinstance(env, list) else []
+    env, entrypoint, cmd = (_texts((config or {}).get(k)) for k in ("Env", "Entrypoint", "Cmd"))
     return ImageSettings(
         volumes=tuple(paths) if isinstance(paths, dict) else (),
-        env=telling_variables(entry for entry in entries if isinstance(entry, str)),
+        env=telling_variables(env, entrypoint, cmd),
     )
+
+
+def _texts(value: object) -> list[str]:
+    return [entry for entry in value if isinstance(entry, str)] if isinstance(value, list) else []
 
 
 async def _resolve(repository: ImageSource, reference: Reference) -> ResolvedImage:

@@ -16,7 +16,7 @@ from common.probes import health_rules
 from common.reason_codes import Cause, Reason
 from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings
-from common.volumes.stateful import stateful_reason
+from common.volumes.service_kind import classify
 from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.specs.update_order import is_start_first
@@ -372,7 +372,7 @@ def test_pull_policy_is_read_from_the_file(team, monkeypatch):
     ],
 )
 def test_a_server_is_told_from_a_client(image, args, reason):
-    assert stateful_reason({}, ContainerSpec(image=image, args=args)) == reason
+    assert classify({}, ContainerSpec(image=image, args=args)).stateful_reason == reason
 
 
 def test_the_manual_lists_each_name_of_the_table():
