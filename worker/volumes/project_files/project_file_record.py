@@ -24,6 +24,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     digests: tuple[str, ...] = ()  # of what Shoal itself has written here, the latest last
     pending: str = ""  # the version that was about to be written, or REMOVAL
     is_released: bool = False  # the project has removed it, and has left the path as it was
+    is_declined: bool = False  # it is new in the project, and the application's file was there
     is_restored: bool = False  # the volume was restored since the last look at this path
 
 

@@ -97,6 +97,8 @@ def decide_update(entry: Entry, present: str, wanted: str, side: Side | None) ->
         if is_ours or is_directory:
             return Action.SET_ATTRIBUTES
         return Action.SETTLE
+    if entry.is_declined and side == "volume":  # also if the application has deleted it since
+        return Action.SETTLE
     if is_ours or (present == MISSING and not entry.settled):
         return Action.WRITE
     if is_directory and digest_of(entry.settled) in (DIRECTORY, UNKNOWN):
@@ -134,6 +136,15 @@ def after_write(entry: Entry, written: str) -> Entry:
     digest = digest_of(written)
     earlier = [other for other in entry.digests if other != digest]
     return Entry(settled=written, digests=(*earlier, digest)[-_DIGESTS_MAX:])
+
+
+def after_settling(entry: Entry, present: str, wanted: str) -> Entry:
+    """Return the entry of a path that keeps its content, and needs no more work for `wanted`."""
+    digests = entry.digests
+    is_equal_by_chance = present == digest_of(wanted) and present != digest_of(entry.settled)
+    if is_equal_by_chance:  # the application has written it, even if Shoal did so once before
+        digests = tuple(digest for digest in digests if digest != present)
+    return Entry(settled=wanted, digests=digests)
 
 
 def after_crash(entry: Entry, present: str) -> Entry:

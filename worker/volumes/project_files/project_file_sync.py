@@ -163,7 +163,9 @@ class _Sync:
             self._entries[path] = Entry(settled=self._entries[path].settled, is_released=True)
         elif action is Action.DELETE and self._volume.delete(path, present):
             self._entries[path] = Entry()
-        elif action is not Action.KEEP and present != rules.DIRECTORY:
+        elif action is Action.KEEP:
+            self._entries[path] = replace(self._entries[path], is_declined=False)
+        elif present != rules.DIRECTORY:
             self._conflicts.add(path)
 
     def _update(self, path: str, action: Action, present: str) -> None:
@@ -181,8 +183,10 @@ class _Sync:
             self._volume.update_attributes(path, file)
         elif action is not Action.SETTLE and self._side(path) != "volume":
             self._conflicts.add(self._obstacle(path) or path)
+            if action is Action.CONFLICT and not entry.settled:
+                self._entries[path] = replace(entry, is_declined=True)
             return
-        self._entries[path] = Entry(settled=version, digests=entry.digests)
+        self._entries[path] = rules.after_settling(entry, present, version)
 
     def _write(self, path: str, file: ProjectFile, present: str) -> bool:
         """Put `file` in place of what has the digest `present`. Return whether it did."""

@@ -168,6 +168,25 @@ def test_equal_bytes_do_not_make_a_file_ours(volume):
     assert volume.contents() == {"invoice": b"1"}
 
 
+def test_an_earlier_version_stays_the_applications_if_a_deployment_has_it_too(volume):
+    volume.deploy({"ini": b"1"})
+    volume.deploy({"ini": b"2"})
+    volume.rewrite("ini", b"1")
+    assert volume.deploy({"ini": b"1"}) == []
+    assert volume.deploy({"ini": b"2"}) == ["ini"]
+    assert volume.contents() == {"ini": b"1"}
+
+
+@pytest.mark.parametrize("side", [None, "project", "volume"])
+def test_a_choice_counts_after_the_application_has_deleted_its_file_of_a_conflict(volume, side):
+    volume.rewrite("photo", b"mine")
+    assert volume.deploy({"photo": b"1"}) == ["photo"]
+    (volume.data / "photo").unlink()
+    for choices in (choose("", side) if side else [], []):
+        assert volume.deploy({"photo": b"1", "new": b"1"}, choices=choices) == []
+        assert sorted(volume.contents()) == (["new"] if side == "volume" else ["new", "photo"])
+
+
 def test_a_deleted_file_stays_deleted(volume):
     volume.deploy({"setup": b"1", "install/a": b"1", "ini": b"1"})
     (volume.data / "setup").unlink()
