@@ -17,7 +17,13 @@ _TITLE = "This needs a yes:"
 def losses_in(answer: Mapping[str, Any]) -> list[Loss]:
     """Return the losses in the answer to a dry run. Leaders before 0.6.0 send none."""
     return [
-        Loss(kind=row["Kind"], subject=row["Subject"], text=row["Text"], keep=row["Keep"])
+        Loss(
+            kind=row["Kind"],
+            subject=row["Subject"],
+            text=row["Text"],
+            keep=row["Keep"],
+            otherwise=row.get("Otherwise", ""),
+        )
         for row in answer.get("Losses") or ()
     ]
 
@@ -29,25 +35,44 @@ def acceptance(losses: Sequence[Loss]) -> dict[str, list[str]]:
 
 def show_losses(losses: Sequence[Loss]) -> None:
     """Print all losses of a plan."""
-    if losses:
+    if not _avoid(losses):
         click.echo(_format(_TITLE, losses, most=len(losses)))
         click.echo("A terminal asks for it. Elsewhere, add: --accept-losses")
 
 
-def confirm(losses: Sequence[Loss], doubts: Sequence[Loss] = (), *, is_accepted: bool) -> None:
-    """Raise CliError without a yes to `losses`. Only a terminal asks about `doubts`."""
+def confirm(
+    losses: Sequence[Loss], doubts: Sequence[Loss] = (), *, is_accepted: bool
+) -> Sequence[Loss]:
+    """Return the accepted `losses`, or raise CliError. Only a terminal asks about `doubts`."""
+    if not is_accepted and _avoid(losses):
+        losses = ()
     if has_terminal() and not is_accepted and (losses or doubts):
         click.echo(_format(_TITLE, [*losses, *doubts]), err=True)
         if not click.confirm("Go on?", err=True):
             raise CliError("the stack was not changed")
-        return
+        return losses
     fmt.show_warnings({"Warnings": [doubt.text for doubt in doubts]})
     if not losses:
-        return
+        return ()
     if not is_accepted:
         listed = _format(f"the stack was not changed. {_TITLE}", losses)
         raise CliError(f"{listed}\nTo go on anyway, add: --accept-losses")
     click.echo(_format("Accepted:", losses, with_remedies=False), err=True)
+    return losses
+
+
+def _avoid(losses: Sequence[Loss]) -> bool:
+    """If none of `losses` needs a yes, print what happens instead, and return True.
+
+    Beside one that does, all are listed, because --accept-losses accepts them all.
+    """
+    if not all(loss.otherwise for loss in losses):
+        return False
+    texts = [loss.otherwise for loss in losses[:_LISTED_MAX]]
+    if len(losses) > _LISTED_MAX:
+        texts.append(f"the same holds for {len(losses) - _LISTED_MAX} more")
+    fmt.show_warnings({"Warnings": texts})
+    return True
 
 
 def has_terminal() -> bool:

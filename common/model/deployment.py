@@ -94,12 +94,14 @@ class Loss(Model, frozen=True, kw_only=True):
 
     `subject` is the file, variable or volume. `text` says what happens to it, without any secret
     value. `keep` says how to deploy without this loss, such as "to keep it, add: --keep-env".
+    A loss with `otherwise` stops nothing: unless it is accepted, what that text says happens.
     """
 
     kind: str
     subject: str
     text: str
     keep: str = ""
+    otherwise: str = ""
 
     @property
     def id(self) -> str:
@@ -109,13 +111,16 @@ class Loss(Model, frozen=True, kw_only=True):
 
     def to_json(self) -> dict[str, str]:
         """Return the entry as a plan has it."""
-        return {
+        entry = {
             "ID": self.id,
             "Kind": self.kind,
             "Subject": self.subject,
             "Text": self.text,
             "Keep": self.keep,
         }
+        if self.otherwise:
+            entry["Otherwise"] = self.otherwise
+        return entry
 
 
 class DeploymentOptions(Model, frozen=True, kw_only=True):

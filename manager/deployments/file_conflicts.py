@@ -46,6 +46,29 @@ def _reporting_tasks(view: View, service: Service) -> list[Task]:
     return running or sorted(started, key=lambda task: task.created_at)[-1:]
 
 
+def declined_files(view: View, stack_name: str) -> set[str]:
+    """Return the deployed files that are known to be in no volume, by their project's names."""
+    reports: dict[str, list[set[str]]] = {}  # of each task that mounts a path
+    for service in stack_objects(view, stack_name, Service):
+        mounts = _mounts(service.spec)
+        if not mounts:
+            continue
+        tasks = _reporting_tasks(view, service) if _has_reported(view, service) else []
+        for lines in [task.status.kept_files for task in tasks] or [()]:
+            conflicts = project_mounts.from_conflict_report(lines, mounts)
+            names = {conflict.project_path for conflict in conflicts if not conflict.unnamed}
+            for path in {mount.source for mount in mounts if mount.source}:
+                reports.setdefault(path, []).append(names)
+    named = {name for each in reports.values() for names in each for name in names}
+    return {
+        name
+        for name in named
+        if all(
+            name in names for path in reports if is_within(name, path) for names in reports[path]
+        )
+    }
+
+
 def warnings(view: View, stack_name: str) -> list[str]:
     """Return a warning for each conflict of a stack."""
     services = stack_objects(view, stack_name, Service)

@@ -39,6 +39,7 @@ class PathChange(NamedTuple):
     sent: Files
     has_new_choice: bool = False  # of --path
     inner_paths: Collection[str] = ()  # mounted paths whose files `sent` leaves out
+    declined: Collection[str] = ()  # deployed files that a conflict keeps out of their volume
 
 
 class MergedPath(NamedTuple):
@@ -124,11 +125,11 @@ class FileMerge:
         self.in_git = set(origins.in_git)
         self.senders = dict(origins.senders)
 
-    def merge(self, change: PathChange) -> MergedPath:
-        """Return the files of a path if the losses are accepted."""
+    def merge(self, change: PathChange, accepted: Collection[str]) -> MergedPath:
+        """Return the files of a path. Of the losses that can be avoided, only `accepted` happen."""
         losses: list[Loss] = []
         files = self._take_sent_files(change, losses)
-        removed = self._keep_lacking_files(change, files, losses)
+        removed = self._keep_lacking_files(change, files, losses, accepted)
         removed += self._merge_directories(change, files)
         for name in files:
             self._record_origin(change, name, files[name])
@@ -150,7 +151,8 @@ class FileMerge:
             if before is not None and name in self._unsent:  # `file` is only a blank
                 files[name] = before
                 continue
-            if self._needs_yes(change, name, before):
+            is_harmless = name in change.declined and not self._needs_yes(change, name, None)
+            if self._needs_yes(change, name, before) and not is_harmless:
                 if self._checkout.keep_files:
                     if before is not None:
                         files[name] = before
@@ -217,6 +219,8 @@ class FileMerge:
 
     def _may_remove(self, change: PathChange, name: str) -> bool:
         """Return whether a file that git is not known to have goes unasked."""
+        if name in change.declined and self._is_own(name):
+            return True
         if _is_key(change, name):
             return False
         if self._is_old_command:  # it cannot say what git has, and takes no yes
@@ -253,7 +257,11 @@ class FileMerge:
         return form != self._last_forms.get(name, "")
 
     def _keep_lacking_files(
-        self, change: PathChange, files: dict[str, ProjectFile], losses: list[Loss]
+        self,
+        change: PathChange,
+        files: dict[str, ProjectFile],
+        losses: list[Loss],
+        accepted: Collection[str],
     ) -> list[str]:
         """Add the deployed files that stay although they are not sent. Return those that go."""
         directories = _directories(files)
@@ -268,12 +276,22 @@ class FileMerge:
             if has_room and (is_kept or is_unsent):
                 files[name] = file
                 continue
-            removed.append(name)
             if not came_from_git and not self._may_remove(change, name):
-                keep = "to keep it, add: --keep-files" if has_room else ""
-                what = "is missing here, and would be deleted; git is not known to have a copy"
-                losses.append(_loss(name, what, keep))
+                may_stay = has_room and self._is_only_absent(change, name)
+                loss = _removal_loss(name, has_room=has_room, may_stay=may_stay)
+                losses.append(loss)
+                if may_stay and loss.id not in accepted:
+                    files[name] = file
+                    continue
+            removed.append(name)
         return removed
+
+    def _is_only_absent(self, change: PathChange, name: str) -> bool:
+        """Return whether the sender lacks a file as each clone does, and has not deleted it."""
+        if self._is_old_command or name in self._deleted:
+            return False
+        has_git = self._origins.has_git or change.path in self._checkout.paths_in_git
+        return has_git and bool(self._origins.senders.get(name)) and not self._has_sent(name)
 
     def _is_only_unsent(self, name: str) -> bool:
         return name not in self._deleted and is_within_any(name, self._unsent)
@@ -358,6 +376,15 @@ def _is_plain_copy(change: PathChange, name: str) -> bool:
 def _is_key(change: PathChange, name: str) -> bool:
     versions = (files[name] for files in (change.deployed, change.sent) if name in files)
     return any(may_have_key(name, file.data or b"") for file in versions)
+
+
+def _removal_loss(name: str, *, has_room: bool, may_stay: bool) -> Loss:
+    what = "is missing here, and would be deleted; git is not known to have a copy"
+    loss = _loss(name, what, "to keep it, add: --keep-files" if has_room else "")
+    if not may_stay:
+        return loss
+    why = "it is missing here, but another checkout has sent it; to delete it, add: --accept-losses"
+    return replace(loss, otherwise=f"{sanitize_audit_text(name)} stays deployed: {why}")
 
 
 def _loss(name: str, what: str, keep: str) -> Loss:

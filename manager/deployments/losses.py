@@ -63,16 +63,18 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
         spec, variables = variable_losses.review_deployment(
             view, proposal.spec, overwrite=request.overwrite_env
         )
-    spec, files = project_files.complete(view, spec, is_rollback=is_rollback)
+    spec, files = project_files.complete(
+        view, spec, request.accepted_losses, is_rollback=is_rollback
+    )
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
     return Review(spec, [*data, *files, *variables], unfinished_starts.find(view, spec.name))
 
 
 def check_accepted(losses: Sequence[Loss], accepted: Collection[str]) -> None:
-    """Raise Conflict unless `accepted` has the id of each loss."""
+    """Raise Conflict unless `accepted` has the id of each loss that cannot be avoided."""
     known = set(accepted)
-    texts = [loss.text for loss in losses if loss.id not in known]
+    texts = [loss.text for loss in losses if loss.id not in known and not loss.otherwise]
     if not texts:
         return
     if len(texts) > _NAMED_MAX:

@@ -25,7 +25,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import FileOrigins, SentForms, Stack, StackSpec
 from common.model.task import FileTarget, SecretReference
 from common.release_versions import is_older
-from manager.deployments import contents, file_merge, history, renamed_paths
+from manager.deployments import contents, file_conflicts, file_merge, history, renamed_paths
 from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange, Sender
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
@@ -43,11 +43,15 @@ class _Deployed(NamedTuple):
     decisions: Mapping[str, MountDecision]
     origins: FileOrigins
     last_owner: str  # who has last sent files
+    declined: Collection[str]  # files that a conflict keeps out of their volume
 
 
-def complete(view: View, spec: StackSpec, *, is_rollback: bool) -> tuple[StackSpec, list[Loss]]:
-    """Return `spec` as it is deployed if the losses are accepted, and these losses.
+def complete(
+    view: View, spec: StackSpec, accepted: Collection[str], *, is_rollback: bool
+) -> tuple[StackSpec, list[Loss]]:
+    """Return `spec` as it is deployed, and its losses.
 
+    Of those that can be avoided, it has only the `accepted`.
     Raises Invalid if a path would have too many files.
     """
     mounts = _mounts_by_path(spec.services)
@@ -59,7 +63,7 @@ def complete(view: View, spec: StackSpec, *, is_rollback: bool) -> tuple[StackSp
         merged = {change.path: _roll_back(change, deployed) for change in changes}
         origins = _origins_after_rollback(spec.file_origins or FileOrigins(), deployed.origins)
     else:
-        merged, origins = _merge(spec, changes, deployed)
+        merged, origins = _merge(spec, changes, deployed, set(accepted))
     for change in changes:
         if merged[change.path].files != change.sent:
             spec = _with_archive(spec, mounts[change.path], merged[change.path].files)
@@ -113,6 +117,7 @@ def _read_deployed(view: View, name: str) -> _Deployed:
         decisions=decisions,
         origins=origins or _origins_of_0_5_0(decisions, files, last_owner),
         last_owner=last_owner,
+        declined=file_conflicts.declined_files(view, name),
     )
 
 
@@ -203,6 +208,7 @@ def _changes(
             sent=sent,
             has_new_choice=bool(before and after and before.choice != after.choice),
             inner_paths=inner_paths,
+            declined=deployed.declined,
         )
         changes.append(change)
     return changes
@@ -243,14 +249,14 @@ def _live_paths(spec: StackSpec, deployed: _Deployed) -> set[str]:
 
 
 def _merge(
-    spec: StackSpec, changes: Sequence[PathChange], deployed: _Deployed
+    spec: StackSpec, changes: Sequence[PathChange], deployed: _Deployed, accepted: Collection[str]
 ) -> tuple[dict[str, MergedPath], FileOrigins]:
     sender = _sender(spec)
     live_paths = _live_paths(spec, deployed)
     merge = FileMerge(
         spec.checkout, sender, deployed.origins, live_paths, last_owner=deployed.last_owner
     )
-    merged = {change.path: merge.merge(change) for change in changes}
+    merged = {change.path: merge.merge(change, accepted) for change in changes}
     origins = replace(deployed.origins, in_git=tuple(merge.in_git), senders=merge.senders)
     if spec.checkout is not None:
         origins = replace(

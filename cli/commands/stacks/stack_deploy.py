@@ -120,7 +120,7 @@ def deploy(
     if expires is not None:
         loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
     losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
-    consent.confirm([*losses, *loaded.losses], loaded.doubts, is_accepted=accept_losses)
+    accepted = consent.confirm([*losses, *loaded.losses], loaded.doubts, is_accepted=accept_losses)
     if loaded.stack.builds:
         _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)
     if loaded.source is not None:
@@ -130,7 +130,7 @@ def deploy(
     if with_registry_auth:
         spec["Credentials"] = _logins(loaded.stack.pulled)
     directory = loaded.checkout.project.root
-    request = loaded.request | consent.acceptance(losses)
+    request = loaded.request | consent.acceptance(losses if accepted else ())
     request |= {
         "Message": git_commit_summary(directory) if message is None else message,
         "Author": git_user_name(directory),

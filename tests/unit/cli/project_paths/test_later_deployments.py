@@ -107,21 +107,44 @@ def test_a_file_that_git_had_goes_unasked_also_after_a_copy_without_git(team, mo
 
 @KINDS
 @pytest.mark.parametrize("tracked", [{"d/a": "a"}, {"d/.gitignore": ""}])
-def test_a_clone_without_a_deployed_file_stops_or_keeps_it(team, mount, tracked):
+def test_a_clone_without_a_deployed_file_keeps_it_unless_it_accepts_the_loss(team, mount, tracked):
     commit(team, "ann", compose(mount) | tracked)
     team.enter("ann", {"d/photo": "p"})
     team.run(DEPLOY)
     clone(team, "ci")
-    said = team.run(DEPLOY, fails=True)
-    assert "./d/photo is missing here" in said
-    assert "--keep-files" in said
-    assert_no_change(team, "--keep-files")
+    assert_no_change(team)
+    assert "./d/photo stays deployed" in team.run(DEPLOY)
+    assert "./d/photo stays deployed" in team.run("stack plan s")
+    assert "./d/photo" not in team.run(f"{DEPLOY} --keep-files")
     team.run("stack env set s A=b")
-    team.run(DEPLOY, fails=True)
+    assert_no_change(team)
     team.run(f"{DEPLOY} --accept-losses")
     assert "/d/photo" not in files(team)
     assert mounts(team)[0].removed == (() if mount.endswith(":ro") else ("photo",))
     assert_no_change(team)
+
+
+@KINDS
+def test_a_refusal_lists_the_files_that_its_flag_would_delete(team, mount):
+    commit(team, "ann", compose(mount) | {"d/a": "a"})
+    team.enter("ann", {"d/tls.key": "k"})
+    team.run(DEPLOY)
+    clone(team, "bob")
+    team.enter("bob", {"d/local.ini": "l"})
+    assert "./d/tls.key is missing here, and would be deleted" in team.run(DEPLOY, fails=True)
+    assert_no_change(team, "--keep-files")
+
+
+def test_a_file_that_its_sender_may_have_deleted_does_not_just_stay(team):
+    commit(team, "ann", compose("./d:/d") | {"d/a": "a", "d/untracked": "u"})
+    git("rm", "--cached", "d/untracked")
+    git("commit", "-qm", "untrack")
+    team.enter("ann", {"d/photo": "p"})
+    team.run(DEPLOY)
+    Path("d/photo").unlink()
+    assert "./d/photo is missing here" in team.run(DEPLOY, fails=True)
+    clone(team, "bob")
+    assert "./d/untracked is missing here" in team.run(DEPLOY, fails=True)
 
 
 def test_keep_files_does_not_hold_up_a_removal_in_git(team):
@@ -405,7 +428,7 @@ def test_a_path_within_another_loses_a_file_once(team):
     team.enter("ann", {"d/in/b": "b"})
     team.run(DEPLOY)
     clone(team, "ci")
-    assert team.run(DEPLOY, fails=True).count("./d/in/b") == 1
+    assert team.run(DEPLOY).count("./d/in/b") == 1
     assert_no_change(team, "--keep-files")
     team.run(f"{DEPLOY} --accept-losses")
     assert [mount.removed for mount in mounts(team)] == [("in/b",), ("b",)]
