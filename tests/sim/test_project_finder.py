@@ -6,6 +6,7 @@
 import pytest
 
 from manager.deployments import data_losses, file_conflicts, variable_origins
+from manager.deployments.file_merge import FileMerge
 from tests.support.finders.project_finder.draw import sequence
 from tests.support.finders.project_finder.runs import open_finder
 
@@ -100,6 +101,22 @@ CASES = {
     "--keep-env beside --env-file": (
         "start env-file; deploy ann; env bob MASTER; deploy bob +keep +yes"
     ),
+    "the application deletes its file of a conflict": (
+        "start git; deploy ann; app write uploads/photo.jpg; edit bob uploads/photo.jpg; "
+        "deploy bob; app delete uploads/photo.jpg; deploy bob; choose bob volume; restart bob"
+    ),
+    "CI without git replaces a file that has never arrived": (
+        "start git export; deploy ann; app write config/extra/more.ini; "
+        "edit ann config/extra/more.ini; write bob config/extra/more.ini; deploy bob +yes; "
+        "deploy ci"
+    ),
+    "a failed release has the text that the application has written": (
+        "start; deploy ann; edit bob config/app.ini; deploy ci; upload ann config/app.ini; "
+        "deploy ann fail guard"
+    ),
+    "a yes to a variable beside a colleague's key": (
+        "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
+    ),
 }
 
 
@@ -127,43 +144,11 @@ def test_a_random_sequence_keeps_the_rules(finder, seed):
         (data_losses, "find", "two renames", "data behind without a yes"),
         (variable_origins, "find_losses", "a developer's env file", "another's value"),
         (file_conflicts, "of_service", "a conflict", "does not show an edit"),
+        (FileMerge, "_is_only_absent", "a clone without a deployed key", "stops needlessly"),
+        (FileMerge, "_may_remove", "a generated page", "stops needlessly"),
+        (variable_origins, "_is_from", "CI's own variable from a new directory", "needlessly"),
     ],
 )
 def test_the_finder_notices_a_missing_guard(finder, monkeypatch, module, guard, name, finding):
     monkeypatch.setattr(module, guard, lambda *_, **__: [])
     assert finding in finder.run(CASES[name].split("; ")).kind
-
-
-@pytest.mark.parametrize(
-    "steps",
-    [
-        pytest.param(
-            "start git; deploy ann; app write uploads/photo.jpg; edit bob uploads/photo.jpg; "
-            "deploy bob; app delete uploads/photo.jpg; deploy bob",
-            id="the application deletes its file of a conflict",
-            marks=pytest.mark.xfail(
-                strict=True, reason="the conflict stays, but the finder takes the name for free"
-            ),
-        ),
-        pytest.param(
-            "start git export; deploy ann; app write config/extra/more.ini; "
-            "edit ann config/extra/more.ini; write bob config/extra/more.ini; deploy bob +yes; "
-            "deploy ci",
-            id="CI without git replaces a file that has never arrived",
-            marks=pytest.mark.xfail(
-                strict=True, reason="the leader does not know that the volume has declined the file"
-            ),
-        ),
-        pytest.param(
-            "start; deploy ann; edit bob config/app.ini; deploy ci; upload ann config/app.ini; "
-            "deploy ann fail guard",
-            id="a failed release has the text that the application has written",
-            marks=pytest.mark.xfail(
-                strict=True, reason="an equal file counts as deployed, so the rollback replaces it"
-            ),
-        ),
-    ],
-)
-def test_a_sequence_that_still_breaks_a_rule(finder, steps):
-    result = finder.run(steps.split("; "))
-    assert result.broken is None, "\n".join(result.log)

@@ -18,6 +18,7 @@ production.py reads what the services see
 facts.py      what the judges get to see
 judge.py      the rules for a whole command, and for the data of services
 files.py      the rules for files
+stops.py      for what a command may stop
 variables.py  the rules for variables
 runs.py       runs a sequence, and shrinks one that fails
 """

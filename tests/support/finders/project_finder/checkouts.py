@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.support.finders.project_finder.project import STACK, Layout
 
+ROLE = "the role deploy"
 _GIT = ("git", "-c", "user.name=x", "-c", "user.email=x@example.com", "-c", "maintenance.auto=0")
 
 
@@ -45,8 +46,17 @@ class Checkout:
         return self.commit.layout
 
     @property
+    def is_role(self) -> bool:
+        return self.owner == "ci" and "ci-admin" not in self.layout.traits
+
+    @property
+    def sender(self) -> str:
+        """Who deploys, as far as a cluster can tell: a role, or an admin in one directory."""
+        return ROLE if self.is_role else self.directory.name
+
+    @property
     def caller(self) -> dict[str, object]:
-        if self.owner == "ci":
+        if self.is_role:
             return {"Name": "ci", "Via": "access", "Role": "deploy", "Stacks": [STACK]}
         name = "root" if "one-login" in self.layout.traits else self.owner
         return {"Name": name, "Via": "access", "Role": "admin", "Stacks": ["*"]}

@@ -21,6 +21,7 @@ _TRAITS = {
     "data-path": 0.4,
     "anonymous": 0.2,
     "job-directories": 0.5,  # each CI job has a new directory
+    "ci-admin": 0.2,  # CI has no role, but an admin's login
 }
 _SETTINGS = ("config/app.ini", "config/users.yml", "config/extra/more.ini", "db.json")
 _UPLOADS = ("uploads/invoice.txt", "uploads/photo.jpg", "uploads/2024/note.txt", "uploads/README")

@@ -24,9 +24,11 @@ class Production:
     mounted: dict[str, str] = dataclasses.field(default_factory=dict)  # the volume of each mount
     images: dict[str, str] = dataclasses.field(default_factory=dict)  # by the service's first name
     env: dict[str, str] = dataclasses.field(default_factory=dict)  # of web, without empty values
+    # The files of the last deployment, by volume and name, whether or not they have arrived
+    sent: dict[tuple[str, str], str] = dataclasses.field(default_factory=dict)
 
     def volume_of(self, name: str) -> str:
-        return self.mounted.get(name.partition("/")[0], "")
+        return self.mounted.get(mount_of(name), "")
 
     def text_of(self, name: str) -> str | None:
         return self.volumes.get(self.volume_of(name), {}).get(name)
@@ -62,6 +64,10 @@ class Command:
 
     def mentions(self, subject: str) -> bool:
         return names(self.refusals + self.output, subject)
+
+
+def mount_of(name: str) -> str:
+    return name.partition("/")[0]
 
 
 def names(output: str, subject: str) -> bool:

@@ -9,7 +9,7 @@ import posixpath
 from collections.abc import Collection, Iterator, Mapping
 
 from tests.support.finders.project_finder.checkouts import LocalFile
-from tests.support.finders.project_finder.facts import Broken, Command, Production
+from tests.support.finders.project_finder.facts import Broken, Command, Production, mount_of
 
 Files = Mapping[str, LocalFile]
 
@@ -21,7 +21,6 @@ class _History:
     settled: set[str]  # the project's versions that have arrived, or that a flag has declined
     replaceable: set[str]  # empty if the application has created the file
     is_in_git: bool
-    offered: str = ""  # by the last deployment
     is_touched: bool = False  # by the application
     is_withdrawn: bool = False  # the project has been deployed without it
 
@@ -34,10 +33,16 @@ class FileJudge:
         self._offers: dict[str, str] = {}  # the text that the last checkout with a file had
         # The leader takes these for deployed, as only the node knows that they are not Shoal's.
         self._sent_without_git: set[str] = set()
-        self._private: set[str] = set()  # were last deployed from no commit
         self._perhaps_deleted: set[str] = set()  # such files that the application has touched since
         self._accepted: dict[str, str] = {}  # texts that have got a yes, and may not have arrived
-        self._senders: dict[str, str] = {}  # of the files of a copy that are in no commit
+        # New files that found the application's in their place. Nodes look only when a task starts,
+        # so the conflict lasts until then, even if the application deletes its file.
+        self._declined: set[tuple[str, str]] = set()
+        self._settled: set[tuple[str, str, str]] = set()  # with texts that had no such conflict
+
+    def declined(self, now: Production) -> set[str]:
+        """Return the deployed files that are known not to have arrived."""
+        return {name for volume, name in self._declined if volume == now.volume_of(name)}
 
     def touched(self, volume: str, name: str) -> None:
         if history := self._histories.get((volume, name)):
@@ -49,10 +54,9 @@ class FileJudge:
         self, before: Production, after: Production, command: Command, files: Files
     ) -> None:
         """Check each file that has changed. `files` are those that the command may deploy."""
-        if command.goes_back:
-            self._senders.clear()
         for volume, name, old, new in _changes(before, after):
-            self._senders.pop(name, None)
+            if command.sides.get(name) == "volume":
+                raise Broken("the volume's side does not stay", name)
             history = self._histories.get((volume, name))
             if command.sides.get(name) != "project":
                 _check_ownership(name, old, new, history)
@@ -70,9 +74,7 @@ class FileJudge:
             self._deployed_texts.add(new)
             is_in_git = name in files and files[name].is_in_git
             self._histories[volume, name] = _History({new}, {new}, is_in_git)
-            is_private = name in files and not files[name].is_shared
-            if is_private and _is_part_of_release(name) and command.verb == "deploy":
-                self._senders[name] = "" if command.goes_back else command.who
+            self._declined.discard((volume, name))
 
     def _check_deletion(self, name: str, command: Command, files: Files) -> None:
         if name in files and command.verb == "deploy" and not command.goes_back:
@@ -94,13 +96,7 @@ class FileJudge:
             history = self._histories.get((volume, name))
             if history is not None:
                 history.is_in_git &= file.is_in_git
-                if "--keep-files" not in command.flags:
-                    history.offered = file.text
-            if not file.is_shared:
-                self._private.add(name)
             if file.is_in_git:
-                self._senders.pop(name, None)
-                self._private.discard(name)
                 self._sent_without_git.discard(name)
             elif after.text_of(name) is not None:
                 self._sent_without_git.add(name)
@@ -115,6 +111,18 @@ class FileJudge:
                     history.replaceable.add(file.text)
         for (_, name), history in self._histories.items():
             history.is_withdrawn |= name not in files
+        self._note_declined(after, command)
+
+    def _note_declined(self, after: Production, command: Command) -> None:
+        earlier = self._declined
+        self._declined = set()
+        for key, text in after.sent.items():
+            name = key[1]
+            present = after.text_of(name)
+            if key in self._histories or name in command.sides or present == text:
+                self._settled.add((*key, text))
+            elif (*key, text) not in self._settled and (present is not None or key in earlier):
+                self._declined.add(key)
 
     def check_result(self, after: Production, command: Command, files: Files) -> None:
         """Check that a successful deployment has done what its author wants, or says why not."""
@@ -122,7 +130,8 @@ class FileJudge:
             history = self._histories.get((after.volume_of(name), name))
             text = after.text_of(name)
             if history is None:
-                is_free = text is None and name not in self._perhaps_deleted
+                is_taken = name in self._perhaps_deleted or name in self.declined(after)
+                is_free = text is None and not is_taken
             else:
                 is_free = not history.is_touched
             if text != file.text and command.sides.get(name) == "project":
@@ -137,7 +146,7 @@ class FileJudge:
             history = self._histories.get((after.volume_of(name), name))
             # A checkout that lacks a whole directory says nothing about the files in it.
             is_unknown = (
-                _mount(name) not in map(_mount, files) and name not in command.removed_in_git
+                mount_of(name) not in map(mount_of, files) and name not in command.removed_in_git
             )
             if history is not None and (is_unknown or "--keep-files" in command.flags):
                 history.is_in_git = False
@@ -160,56 +169,17 @@ class FileJudge:
             if text == file.text or not file.is_shared:
                 continue
             if history is None:
-                is_conflict = text is not None and file.is_in_git
+                is_conflict = file.is_in_git and (text is not None or name in self.declined(now))
             else:
                 is_conflict = history.is_touched and file.text not in history.settled
             if is_conflict:
                 names.append(name)
         return names
 
-    def reasons_to_stop(self, now: Production, files: Files, who: str) -> Iterator[str]:
-        """Yield what deploying `files` might lose, or bring to production by accident."""
-        for name, why in self._risks(now, files):
-            if self._senders.get(name) != who:
-                yield f"{name} {why}"
-
-    def _risks(self, now: Production, files: Files) -> Iterator[tuple[str, str]]:
-        for (volume, name), history in self._histories.items():
-            is_missing = name not in files and volume == now.volume_of(name)
-            if is_missing and not history.is_in_git:
-                yield name, "would go"
-        for name in self._sent_without_git - files.keys():
-            yield name, "would leave the project"
-        for name, file in files.items():
-            is_news = not file.is_shared and now.text_of(name) != file.text
-            is_unknown = not file.is_shared and (now.volume_of(name), name) not in self._histories
-            is_edited = not file.is_shared and self._is_edited(now, name, file)
-            if is_news or is_unknown or is_edited:
-                yield name, "is in no commit"
-            if file.is_in_git:
-                continue
-            if self._began_empty(now, name):
-                yield name, "would enter a volume that has only the application's files"
-            if self._is_edited(now, name, file) and name in {"db.json", *self._private}:
-                yield name, "may be this computer's own, as no git says otherwise"
-
-    def _is_edited(self, now: Production, name: str, file: LocalFile) -> bool:
-        history = self._histories.get((now.volume_of(name), name))
-        return history is not None and history.offered != file.text
-
-    def _began_empty(self, now: Production, name: str) -> bool:
-        volume = now.volume_of(name)
-        histories = (history for key, history in self._histories.items() if key[0] == volume)
-        return bool(volume) and all(history.is_withdrawn for history in histories)
-
 
 def _is_part_of_release(name: str) -> bool:
     """Whether a file is in a read-only copy, and is no key."""
     return name.startswith("site/") and not name.endswith(".key")
-
-
-def _mount(name: str) -> str:
-    return name.partition("/")[0]
 
 
 def _is_said_to_stay(name: str, command: Command) -> bool:

@@ -4,19 +4,21 @@
 2. A checkout's state does not reach production by accident, and a command changes only what it
    names.
 3. Nothing is lost without a yes, and there is no needless stop: a command that loses nothing is not
-   refused. What the history has of the sender's own releases is not lost.
+   refused, and a refusal lists only what is at risk. See stops.py.
 4. An edit arrives, or stays visible.
 """
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+import itertools
+from collections.abc import Mapping
 
 from common.model.deployment import SUCCEEDED, Deployment
-from tests.support.finders.project_finder import variables
+from tests.support.finders.project_finder import stops, variables
 from tests.support.finders.project_finder.checkouts import Checkout
 from tests.support.finders.project_finder.facts import ACCEPT, Broken, Command, Production
 from tests.support.finders.project_finder.files import FileJudge, Files
 from tests.support.finders.project_finder.project import Layout
+from tests.support.finders.project_finder.stops import FileStops, Origins, Reasons
 from tests.support.finders.project_finder.variables import ENV_SET, NAMES, Value, Values
 
 APPLICATION = "application"  # each text that it writes begins so
@@ -33,6 +35,7 @@ class Release:
     shell: Mapping[str, str]
     mounted: Mapping[str, str] = dataclasses.field(default_factory=dict)
     names: frozenset[str] = frozenset()  # of all files that it had, also those of earlier ones
+    origins: Origins = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass
@@ -56,9 +59,11 @@ class Judge:
         self.releases: dict[int, Release] = {}
         self.is_healthy = False  # the last deployment has succeeded
         self._layouts = [layout]  # of the last good deployment, and the failed ones since
+        self._has_git = False  # a checkout with git has deployed
 
     def deployed(self, checkout: Checkout, command: Command, outcome: Outcome) -> None:
         files = checkout.files()
+        self._has_git |= checkout.has_git
         last = outcome.deployments[-1] if outcome.deployments else None
         if last is not None and last.rollback_to:
             self._went_back_by_itself(command, outcome, files)
@@ -68,7 +73,9 @@ class Judge:
             lines = command.output.splitlines()
             if self.releases and not any(name in line and "shell" in line for line in lines):
                 raise Broken("a value from the shell is not named", name)
-        self._arrive(Release(checkout.layout, files, values, command.shell), command, outcome)
+        origins = stops.origins_after(self.current.origins, outcome.after, checkout)
+        release = Release(checkout.layout, files, values, command.shell, origins=origins)
+        self._arrive(release, command, outcome)
         if outcome.has_succeeded and outcome.after.images["web"] != f"web:{checkout.layout.tag}":
             raise Broken("a release does not arrive", outcome.after.images["web"])
 
@@ -146,21 +153,32 @@ class Judge:
             if name.startswith("data/") or not command.goes_back:  # a database always needs a yes
                 raise Broken(f"{command.verb} leaves a service's data behind without a yes", name)
 
-    def reasons_to_stop_deploy(self, now: Production, checkout: Checkout) -> Iterator[str]:
-        yield from self.files.reasons_to_stop(now, checkout.files(), checkout.owner)
-        yield from variables.reasons_to_stop(self.current.values, checkout)
-        for mount in _DATA_MOUNTS:
-            if any(old.storage(mount) != checkout.layout.storage(mount) for old in self._layouts):
-                yield f"{mount} is renamed"
+    def reasons_to_stop_deploy(self, now: Production, checkout: Checkout) -> Reasons:
+        declined = self.files.declined(now) if self.is_healthy else ()
+        files = FileStops(self.current.origins, checkout, declined, has_git=self._has_git)
+        return Reasons(
+            files=set(map(checkout.layout.path, files.asked())),
+            absent_files=set(map(checkout.layout.path, files.absent())),
+            variables=set(variables.reasons_to_stop(self.current.values, checkout)),
+            moves_data=self._is_renamed(checkout.layout),
+        )
 
-    def reasons_to_stop_rollback(
-        self, now: Production, number: int, command: Command
-    ) -> Iterator[str]:
+    def reasons_to_stop_env_set(self) -> Reasons:
+        """It repeats the last deployment, whose rename may have failed."""
+        return Reasons(moves_data=self._is_renamed(self.current.layout))
+
+    def reasons_to_stop_rollback(self, now: Production, number: int, command: Command) -> Reasons:
         target = self.releases[number]
-        if not command.names_target:
-            yield from variables.undone_settings(self.current.values, target.values)
-        if target.mounted != now.mounted:
-            yield "a volume changes"
+        undone = variables.undone_settings(self.current.values, target.values)
+        return Reasons(
+            variables=() if command.names_target else undone,
+            moves_data=target.mounted.get("data") != now.mounted.get("data"),
+        )
+
+    def _is_renamed(self, layout: Layout) -> bool:
+        """Whether a service leaves a volume. It may write there until its last moment."""
+        pairs = itertools.product(self._layouts, _DATA_MOUNTS)
+        return any(old.storage(mount) != layout.storage(mount) for old, mount in pairs)
 
 
 def _counts(value: Value) -> bool:

@@ -116,7 +116,7 @@ class Node:
         assert spec is not None
         body = ContainerCreate(image=spec.image, host_config=HostConfig(mounts=spec.mounts))
         if project_mounts.from_spec(spec):
-            body = await self._projects.stage_files(task, body, _archives(spec, view))
+            body = await self._projects.stage_files(task, body, archives_of(spec, view))
         points = []
         for mount in body.host_config.mounts or ():
             point = MountPoint(type="bind", destination=mount.target, source=mount.source)
@@ -154,7 +154,7 @@ def read_files(top: str) -> dict[str, str]:
     return {path.removeprefix(top): Path(path).read_text() for path in sorted(paths)}
 
 
-def _archives(spec: ContainerSpec, view: View) -> dict[str, bytes]:
+def archives_of(spec: ContainerSpec, view: View) -> dict[str, bytes]:
     archives = {}
     for reference in spec.secrets:
         secret = view.get(Secret, reference.secret_id)

@@ -3,13 +3,14 @@
 from pathlib import Path
 
 from common.compose.env_store import stored_env_values
+from common.model import project_mounts
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.stack_inputs import PROJECT
 from common.model.task import TaskState
 from tests.support.finders.project_finder.cluster import Cluster
 from tests.support.finders.project_finder.facts import Production
-from tests.support.finders.project_finder.node import Container, read_files
+from tests.support.finders.project_finder.node import Container, archives_of, read_files
 from tests.support.finders.project_finder.project import MOUNT_AT, PASSED
 
 _SERVICE_OF_IMAGE = {"web": "web", "postgres": "db", "worker": "worker"}
@@ -20,7 +21,7 @@ class Observer:
         self._cluster = cluster
 
     def look(self) -> Production:
-        seen = Production()
+        seen = Production(sent=self._sent())
         for container in self._cluster.node.started:
             for point in container.record.mounts:
                 if point.name and point.name not in seen.volumes:
@@ -37,6 +38,21 @@ class Observer:
                 pairs = (line.partition("=") for line in container.spec.env)
                 seen.env = {name: value for name, _, value in pairs if value}
         return seen
+
+    def _sent(self) -> dict[tuple[str, str], str]:
+        view = self._cluster.store.view()
+        sent = {}
+        for service in view.all(Service):
+            spec = service.spec.task_template.container_spec
+            assert spec is not None
+            volumes = {mount.target: mount.source for mount in spec.mounts}
+            archives = archives_of(spec, view)
+            for mount in project_mounts.from_spec(spec):
+                for file in project_mounts.unpack([archives[name] for name in mount.secrets]):
+                    name = f"{MOUNT_AT[mount.target]}/{file.path}".removesuffix("/")
+                    if file.data is not None:
+                        sent[volumes.get(mount.target, ""), name] = file.data.decode()
+        return sent
 
     def _containers(self) -> dict[str, Container]:
         """Return the running container of each service, or else the one that ran last."""

@@ -41,6 +41,7 @@ from tests.support.finders.project_finder.judge import APPLICATION, Judge, Outco
 from tests.support.finders.project_finder.node import BROKEN
 from tests.support.finders.project_finder.production import Observer
 from tests.support.finders.project_finder.project import FIRST_FILES, STACK, Layout
+from tests.support.finders.project_finder.stops import Reasons
 
 _OFFLINE = ("--resolve-image", "never")
 _PRINTED_FLAG = re.compile(
@@ -217,16 +218,18 @@ class Team:
         if "fail" in words and not is_first:
             layout = dataclasses.replace(layout, tag=layout.tag + BROKEN)
         checkout.save(layout)
+        command.who = checkout.sender
         command.has_git = checkout.has_git
         if checkout.has_git:
             command.removed_in_git = checkout.commit.removed
         command.shell = {name: self._text("exported") for name in _values(words, "shell")}
-        reasons = list(self._judge.reasons_to_stop_deploy(self._observer.look(), checkout))
-        if len(options) < len(_all_options(checkout)) and self._has_ci_chosen_options:
-            reasons.append("the options are from the role deploy")
+        reasons = self._judge.reasons_to_stop_deploy(self._observer.look(), checkout)
+        is_recalling = any(f"no-{trait}" in words for trait in checkout.layout.options())
+        if is_recalling and not checkout.is_role:
+            reasons.has_untrusted_options = self._has_ci_chosen_options
         line = ["deploy", *options, *_OFFLINE, "--message=", STACK]  # spares two calls of git
         if outcome := self._insist(checkout, line, command, words, reasons):
-            self._has_ci_chosen_options |= is_first and checkout.owner == "ci"
+            self._has_ci_chosen_options |= is_first and checkout.is_role
             self._judge.deployed(checkout, command, outcome)
             self._check_visibility(checkout if not command.goes_back else None)
 
@@ -256,7 +259,7 @@ class Team:
             return
         command = Command("rollback", checkout.owner, goes_back=True, names_target="--to" in line)
         now = self._observer.look()
-        reasons = list(self._judge.reasons_to_stop_rollback(now, target.number, command))
+        reasons = self._judge.reasons_to_stop_rollback(now, target.number, command)
         if outcome := self._insist(checkout, line, command, words, reasons):
             self._judge.rolled_back(command, outcome)
             self._check_visibility()
@@ -275,7 +278,7 @@ class Team:
         if not self._judge.releases:
             return
         command = Command("env set", checkout.owner)
-        reasons = [] if self._judge.is_healthy else ["it repeats a failed deployment"]
+        reasons = self._judge.reasons_to_stop_env_set()
         if outcome := self._insist(checkout, ["env", *line, *_OFFLINE], command, words, reasons):
             self._judge.set_variable(name, text, command, outcome)
             self._check_visibility()
@@ -284,7 +287,7 @@ class Team:
         if not self._judge.is_healthy:
             return
         command = Command("restart", checkout.owner)
-        if outcome := self._insist(checkout, ["restart", STACK], command, (), ()):
+        if outcome := self._insist(checkout, ["restart", STACK], command, (), Reasons()):
             self._judge.changed_nothing(command, outcome)
             self._check_visibility()
 
@@ -315,7 +318,7 @@ class Team:
         line: list[str],
         command: Command,
         words: Sequence[str],
-        reasons: Sequence[str],
+        reasons: Reasons,
     ) -> Outcome | None:
         """Run `shoal stack LINE`, and follow its refusals. Return None if the user gives up.
 
@@ -331,10 +334,10 @@ class Team:
                 return self._outcome(before, earlier)
             if self._deployments() != earlier:
                 raise Broken("a refused command has begun a deployment", answer.text)
-            if not reasons:
-                raise Broken(f"{command.verb} is refused, though it loses nothing", answer.text)
             if "--keep-env" in command.flags and "no earlier release" in answer.text:
                 return None
+            if needless := reasons.needless(answer.text):
+                raise Broken(f"{command.verb} stops needlessly", "\n".join(needless))
             printed = _PRINTED_FLAG.findall(answer.text)
             if not set(printed) - set(command.flags):
                 raise Broken(f"{command.verb} is refused without a new flag", answer.text)

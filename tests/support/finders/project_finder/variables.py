@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from tests.support.finders.project_finder.checkouts import Checkout
+from tests.support.finders.project_finder.checkouts import ROLE, Checkout
 from tests.support.finders.project_finder.facts import Broken, Command
 from tests.support.finders.project_finder.project import INTERPOLATED, PASSED
 
@@ -14,11 +14,12 @@ ENV_SET = "env set"
 class Value(NamedTuple):
     """`sources` has who stored it, and all who have deployed the same value since.
 
-    The owner of a checkout stands for both the caller and the file, in all directories of CI.
+    `Checkout.sender` stands for both the caller and the file.
     """
 
     text: str | None = None
     sources: frozenset[str] = frozenset()
+    stored_by: str = ""
 
 
 Values = Mapping[str, Value]
@@ -37,7 +38,7 @@ def check_deployment(
     offered = offered_values(checkout)
     if "--keep-env" in command.flags:
         offered = {}
-    own = frozenset({checkout.owner})
+    own = frozenset({checkout.sender})
     values = {}
     for name in NAMES:
         old = before[name]
@@ -46,9 +47,9 @@ def check_deployment(
             if name not in offered or text != offered[name]:
                 raise Broken("a variable gets a value that production's env file lacks", name)
             _check_right_to_change(name, before, checkout, command)
-            values[name] = Value(text, own)
+            values[name] = Value(text, own, checkout.sender)
         elif name in offered and offered[name] == text and text is not None:
-            values[name] = Value(text, old.sources | own)
+            values[name] = old._replace(sources=old.sources | own)
         else:
             if name in offered and offered[name] != text:
                 _check_ignored(name, old, offered[name], command)
@@ -65,7 +66,7 @@ def _check_right_to_change(name: str, before: Values, checkout: Checkout, comman
             raise Broken("an env file changes another's value without a yes", name)
         return
     sources = _sources_of_file(name, before, checkout) - {ENV_SET}  # that belongs to no file
-    if sources and command.who not in sources and command.who != "ci":
+    if sources and command.who not in sources and command.who != ROLE:
         raise Broken("another's env file adds a variable without a yes", name)
 
 
@@ -86,13 +87,19 @@ def _sources_of_file(name: str, values: Values, checkout: Checkout) -> set[str]:
 
 
 def reasons_to_stop(values: Values, checkout: Checkout) -> Iterator[str]:
-    """Yield the changes that the checkout's env files may not make without a yes."""
+    """Yield the variables that the checkout's env files may not change without a yes."""
     for name, text in offered_values(checkout).items():
-        sources = set(values[name].sources)
-        if values[name].text is None and ENV_SET not in sources:
-            sources = _sources_of_file(name, values, checkout)
-        if text != values[name].text and sources - {checkout.owner}:
-            yield f"{name} is another's"
+        old = values[name]
+        is_stored = old.text is not None or ENV_SET in old.sources
+        if is_stored and text != old.text and old.stored_by != checkout.sender:
+            yield name
+    if checkout.is_role:
+        return
+    # A file has the lines for ${NAME}, those for env_file:, or both. Each kind is stored by itself.
+    for kind in (INTERPOLATED, PASSED):
+        if checkout.sender not in {values[name].stored_by for name in kind if values[name].text}:
+            lines = checkout.env_files.get(checkout.layout.env_file(kind[0]), {})
+            yield from (name for name in lines if name not in kind or values[name].text is None)
 
 
 def undone_settings(now: Values, target: Values) -> list[str]:
