@@ -34,7 +34,9 @@ def fetch_deployed_stack(
             checks_losses=history.get("ChecksLosses", False),
             release=history.get("Release", ""),
         )
-    stack = ignore_not_found(lambda: client.get(stack_path(name), inputs=True))
+    stack = ignore_not_found(lambda: client.get(stack_path(name), inputs=True, removed=True))
+    if stack and "Leftover" in stack:
+        return cluster._replace(leftover=msgspec.convert(stack["Leftover"], StackInputs))
     if not stack or not (stack.get("Services") or "Inputs" in stack):
         return cluster
     services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
@@ -63,6 +65,7 @@ def _with_summary(cluster: DeployedStack, stack: Mapping[str, Any]) -> DeployedS
         source=stack.get("Source", ""),
         inputs=msgspec.convert(stack.get("Inputs"), StackInputs | None),
         pending={spec["Name"]: spec for spec in stack.get("Pending", ())},
+        expires_at=stack.get("ExpiresAt", ""),
     )
 
 

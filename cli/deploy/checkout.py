@@ -57,6 +57,9 @@ def read_checkout(
     if env_from in ("", name):
         raise click.UsageError("--env-from needs the name of another stack")
     stored = deployed.inputs
+    if deployed.leftover is not None and env_from is None:
+        stored = deployed.leftover
+        request = replace(request, is_leftover=True)
     if stored is not None and trust_env:
         stored = _trusted(stored)
     if keep_env and stored is None:

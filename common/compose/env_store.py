@@ -1,7 +1,7 @@
 """Combines the env files of a checkout with those that its stack has stored. Does no I/O."""
 
 import os.path
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from common.compose import env_files
@@ -19,11 +19,17 @@ class EnvStore:
     """
 
     def __init__(
-        self, inputs: StackInputs | None, *, overwrite: bool = False, keep: bool = False
+        self,
+        inputs: StackInputs | None,
+        *,
+        overwrite: bool = False,
+        keep: bool = False,
+        is_leftover: bool = False,
     ) -> None:
         """With `overwrite`, a file of the checkout replaces the stored one as a whole.
 
-        With `keep`, the checkout's version of a stored file is not read.
+        With `keep`, the checkout's version of a stored file is not read. With `is_leftover`,
+        `inputs` are those of a removed stack, and give way to the checkout's files.
         """
         self.keeps_stored = keep and inputs is not None
         self.inputs = inputs
@@ -39,6 +45,7 @@ class EnvStore:
             file.path: stored_env_lines(file) for file in (inputs or StackInputs()).files
         }
         self._overwrite = overwrite
+        self._is_leftover = is_leftover
 
     def file_key(self, path: Path) -> str:
         return os.path.relpath(path, self.root)
@@ -93,6 +100,8 @@ class EnvStore:
         stored = self._stored.get(key, [])
         if local is None or self._overwrite:
             return list(stored if local is None else local)
+        if self._is_leftover:
+            stored = self._unpin_leftover(key, {line.name for line in local})
         every = (*self._stored.get(PROJECT, ()), *stored)
         pins = {one.name: one for one in every if one.is_pinned}
         texts = {one.name: one.text for one in local}
@@ -107,6 +116,22 @@ class EnvStore:
             *(pins.get(one.name, one) for one in local),
             *(one for one in kept if variable_names(one.text or "")),
         ]
+
+    def _unpin_leftover(self, key: str, names: Collection[str]) -> list[EnvLine]:
+        """Let the checkout's `names` beat the pins. Return the other pins of the file `key`.
+
+        No file has their values, so they stay even in a checkout that has the file.
+        """
+
+        def unpinned(lines: Iterable[EnvLine]) -> list[EnvLine]:
+            return [
+                line._replace(is_pinned=False) if line.name in names else line for line in lines
+            ]
+
+        self._stored = {path: unpinned(lines) for path, lines in self._stored.items()}
+        if PROJECT in self.chosen:
+            self.chosen[PROJECT] = unpinned(self.chosen[PROJECT])
+        return [line for line in self._stored.get(key, ()) if line.is_pinned]
 
 
 def stored_env_lines(file: EnvFile) -> list[EnvLine]:

@@ -97,6 +97,7 @@ class LoadOptions(msgspec.Struct, frozen=True):
     stored: StackInputs | None = None  # stands in for missing env files
     overwrite_env: bool = False  # see `EnvStore`
     keep_env: bool = False
+    is_leftover: bool = False  # `stored` is from a removed stack
 
 
 def load_project(request: LoadOptions, outside: Mapping[str, str], read_file: ReadFile) -> Project:
@@ -222,7 +223,10 @@ class _Files:
         self.are_on_disk = request.is_on_disk
         self.included: dict[Keys, Mapping[str, str]] = {}
         self.env_store = EnvStore(
-            request.stored, overwrite=request.overwrite_env, keep=request.keep_env
+            request.stored,
+            overwrite=request.overwrite_env,
+            keep=request.keep_env,
+            is_leftover=request.is_leftover,
         )
         self.origins: dict[tuple[Keys, str], None] = {}
         self._read_file = read_file

@@ -38,6 +38,8 @@ class DeployedStack(NamedTuple):
     checks_losses: bool = False  # the leader knows the fields that requests have since 0.6.0
     release: str = ""  # as which the cluster works; "": before 0.6.0
     image_env: Mapping[str, Sequence[str]] = {}  # `Service.image_env`, by the services' names
+    leftover: StackInputs | None = None  # the variables of a removed stack of this name
+    expires_at: str = ""
 
     @property
     def latest_specs(self) -> dict[str, Spec]:

@@ -44,3 +44,8 @@ def sanitize_audit_text(text: str) -> str:
     """Return `text` as a record may have it: short, valid UTF-8, and without logins in URLs."""
     text = redact_credentials(text[: 4 * TEXT_MAX]).encode(errors="replace").decode()
     return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
+
+
+def caller_key(via: str, name: str) -> str:
+    """Return the text by which stored variables remember a caller."""
+    return f"{via}:{sanitize_audit_text(name)}"

@@ -88,6 +88,13 @@ class StackExpiry(Model, frozen=True, kw_only=True):
     is_over: bool = False  # the stack is removed, and only `volumes` are left
 
 
+class LeftoverVariables(Model, frozen=True, kw_only=True):
+    """The variables of a removed stack, which stay with its volumes."""
+
+    inputs: StackInputs
+    readers: tuple[str, ...] = ()  # the `caller_key` of those who have deployed that stack
+
+
 class Stack(Object, frozen=True, kw_only=True):
     """The labels and compose file of a stack. Stacks of Docker's client have no such object."""
 
@@ -96,6 +103,14 @@ class Stack(Object, frozen=True, kw_only=True):
     inputs: StackInputs | None = None
     file_origins: FileOrigins | None = None
     expiry: StackExpiry | None = None
+    leftover: LeftoverVariables | None = None
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this is only what is left of a stack."""
+        if self.expiry is not None:
+            return self.expiry.is_over
+        return self.leftover is not None and self.inputs is None and not self.source
 
 
 class StackObjectChange(Model, frozen=True, kw_only=True):

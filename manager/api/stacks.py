@@ -23,7 +23,7 @@ from common.model import extension_labels, project_mounts, task_template
 from common.model.access_control import AccessRole
 from common.model.audit import sanitize_audit_text
 from common.model.base import Annotations, Model, to_builtins
-from common.model.caller_context import non_admin_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.deployment import SUCCEEDED, Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
@@ -38,7 +38,7 @@ from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
 from manager.deployments import contents, history, version_changes
-from manager.orchestrator import secret_versions, service_conflicts
+from manager.orchestrator import removed_stacks, secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
 from manager.queries.backup_job_template import find_backup_template
 from manager.queries.lookup import not_found
@@ -83,6 +83,7 @@ class StackSummary(Model, frozen=True, kw_only=True):
     pending: tuple[ServiceSpec, ...] = ()
     expires_at: dt.datetime | None = None
     deployment: int = 0  # only from `get_earlier_release`
+    leftover: StackInputs | None = None  # only from `get_removed`
 
 
 class Stacks:
@@ -137,6 +138,18 @@ class Stacks:
                 found = replace(found, pending=contents.pending_specs(view, last))
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(view, name, inputs))
+
+    def get_removed(self, name: str) -> StackSummary | None:
+        """Return the variables that a removed stack has left, if the caller may have them."""
+        if (caller := non_admin_caller()) and caller.role is not AccessRole.DEPLOY:
+            return None
+        with acting_as(None):
+            view = self._store.view()
+        leftover = removed_stacks.readable_leftover(view, name)
+        if leftover is None or name in stack_names(view):
+            return None
+        inputs = stack_variables.inputs_for_caller(view, name, leftover)
+        return StackSummary(name=name, leftover=inputs)
 
     def get_earlier_release(self, name: str, number: int) -> StackSummary:
         """Return a stack as deployment `number` had it, with the services in `pending`.
@@ -255,14 +268,14 @@ class Stacks:
         """Remove all objects of the stack. Raises the errors of `remove`."""
         version_changes.record_versions(tx, name)
         # Before its other objects, or its secrets and configs would be kept for rollbacks.
-        for deployment in tx.find(Deployment, stack=name):
+        for stack in tx.find(Stack, name=name):
+            removed_stacks.retire(tx, stack)
+        for deployment in tx.find(Deployment, stack=name):  # names of stacks can differ in case
             tx.delete(Deployment, deployment.id)
         specs = [service.spec for service in stack_objects(tx, name, Service)]
         parts = [part for kind in KINDS for part in _remove_others(tx, name, kind, ())]
         if not parts:
             raise not_found("stack", name, filter(None, stack_names(self._store.visible_view(tx))))
-        for stack in tx.find(Stack, name=name):
-            tx.delete(Stack, stack.id)
         maintenance.end_for_stack(tx, name)
         return _with_titles(parts, specs)
 
@@ -321,6 +334,7 @@ class Stacks:
             file_origins=spec.file_origins or (old.file_origins if old is not None else None),
             # A new stack under the name of an expired one keeps the volumes that are left.
             expiry=None if expiry is None or expiry.is_over else expiry,
+            leftover=removed_stacks.leftover_beside(tx, spec.name, spec.inputs),
         )
         if old is None or (old.spec, old.source, old.inputs, old.file_origins, old.expiry) != (
             stored,

@@ -60,6 +60,8 @@ def _pairs(events: Iterable[Event]) -> Iterable[tuple[Object | None, Object | No
 
 
 def _visible(object: Object | None) -> Object | None:
+    if isinstance(object, Stack) and object.is_removed:
+        return None
     is_gone = getattr(object, "pending_delete", False) or getattr(object, "needed_by", ())
     return None if is_gone else object
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from common.model.audit import caller_key
 from common.model.caller_context import current_caller, non_admin_caller
 from common.model.cluster import Cluster
 from common.model.deployment import VARIABLE, Loss
@@ -18,7 +19,8 @@ from common.model.stack_inputs import (
 )
 from common.release_versions import is_older
 from manager.deployments import contents, history, variable_origins
-from manager.deployments.variable_origins import Sending, caller_key
+from manager.deployments.variable_origins import Sending
+from manager.orchestrator import removed_stacks
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
@@ -49,6 +51,9 @@ def review_deployment(
             last = Sending(_last_caller(view, spec.name), stored, stored.template or stack.source)
             changed = {name for name, _, _ in _changed_env(view, spec)}
             losses += variable_origins.find_losses(last, sent, changed)
+    if stored is None and (leftover := removed_stacks.readable_leftover(view, spec.name)):
+        stored = leftover  # for the origins of the values that no file here has
+        overwrite = True
     stored = stored or StackInputs()
     inputs = variable_origins.to_store(stored, sent, overwrite=overwrite)
     inputs = replace(inputs, options=_options_to_store(stored.options, inputs.options))

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.model.audit import sanitize_audit_text
 from common.model.deployment import VARIABLE, Loss
 from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs, variables_by_place
 
@@ -28,10 +27,6 @@ class Sending(NamedTuple):
     text: str = ""  # the compose file, with its references to variables
     is_role: bool = False  # the role deploy
     in_git: Collection[str] = ()  # full paths of env files whose sent and stored lines git has
-
-
-def caller_key(via: str, name: str) -> str:
-    return f"{via}:{sanitize_audit_text(name)}"
 
 
 def with_sources(inputs: StackInputs) -> StackInputs:

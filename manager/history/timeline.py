@@ -109,10 +109,8 @@ class Timeline:
                 self._volume(new, old)
             case Deployment() if event.action != "remove":
                 self._deployment(new, old if isinstance(old, Deployment) else None)
-            case Stack():
-                if event.action != "remove" and not _is_by_expiry(event.old, new):
-                    verb = "created" if event.action == "create" else "deployed again"
-                    self._add(new, "stack", new.spec.name, "info", verb)
+            case Stack() if event.action != "remove" and not new.is_removed:
+                self._stack(new, old if isinstance(old, Stack) else None)
 
     def drop_expired(self, now: dt.datetime) -> None:
         """Remove entries that are older than an hour."""
@@ -149,6 +147,13 @@ class Timeline:
                 said += [(severity, text + tail)] if text else []
         for severity, text in said:
             self._add(new, "service", new.spec.name, severity, text)
+
+    def _stack(self, new: Stack, old: Stack | None) -> None:
+        if old is None or old.is_removed:
+            self._add(new, "stack", new.spec.name, "info", "created")
+        # One deployment can write its stack twice, as for its expiry.
+        elif old.version != new.version and not _is_count_of_expiry(old, new):
+            self._add(new, "stack", new.spec.name, "info", "deployed again")
 
     def _deployment(self, new: Deployment, old: Deployment | None) -> None:
         text = f"deployment {new.number}" + (new.by and f" by {new.by}")
@@ -263,8 +268,8 @@ def _update_state(service: Service) -> str:
     return service.update_status.state if service.update_status is not None else ""
 
 
-def _is_by_expiry(old: object, new: Stack) -> bool:
-    """Whether the leader has only counted the time of a stack, or has removed it."""
-    if not isinstance(old, Stack) or old.expiry is None or new.expiry is None:
+def _is_count_of_expiry(old: Stack, new: Stack) -> bool:
+    """Whether the leader has only counted the time of a stack."""
+    if old.expiry is None or new.expiry is None:
         return False
-    return new.expiry.is_over or (new.expiry.at == old.expiry.at and new.expiry != old.expiry)
+    return new.expiry.at == old.expiry.at and new.expiry != old.expiry

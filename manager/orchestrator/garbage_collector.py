@@ -1,8 +1,8 @@
 """Deletes old versions of secrets and configs that no service needs, and empty stacks.
 
 There are few secrets and configs, and deleting them is not urgent. So each pass checks them all, at
-most a minute after a change. An empty stack is deleted at once: a new one of its name would
-otherwise get its deployments and variables.
+most a minute after a change. An empty stack is retired at once: a new one of its name would
+otherwise get its deployments and variables. See `removed_stacks.py` for what stays of it.
 """
 
 import datetime as dt
@@ -13,7 +13,8 @@ from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
-from manager.orchestrator import secret_versions
+from common.model.volume import VolumeRecord
+from manager.orchestrator import removed_stacks, secret_versions
 from manager.queries import stacks
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
@@ -28,7 +29,7 @@ PERIOD = dt.timedelta(minutes=1)
 class GarbageCollector:
     """Loop of the leader that deletes old versions of secrets and configs, and empty stacks."""
 
-    kinds: Kinds = frozenset({Service, Network, Secret, Config, Stack, Deployment})
+    kinds: Kinds = frozenset({Service, Network, Secret, Config, Stack, Deployment, VolumeRecord})
 
     def __init__(self) -> None:
         self._stirred = False
@@ -64,6 +65,7 @@ class GarbageCollector:
             self._look_at = self._look_at or now + PAUSE
             return
         self._stirred = False
+        removed_stacks.delete_without_volumes(tx)
         kept = _delete_files(tx)
         self._look_at = now + PERIOD if kept else None
 
@@ -85,8 +87,5 @@ def _delete_stacks(tx: Tx) -> None:
     found = tx.find(Stack)
     left = stacks.stack_names(tx) if found else set()
     for stack in found:
-        # What is left of an expired stack names the volumes that still have to go.
-        if stack.spec.name not in left and not (stack.expiry and stack.expiry.is_over):
-            tx.delete(Stack, stack.id)
-            for deployment in tx.find(Deployment, stack=stack.spec.name):
-                tx.delete(Deployment, deployment.id)
+        if stack.spec.name not in left and not stack.is_removed:
+            removed_stacks.retire(tx, stack)

@@ -16,6 +16,7 @@ from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
+from common.model.stack import Stack
 from common.release_versions import is_older
 from common.version import VERSION
 
@@ -40,7 +41,9 @@ class NewField(msgspec.Struct, frozen=True):
     purpose: str
 
 
-NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {}
+NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
+    Stack: (NewField("leftover", "0.7.0", "the variables of removed stacks"),),
+}
 
 
 class ClusterTooNew(ShoalError):

@@ -23,6 +23,7 @@ from common.model.stack import Stack, StackExpiry, StackSpec
 from manager.api.stacks import Stacks
 from manager.audit import storage
 from manager.deployments import expiry as rules
+from manager.orchestrator import removed_stacks
 from manager.store.store import Store, Tx
 from manager.volume_operations import expired_volumes
 from manager.volume_operations.node_volumes import VolumeRequester
@@ -107,9 +108,8 @@ class StackExpirer:
             return
         name = stack.spec.name
         self._stacks.remove_objects(tx, name)
-        tx.put(
-            Stack(id=id, spec=Annotations(name=name), expiry=replace(stack.expiry, is_over=True))
-        )
+        left = tx.get(Stack, id) or Stack(id=id, spec=Annotations(name=name))
+        tx.put(replace(left, expiry=replace(stack.expiry, is_over=True)))
         _record(tx, name, "stack", name)
 
     async def _remove_volumes(self, stack: str, volumes: tuple[str, ...]) -> None:
@@ -154,7 +154,7 @@ def _cross_off(stack: str, volume: str, is_removed: bool, tx: Tx) -> None:
 def _forget_if_done(stack: str, tx: Tx) -> None:
     for stored in tx.find(Stack, name=stack):
         if stored.expiry is not None and stored.expiry.is_over and not stored.expiry.volumes:
-            tx.delete(Stack, stored.id)
+            removed_stacks.retire(tx, stored)
 
 
 def _record(tx: Tx, stack: str, kind: str, name: str, error: str = "") -> None:

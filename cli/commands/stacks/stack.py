@@ -160,19 +160,22 @@ def logs(
     help="Also remove the stack's volumes and their files on all nodes, once its tasks have ended.",
 )
 @click.option("-f", "--force", is_flag=True, help="Ignore stacks that do not exist.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
-def remove(client: Client, volumes: bool, force: bool, names: tuple[str, ...]) -> None:
+def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[str, ...]) -> None:
     """Remove stacks and all their objects, except volumes.
 
-    --volumes keeps external volumes, and those that other services use. If it cannot remove one,
-    the exit code is 1; repeat the command later to finish.
+    The stored variables stay as long as the volumes. --volumes asks for confirmation on a terminal.
+    It keeps external volumes, and those that other services use. If it cannot remove one, the exit
+    code is 1; repeat the command later to finish.
     """
     from cli.commands.stacks import stack_removal
 
     client.require_shoal_daemon()
-    act: stack_removal.Removal
-    act = stack_removal.remove_with_volumes if volumes else stack_removal.remove_keeping_volumes
+    act: stack_removal.Removal = stack_removal.remove_keeping_volumes
+    if volumes:
+        act = functools.partial(stack_removal.remove_with_volumes, is_confirmed=yes)
     if force:
         act = functools.partial(stack_removal.remove_if_present, act)
     for_each_ref(names, functools.partial(act, client), say=None)

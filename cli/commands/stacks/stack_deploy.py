@@ -20,6 +20,7 @@ from cli.flags.option_groups import combine_options
 from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
+from cli.output.timestamps import format_timestamp
 from cli.output.views.dry_run_plan import show_plan
 from cli.project_paths.conflict_choices import conflict_option
 from cli.project_paths.volume_renames import rename_option
@@ -143,6 +144,12 @@ def deploy(
     started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
     if expires and expires.lower() != NEVER and not waiting.is_quiet:
         click.echo(f"Note: {spec['Name']} and its volumes will be removed in {expires}", err=True)
+    if expires is None and deployed.expires_at and not waiting.is_quiet:
+        click.echo(
+            f"Note: {spec['Name']} and its volumes will still be removed at "
+            f"{format_timestamp(deployed.expires_at)}; to change that, add: --expires TIME|never",
+            err=True,
+        )
     follow_deployment(client, spec["Name"], started, waiting)
 
 

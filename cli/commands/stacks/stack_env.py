@@ -207,6 +207,8 @@ def _read(
     client: Client, stack: str, history: Mapping[str, Any] | None = None
 ) -> tuple[DeployedStack, StackInputs]:
     deployed = fetch_deployed_stack(client, stack, history)
+    if deployed.leftover is not None:
+        return deployed, deployed.leftover
     if deployed.inputs is None:
         client.get(f"/shoal/stacks/{stack}")
         raise _needs_checkout(stack, "has not stored its variables yet")
@@ -238,6 +240,8 @@ def _deploy(
     waiting = WaitOptions(**how)
     history = fetch_history(client, stack)
     deployed, old = _read(client, stack, history)
+    if deployed.leftover is not None:
+        raise _needs_checkout(stack, "was removed")
     if old.template is None:
         raise _needs_checkout(stack, "was last deployed by an older or another client")
     try:

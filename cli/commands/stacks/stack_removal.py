@@ -11,6 +11,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.commands.volumes import volume_copies
+from cli.deploy import consent
 from cli.output import format as fmt
 from cli.output.views.local_volumes import fetch_volume_copies
 from cli.waiting.deployment import check_role, show_object_changes
@@ -44,7 +45,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     own = [copy for copy in copies if copy["Stack"] == stack]
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
     try:
-        _remove_objects(client, stack)
+        keeps_variables = _remove_objects(client, stack)
     except _StackNotFound as error:
         if own:
             text = f"stack {stack} not found, but its volumes: {_places(own)}. {remedy}"
@@ -52,12 +53,17 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
         raise
     if own:
         click.echo(f"Note: these volumes stay: {_places(own)}. {remedy}", err=True)
+    if keeps_variables:
+        see = f"see: shoal stack env ls {stack}"
+        click.echo(f"Note: the stored variables stay as long as the volumes; {see}", err=True)
     _note_others(copies, stack)
 
 
-def remove_with_volumes(client: Client, stack: str) -> None:
+def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
     before = fetch_volume_copies(client, stack=stack)
+    if not is_confirmed and consent.has_terminal():
+        _confirm([copy for copy in before if copy["Stack"] == stack], stack)
     try:
         _remove_objects(client, stack)
     except _StackNotFound:
@@ -87,14 +93,32 @@ def remove_with_volumes(client: Client, stack: str) -> None:
         raise ApiError(HTTPStatus.CONFLICT, "\nError: ".join(errors))
 
 
-def _remove_objects(client: Client, stack: str) -> None:
-    """Remove the stack, and print its objects. Raises _StackNotFound, or another ApiError."""
+def _confirm(own: Copies, stack: str) -> None:
+    """Raise ApiError unless the user agrees to lose these copies."""
+    if not own:
+        return
+    text = (
+        f"This deletes the variables of {stack}, and the files of these volumes, unless other "
+        f"services use them: {_places(own)}"
+    )
+    click.echo(fmt.replace_control_chars(text), err=True)
+    if not click.confirm(f"Remove {stack} with its volumes?", err=True):
+        raise ApiError(HTTPStatus.CONFLICT, f"stack {stack} and its volumes were not removed")
+
+
+def _remove_objects(client: Client, stack: str) -> bool:
+    """Remove the stack, print its objects, and return whether its variables stay.
+
+    Raises _StackNotFound, or another ApiError.
+    """
     try:
-        show_object_changes(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+        answer = client.delete(f"/shoal/stacks/{stack}")
     except ApiError as error:
         if error.is_not_found:
             raise _StackNotFound(error.status, str(error)) from error
         raise
+    show_object_changes(answer["Parts"])
+    return bool(answer.get("KeepsVariables"))
 
 
 def _note_others(copies: Copies, stack: str) -> None:

@@ -64,6 +64,8 @@ class StackRoutes:
         name = request.match_info["name"]
         if not params.flag(request, "inputs"):
             return json_response(stacks.get(name))
+        if params.flag(request, "removed") and (removed := stacks.get_removed(name)):
+            return json_response(removed)
         if "deployment" not in request.query:
             return json_response(stacks.get_with_variables(name))
         return json_response(stacks.get_earlier_release(name, _number(request.query["deployment"])))
@@ -261,8 +263,12 @@ class StackRoutes:
         return json_response({"Losses": _to_json(losses)})
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        removed = await leading_manager(self._daemon).api.stacks.remove(request.match_info["name"])
-        return json_response({"Parts": removed})
+        stacks = leading_manager(self._daemon).api.stacks
+        name = request.match_info["name"]
+        answer: dict[str, object] = {"Parts": await stacks.remove(name)}
+        if stacks.get_removed(name) is not None:
+            answer["KeepsVariables"] = True
+        return json_response(answer)
 
 
 def _to_json(losses: Sequence[Loss]) -> list[dict[str, str]]:

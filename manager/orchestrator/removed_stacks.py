@@ -1,0 +1,105 @@
+"""Keeps the variables of a removed stack for as long as it has volumes.
+
+They may be the only copy of the passwords for those files. They are not the `inputs` of a new stack
+with that name: only a command that asks for them gets them, and sends what its checkout lacks.
+"""
+
+from msgspec.structs import replace
+
+from common.model.audit import caller_key
+from common.model.base import Annotations
+from common.model.caller_context import non_admin_caller
+from common.model.cluster import Cluster
+from common.model.deployment import Deployment
+from common.model.stack import LeftoverVariables, Stack
+from common.model.stack_inputs import StackInputs
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.release_versions import is_older
+from manager.store.view import Tx, View
+
+_RELEASE = "0.7.0"  # the first that has `Stack.leftover`
+
+
+def retire(tx: Tx, stack: Stack) -> None:
+    """Delete the deployments of `stack`, and all of its own object but the variables that stay."""
+    name = stack.spec.name
+    leftover = _leftover_after_removal(tx, stack)
+    for deployment in tx.find(Deployment, stack=name):
+        tx.delete(Deployment, deployment.id)
+    if leftover is None:
+        tx.delete(Stack, stack.id)
+    else:
+        tx.put(Stack(id=stack.id, spec=Annotations(name=name), leftover=leftover))
+
+
+def delete_without_volumes(tx: Tx) -> None:
+    """Delete what is left of the removed stacks whose last volume has gone."""
+    removed = [stack for stack in tx.all(Stack) if stack.is_removed and stack.expiry is None]
+    owners = _stacks_with_volumes(tx) if removed else set()
+    for stack in removed:
+        if stack.spec.name not in owners:
+            tx.delete(Stack, stack.id)
+
+
+def leftover_beside(view: View, name: str, inputs: StackInputs | None) -> LeftoverVariables | None:
+    """Return what stays of a removed stack if its namesake stores `inputs`.
+
+    A namesake without variables, as from a sender who could not read them, replaces nothing.
+    """
+    return None if _has_variables(inputs) else _leftover(view, name)
+
+
+def readable_leftover(view: View, name: str) -> StackInputs | None:
+    """Return the variables of the removed stack `name`, if the caller may have them.
+
+    `view` is the whole store. Rights for the name do not suffice: patterns give them to many.
+    """
+    leftover = _leftover(view, name)
+    if leftover is None:
+        return None
+    caller = non_admin_caller()
+    if caller is None:
+        return leftover.inputs
+    is_reader = caller_key(caller.via, caller.name) in leftover.readers
+    return leftover.inputs if is_reader and caller.can_access_stack(name) else None
+
+
+def _leftover(view: View, name: str) -> LeftoverVariables | None:
+    for stack in view.find(Stack, name=name):
+        if stack.spec.name == name and stack.leftover and name in _stacks_with_volumes(view):
+            return stack.leftover
+    return None
+
+
+def _has_variables(inputs: StackInputs | None) -> bool:
+    return inputs is not None and any(file.variables for file in inputs.files)
+
+
+def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | None:
+    name = stack.spec.name
+    if stack.inputs is None or not _has_variables(stack.inputs):
+        return _leftover(view, name)
+    if any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster)):
+        return None
+    if name not in _stacks_with_volumes(view):
+        return None
+    readers = {caller_key(past.via, past.by) for past in view.find(Deployment, stack=name)}
+    readers.update(line.stored_by for file in stack.inputs.files for line in file.variables)
+    inputs = replace(stack.inputs, template=None, scopes={}, fixed={}, options=None)
+    return LeftoverVariables(inputs=inputs, readers=tuple(sorted(readers - {""})))
+
+
+def _stacks_with_volumes(view: View) -> set[str]:
+    records = (record for record in view.all(VolumeRecord) if not record.is_bind_mount)
+    return {_owner(record, copy) for record in records for copy in record.copies}
+
+
+def _owner(record: VolumeRecord, copy: VolumeCopy) -> str:
+    """Return the stack whose `rm --volumes` takes `copy`. A lost one may still be restored."""
+    if copy.is_missing and not copy.is_lost:
+        return ""
+    if copy.stack:
+        return copy.stack if record.owner in (None, copy.stack) else ""
+    if copy.state in (CopyState.FOUND, CopyState.MOUNTED):
+        return ""
+    return record.owner or ""

@@ -1,0 +1,192 @@
+"""The variables that stay with the volumes of a removed stack, and the question of --volumes."""
+
+import datetime as dt
+import functools
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster
+from common.model.network import Network
+from common.model.node import Node, VolumeInventory
+from common.model.service import Service
+from common.model.stack import Stack
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.history.timeline import KINDS, Timeline
+from manager.orchestrator.garbage_collector import PAUSE, GarbageCollector
+from manager.volume_operations import stack_expirer
+from tests.support.team import running_team
+
+COMPOSE = """
+services:
+  web:
+    image: web:1
+    env_file: .env
+    environment: {MODE: "${MODE:-plain}"}
+    volumes: [data:/data]
+volumes: {data: {}}
+"""
+STORED = {"PASSWORD": "rotated", "MODE": "debug", "HOOK": "only-copy"}
+COPY = VolumeCopy(node_id="n9", hostname="m9", state=CopyState.USED, stack="s")
+
+
+@pytest.fixture
+def team(tmp_path, monkeypatch):
+    with running_team(tmp_path, monkeypatch) as made:
+        made.change(Node, lambda node: replace(node, volumes=VolumeInventory()))
+        made.enter("ann", {"compose.yaml": COMPOSE, ".env": "PASSWORD=first\nMODE=debug"})
+        made.run("stack deploy s")
+        made.run("stack env set s PASSWORD=rotated HOOK=only-copy")
+        made.update(lambda tx: tx.put(VolumeRecord(id="s_data", copies=(COPY,), owner="s")))
+        yield made
+
+
+def collect(team):
+    loop = GarbageCollector()
+    loop.load_state(team.store.view())
+    now = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
+    for at in (now, now + PAUSE):
+        team.update(functools.partial(loop.reconcile, now=at))
+
+
+def delete_objects(team):
+    for kind in (Service, Network):
+        for part in team.store.view().find(kind):
+            if part.spec.name.startswith("s_"):
+                team.update(lambda tx, part=part: tx.delete(type(part), part.id))
+    collect(team)
+
+
+def remove(team):
+    said = team.run("stack rm s")
+    delete_objects(team)
+    return said
+
+
+@pytest.mark.parametrize("removal", [remove, delete_objects])
+def test_a_checkout_without_env_files_gets_the_variables_of_the_removed_stack(team, removal):
+    removal(team)
+    assert team.run("stack ls -q") == ""
+    assert team.run("stack env get s HOOK") == "only-copy\n"
+    assert "was removed" in team.run("stack env set s A=1", fails=True)
+    team.enter("clone", {"compose.yaml": COMPOSE})
+    assert "using the stored values" in team.run("stack deploy s")
+    assert team.env == STORED
+    team.enter("ann", {".env": "PASSWORD=first\nMODE=quiet"})  # her file is still the stack's
+    team.run("stack deploy s")
+    assert team.env == STORED | {"MODE": "quiet"}
+
+
+def test_another_env_file_wins_without_a_question(team):
+    assert "variables stay" in remove(team)
+    team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=other"})
+    for _ in range(2):
+        assert "ignored" not in team.run("stack deploy s")
+        assert team.env == {"PASSWORD": "other", "MODE": "plain", "HOOK": "only-copy"}
+
+
+def test_a_pin_that_an_env_file_has_replaced_does_not_come_back(team):
+    compose = COMPOSE.replace(".env", "app.env")
+    team.enter("ann", {"compose.yaml": compose, "app.env": "PASSWORD=\nHOOK="})
+    team.run("stack deploy s")
+    remove(team)
+    team.enter("bob", {"compose.yaml": compose, "app.env": "PASSWORD=other"})
+    for _ in range(2):
+        team.run("stack deploy s")
+        assert team.env["PASSWORD"] == "other"
+
+
+def test_only_those_who_have_deployed_the_stack_get_its_variables(team):
+    team.enter("clone", {"compose.yaml": COMPOSE})
+    team.role, team.caller = "deploy", "ci"
+    team.enter("clone", {"compose.yaml": COMPOSE.replace("web:1", "web:2")})
+    team.run("stack deploy s")
+    team.caller = "other"
+    assert "variables stay" not in remove(team)
+    assert "not found" in team.run("stack env export s", fails=True)
+    team.enter("other", {"compose.yaml": "services: {web: {image: w, environment: [A=$HOOK]}}"})
+    team.run("stack deploy s")
+    assert team.env == {"A": ""}
+    assert team.run("stack env export s") == ""
+    team.role, team.caller = "admin", "root"
+    team.run("stack deploy s")  # nor does an admin bring them into the namesake
+    assert team.env == {"A": ""}
+    remove(team)
+    team.caller = "ci"
+    for team.role, team.stacks in (("view", ["s"]), ("deploy", ["t"])):
+        assert "only-copy" not in team.run("stack env export s", fails=True)
+    team.stacks = ["s"]
+    team.enter("clone", {})
+    team.run("stack deploy s")
+    assert team.env == STORED
+
+
+@pytest.mark.parametrize(
+    "left",
+    [
+        {"copies": ()},
+        {"owner": ""},
+        {"copies": (replace(COPY, is_missing=True),)},
+        {"copies": (replace(COPY, stack="", state=CopyState.FOUND),)},
+    ],
+)
+def test_the_variables_go_with_the_last_own_volume(team, left):
+    remove(team)
+    team.change(VolumeRecord, lambda record: replace(record, **left))
+    assert "not found" in team.run("stack env ls s", fails=True)
+    collect(team)
+    assert not team.store.view().find(Stack)
+
+
+def test_nothing_stays_while_a_manager_may_not_know_the_field(team):
+    team.change(Cluster, lambda cluster: replace(cluster, release="0.6.0"))
+    assert "variables stay" not in remove(team)
+    assert not team.store.view().find(Stack)
+
+
+def test_a_preview_is_created_once_and_names_its_expiry(team):
+    timeline = Timeline()
+    with team.store.watch(kinds=KINDS) as watcher:
+        team.run("stack deploy --expires 7d pr")
+        assert "will still be removed at" in team.run("stack deploy pr")
+        assert "removed" not in team.run("stack deploy s")
+        for event in watcher.take_events():
+            timeline.record_event(event)
+    assert [entry.text for entry in timeline if entry.name == "pr"] == ["created"]
+
+
+def test_the_variables_outlive_an_expiry_that_leaves_a_volume(team):
+    team.run("stack deploy --expires 7d pr")
+    copy = replace(COPY, stack="pr")
+    team.update(lambda tx: tx.put(VolumeRecord(id="pr_old", copies=(copy,), owner="pr")))
+    [stack] = team.store.view().find(Stack, name="pr")
+    team.run("stack rm pr")
+    over = replace(stack.expiry, is_over=True, volumes=())
+    team.update(lambda tx: tx.put(replace(tx.get(Stack, stack.id), expiry=over)))
+    team.update(functools.partial(stack_expirer._forget_if_done, "pr"))
+    collect(team)
+    assert team.store.view().get(Stack, stack.id).expiry is None
+    assert team.run("stack env get pr PASSWORD") == "first\n"
+
+
+@pytest.mark.parametrize(
+    ("has_terminal", "flag", "answer", "is_removed"),
+    [
+        (True, "", "\n", False),
+        (True, "", "y\n", True),
+        (True, "-y", "", True),
+        (False, "", "", True),
+    ],
+)
+def test_only_a_terminal_asks_before_volumes_go(
+    team, monkeypatch, has_terminal, flag, answer, is_removed
+):
+    removed = []
+    monkeypatch.setattr("cli.deploy.consent.has_terminal", lambda: has_terminal)
+    monkeypatch.setattr(
+        "cli.commands.volumes.volume_copies.remove", lambda _, name, **how: removed.append(name)
+    )
+    said = team.run(f"stack rm --volumes {flag} s", input=answer, fails=not is_removed)
+    assert ("with its volumes?" in said) == bool(answer)
+    assert removed == ["s_data"] * is_removed
+    assert team.run("stack ls -q").split() == ["s"] * (not is_removed)
