@@ -173,8 +173,13 @@ class Section:
         if isinstance(value, list) and all(isinstance(item, str) for item in value):
             parts = [item.partition("=") for item in value]
             return {name: str(text) if equals else None for name, equals, text in parts}
-        if not isinstance(value, dict) or any(isinstance(v, dict | list) for v in value.values()):
+        if not isinstance(value, dict):
             self.add_error(name, "has to be names with values, NAME: VALUE or a list of NAME=VALUE")
+            return {}
+        if nested := [key for key, text in value.items() if isinstance(text, dict | list)]:
+            for key in nested:
+                why = "has to be one text, not a list or a mapping; write it on one line, in quotes"
+                self.problems.add((*self.keys, name, key), why)
             return {}
         for key, text in value.items():
             if key != key.strip():

@@ -18,6 +18,7 @@ ON_ONE_NODE = "shoal.docker_socket"  # on a stack that --docker-socket keeps on 
 PULL_POLICY = "x-shoal.pull_policy"  # NEVER_PULL: nodes ask no registry for the image
 NEVER_PULL = "never"
 PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from its registry
+NO_NETWORK = "x-shoal.no_network"  # on a service that `network_mode: none` has cut off
 NAME_MAX = 63  # of a volume or secret
 
 

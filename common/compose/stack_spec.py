@@ -128,6 +128,7 @@ class _Stack:
         self.builds: dict[str, build_config.BuildConfig] = {}
 
     def spec(self, is_asked: Callable[[str], bool], *, reads_build_secrets: bool) -> Spec:
+        _note_misspelt_extension(self._top)
         unread = set() if reads_build_secrets else _build_only_secrets(self._unchecked.values())
         files = {"secrets": self._files("secrets", unread), "configs": self._files("configs", ())}
         sections = {name: self._services.section(name) for name in self._services.key_names()}
@@ -319,7 +320,7 @@ class _Stack:
             why = f"is {mode}, as with compose; `docker stack deploy` would use network default"
             section.add_verbose_note("network_mode", why)
             return [{"Target": mode}]
-        elif mode:
+        elif mode and mode != "none":  # for that, see no_network.py
             section.add_note(
                 "network_mode", f"{mode} is left out: the service is on network default"
             )
@@ -550,6 +551,12 @@ def _without_effect(section: Section) -> list[str]:
         and not name.startswith("x-")
         and section.get_raw(name) is not None
     ]
+
+
+def _note_misspelt_extension(top: Section) -> None:
+    for key in top.key_names():
+        if key != "x-shoal" and key.lower() == "x-shoal":
+            top.add_note(key, "is ignored; did you mean x-shoal?", is_urgent=True)
 
 
 def _leave_out(section: Section) -> None:

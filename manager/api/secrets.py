@@ -290,7 +290,7 @@ class SecretsAndConfigs(Generic[K, S]):
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(
                 f"{self._what} data must be larger than 0 and less than {self._most + 1} bytes, "
-                f"but is {len(spec.data)} bytes"
+                f"but is {len(spec.data)} bytes in {spec.name}"
             )
 
 
