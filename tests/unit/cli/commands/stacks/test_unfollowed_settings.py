@@ -5,7 +5,7 @@ import pytest
 from common.model.network import Network
 from tests.support.team import running_team
 
-CONNECTED = "services: {web: {image: w, environment: [A=$A]}, db: {image: d}}"
+CONNECTED = "services: {web: {image: w, environment: [A=$A]}, db: {image: db:1}}"
 CUT_OFF = CONNECTED.replace("image: w", "image: w, network_mode: none")
 
 
