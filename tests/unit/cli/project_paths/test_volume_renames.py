@@ -400,3 +400,23 @@ def test_a_forgotten_variable_chooses_no_volume(team, monkeypatch, name, env_fil
     assert "prod_uploads" in release(fails=True)
     monkeypatch.setenv("STAGE", "next")
     assert "prod_uploads keeps" in release()
+
+
+@pytest.mark.parametrize("stage", ["prod", "next"])
+def test_a_rename_beside_a_variable_is_not_its_choice(team, stage):
+    def release(name, stage, *flags, **more):
+        team.enter("checkout", {".env": f"STAGE={stage}"})
+        return deploy(team, {"web": "data:/uploads"}, *flags, data={"name": name}, **more)
+
+    release("${STAGE}_uploads", "prod")
+    assert "prod_uploads" in release("${STAGE}_media", stage, fails=True)
+    release("${STAGE}_media", stage, "--accept-losses")
+    assert f"{stage}_media keeps" in release("${STAGE}_media", "third")
+
+
+def test_a_variable_chooses_a_volume_whose_name_takes_two_lines(team):
+    name = "static-${RELEASE:?" + "name the release whose files the site shows, " * 3 + "\nplease}"
+    for number in "12":
+        team.enter("checkout", {".env": f"RELEASE={number}"})
+        said = deploy(team, {"web": "data:/static"}, data={"name": name})
+    assert "static-1 keeps" in said
