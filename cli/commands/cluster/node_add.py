@@ -1,6 +1,7 @@
 """Implements `shoal node add`, which installs and joins machines through SSH."""
 
 import contextlib
+import functools
 import sys
 import tempfile
 from pathlib import Path
@@ -12,6 +13,15 @@ from cli.client.errors import CliError
 from cli.output.command_helpers import pass_client
 
 _MACHINES_MAX = 50
+
+package_option = functools.partial(
+    click.option,
+    "--package",
+    "packages",
+    multiple=True,
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+)
 
 
 @click.command()
@@ -51,13 +61,8 @@ _MACHINES_MAX = 50
 @click.option(
     "--dry-run", is_flag=True, help="Change nothing; examine the machines, and show the plan."
 )
-@click.option(
-    "--package",
-    "packages",
-    multiple=True,
-    metavar="FILE",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Shoal's .deb; one for each architecture (default: built from this command's code).",
+@package_option(
+    help="Shoal's .deb; one for each architecture (default: built from this command's code)."
 )
 @click.option(
     "--advertise-addr",

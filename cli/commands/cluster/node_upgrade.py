@@ -17,7 +17,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.commands.cluster.node_add import ask_password, machine_names
+from cli.commands.cluster.node_add import ask_password, machine_names, package_option
 from cli.flags.flag_types import DURATION
 from cli.output.command_helpers import pass_client
 
@@ -29,12 +29,7 @@ if TYPE_CHECKING:
 @click.option(
     "--dry-run", is_flag=True, help="Change nothing; examine the machines, and show the plan."
 )
-@click.option(
-    "--package",
-    "packages",
-    multiple=True,
-    metavar="FILE",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+@package_option(
     help=(
         "Shoal's .deb; one for each architecture and release (default: built from this command's "
         "code, and releases in between from its clone)."
