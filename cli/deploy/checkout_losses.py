@@ -6,7 +6,7 @@ about losses are the leader's: see `manager/deployments/losses.py`.
 
 import os.path
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from cli.deploy.checkout import Checkout
@@ -14,25 +14,34 @@ from cli.deploy.remembered_options import GivenOptions
 from common.compose import env_files
 from common.compose.container_spec import Spec
 from common.compose.env_store import stored_env_values
-from common.compose.sensitive_names import is_plain_setting
+from common.compose.interpolation import variable_names
+from common.compose.sensitive_names import is_plain_setting, names_a_release
 from common.compose.variable_usage import newly_unset_variables, referenced_variables
 from common.model.deployment import OPTION, VARIABLE, Loss
 from common.model.stack_inputs import PROJECT, ContentOptions, StackInputs, variables_by_place
 
 _PLACES = {"HOME", "PWD"}  # each shell has them
+_CODE_KEYS = {"image", "build", "platform"}
+_PROGRAM_KEYS = {"command", "entrypoint", "working_dir", "volumes"}
 
 
 def find_losses(checkout: Checkout, spec: Spec) -> list[Loss]:
-    """Return what needs a yes, also in a script: what may be a key that nobody has chosen."""
-    emptied = [name for name in _emptied(checkout, spec) if not _is_written(checkout, name)]
-    changes = (*map(_emptied_loss, emptied), *_mixed_env_files(checkout))
-    return [loss for loss in changes if not _is_setting(checkout, loss.subject)]
+    """Return what also stops a script: keys and code that nobody may have chosen."""
+    emptied = (
+        _emptied_loss(name)
+        for name in _emptied(checkout, spec)
+        if not _is_written(checkout, name)
+        if _chooses_code(checkout, name) or not _is_setting(checkout, name)
+    )
+    mixed = (loss for loss in _mixed_env_files(checkout) if not _is_setting(checkout, loss.subject))
+    return [*emptied, *mixed]
 
 
-def find_doubts(checkout: Checkout, given: GivenOptions, spec: Spec) -> list[Loss]:
-    """Return what a script may do, as its author has written it, but a person is asked about."""
+def find_doubts(
+    checkout: Checkout, given: GivenOptions, spec: Spec, losses: Collection[Loss]
+) -> list[Loss]:
+    """Return what a script may do, but a person is asked about, besides the `losses`."""
     changes = (*map(_emptied_loss, _emptied(checkout, spec)), *_mixed_env_files(checkout))
-    losses = find_losses(checkout, spec)
     return [
         *_shell_overrides(checkout),
         *_shell_options(checkout),
@@ -66,6 +75,15 @@ def _is_setting(checkout: Checkout, name: str) -> bool:
     if name in last_shell:
         values.append(last_shell[name])
     return is_plain_setting(name, values)
+
+
+def _chooses_code(checkout: Checkout, name: str) -> bool:
+    """Whether a variable is part of an image or a build, or of the path of a release's files."""
+    keys = _CODE_KEYS | _PROGRAM_KEYS if names_a_release(name) else _CODE_KEYS
+    return any(
+        place[0] == "services" and not keys.isdisjoint(place[2:3]) and name in variable_names(text)
+        for place, text in checkout.project.origins
+    )
 
 
 def _emptied(checkout: Checkout, spec: Spec) -> list[str]:

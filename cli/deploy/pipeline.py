@@ -90,7 +90,8 @@ def prepare_stack(
         client, project, spec, deployed, choices.volume_renames
     )
     paths = _resolve_paths(client, project, spec, deployed, choices)
-    if project.is_on_disk and (committed := list(committed_env_files.find(project.env_store))):
+    reports_checkout = project.is_on_disk and deployed.checks_losses  # older leaders refuse that
+    if reports_checkout and (committed := list(committed_env_files.find(project.env_store))):
         checkout = spec.setdefault("Checkout", {})
         checkout["Tracked"] = [*checkout.get("Tracked", ()), *committed]
     apply_conflict_choices(spec, deployed, choices.conflict_choices)

@@ -106,7 +106,7 @@ def load_stack(
         finally:  # a note may have the cause of an error
             digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
         losses = [] if options.overwrite_env else checkout_losses.find_losses(checkout, stack.spec)
-        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec)
+        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, losses)
         fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
         for note in checkout_losses.shell_notes(checkout):
             _note(note)

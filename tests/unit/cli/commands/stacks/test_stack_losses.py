@@ -569,6 +569,16 @@ UNCHOSEN = pytest.mark.parametrize(
         ("STRIPE_SK", "live", True),
         ("PEPPER", "live", True),
         ("RELEASE_TOKEN", "live", True),
+        ("SIGNING", "hunter2", True),
+        ("MAILER", "smtp.example.test", True),
+        ("S3_BUCKET", "photos", True),
+        ("APP_ENV", "production", True),
+        ("BUILD_HOOK", "https://ci.test/a1b2", True),
+        ("GREETING", "hi", False),
+        ("TITLE", "Hello, world!", False),
+        ("PAGE_SIZE", "50", False),
+        ("FEEDBACK", "on", False),
+        ("RELEASE", "1.2.3-rc1", False),
         ("LOG_LEVEL", "debug", False),
         ("NEW_MENU", "true", False),
     ],
@@ -587,3 +597,46 @@ def test_only_a_plain_setting_of_the_shell_is_emptied_unasked(team, name, value,
     team.enter("ann", {"compose.yaml": PLAIN.replace("KEY:-none", name)})
     team.run("stack deploy", env={name: value})
     assert f"value of {name} is lost" in team.run("stack deploy", fails=stops)
+
+
+@pytest.mark.parametrize(
+    ("name", "use", "stops"),
+    [
+        ("TAG", "image: 'web:1${TAG}'", True),
+        ("FLAVOR", "image: 'web:1${FLAVOR}'", True),
+        ("RELEASE", "image: web, command: '/releases/${RELEASE}/run'", True),
+        ("VERSION", "image: web, working_dir: '/app/${VERSION}'", True),
+        ("DEBUG", "image: web, command: 'run --debug=${DEBUG}'", False),
+        ("VERSION", "image: web, labels: {version: '${VERSION}'}", False),
+    ],
+)
+def test_a_variable_that_chooses_code_is_not_emptied_unasked(team, name, use, stops):
+    team.enter("ann", {"compose.yaml": f"name: s\nservices: {{web: {{{use}}}}}"})
+    team.run("stack deploy", env={name: "2"})
+    assert f"value of {name} is lost" in team.run("stack deploy", fails=stops)
+
+
+def test_overwrite_env_names_the_key_that_it_empties(team):
+    team.enter("ci", {"compose.yaml": PLAIN.replace(":-none", "")})
+    team.run("stack deploy", env={"KEY": "live"})
+    assert "value of KEY is lost" in team.run("stack deploy --overwrite-env")
+
+
+def test_a_leader_of_release_5_is_not_told_about_committed_env_files(team, monkeypatch):
+    commit(team, "ann", LIVE)
+    team.run("stack deploy")
+    commit(team, "ann", LIVE + "MORE=1")
+    call = team.call
+    sent = []
+
+    def as_old_leader(method, path, body=None, *more, **named):
+        sent.extend(body["Stack"] if body else ())
+        answer = call(method, path, body, *more, **named)
+        if isinstance(answer, dict):
+            answer.pop("ChecksLosses", None)
+        return answer
+
+    monkeypatch.setattr(team, "call", as_old_leader)
+    team.run("stack deploy")
+    assert "Services" in sent
+    assert "Checkout" not in sent
