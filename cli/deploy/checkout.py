@@ -4,6 +4,7 @@ import contextlib
 import functools
 import os
 import sys
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,8 +21,9 @@ from common.compose import stack_spec
 from common.compose.decode_text import FILE_BYTES_MAX, ReadFile
 from common.compose.project import LoadOptions, Project, find_project_name, load_project
 from common.compose.swarm_ignored_keys import DeployedStack
+from common.compose.variable_usage import service_env_files
 from common.errors import Invalid
-from common.model.stack_inputs import ContentOptions, StackInputs
+from common.model.stack_inputs import ContentOptions, StackInputs, variables_by_place
 
 _NO_NAME = "name the STACK, or write name: into the compose file"
 
@@ -42,6 +44,7 @@ def read_checkout(
     keep_env: bool,
     trust_env: bool,
     env_from: str | None = None,
+    reset_env: Collection[str] = (),
 ) -> Checkout:
     """Read the deployed stack, and then the compose files with its variables and options.
 
@@ -49,6 +52,8 @@ def read_checkout(
     """
     if keep_env and overwrite_env:
         raise click.UsageError("--keep-env reads no env file; leave out --overwrite-env")
+    if keep_env and reset_env:
+        raise click.UsageError("--keep-env reads no env file; leave out --reset-env")
     if keep_env and env_from is not None:
         raise click.UsageError("--keep-env changes no variable; leave out --env-from")
     read = functools.cache(_read_file)  # standard input can be read only once
@@ -62,6 +67,8 @@ def read_checkout(
         request = replace(request, is_leftover=True)
     if stored is not None and trust_env:
         stored = _trusted(stored)
+    if stored is not None:
+        stored = _without_pins(stored, reset_env)
     if keep_env and stored is None:
         raise CliError(f"--keep-env: stack {name} has no stored variables; leave the flag out")
     remembered = stored.options if stored is not None else None
@@ -129,6 +136,37 @@ def _fetch_stack(
 def _trusted(inputs: StackInputs) -> StackInputs:
     options = inputs.options and replace(inputs.options, is_untrusted=False)
     return replace(inputs, untrusted=(), options=options)
+
+
+def _without_pins(inputs: StackInputs, names: Collection[str]) -> StackInputs:
+    files = []
+    for file in inputs.files:
+        lines = (line for line in file.variables if not (line.is_pinned and line.name in names))
+        files.append(replace(file, variables=tuple(lines)))
+    return replace(inputs, files=tuple(files))
+
+
+def check_reset_variable(checkout: Checkout, name: str) -> None:
+    """Raise Invalid unless the checkout has a value wherever --reset-env drops one.
+
+    Call this after the stack was made, which reads the env files of the services.
+    """
+    project = checkout.project
+    stored = checkout.deployed.inputs or StackInputs()
+    written = {
+        key
+        for key, lines in project.env_store.chosen.items()
+        if any(line.name == name and line.source for line in lines)
+    }
+    pinned = {
+        key
+        for (key, _), line in variables_by_place(stored).items()
+        if line.name == name and line.is_pinned and line.text is not None
+    }
+    lacking = (pinned & service_env_files(project)) - written
+    if lacking or not written:
+        where = " and ".join(sorted(lacking)) or "an env file"
+        raise Invalid(f"--reset-env {name}: this checkout has no value for it; add one to {where}")
 
 
 def _load(request: LoadOptions, read: ReadFile) -> Project:

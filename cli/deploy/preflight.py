@@ -38,6 +38,14 @@ def fetch_problems(client: Client, stack: dict[str, Any]) -> list[str]:
         return []
 
 
+def fetch_losses(client: Client, request: dict[str, Any]) -> list[Loss]:
+    """Return the losses of a request without printing anything; none if it is refused."""
+    try:
+        return losses_in(_request_dry_run(client, request))
+    except ApiError:
+        return []
+
+
 def _request_dry_run(client: Client, request: dict[str, Any]) -> Any:
     path = f"/shoal/stacks/{request['Stack']['Name']}/deployments"
     return client.post(path, request, dryRun=True, checkOnly=True)

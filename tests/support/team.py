@@ -94,6 +94,7 @@ def running_team(tmp_path, monkeypatch):
         server = loop.create_task(serve())
         made = Team(tmp_path, monkeypatch, runner, *runner.run(asyncio.wait_for(ready, 60)))
         monkeypatch.setattr(Client, "call", lambda _, *words, **more: made.call(*words, **more))
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         monkeypatch.setattr(Client, "require_shoal_daemon", lambda _: None)
         try:
             yield made

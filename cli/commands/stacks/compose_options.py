@@ -83,6 +83,12 @@ overwrite_option = click.option(
     is_flag=True,
     help="Let the env files here replace all stored values, also those of `stack env`.",
 )
+reset_env_option = click.option(
+    "--reset-env",
+    multiple=True,
+    metavar="NAME",
+    help="Drop what `stack env` has done to this variable, and take it from the env files here.",
+)
 keep_env_option = click.option(
     "--keep-env",
     is_flag=True,

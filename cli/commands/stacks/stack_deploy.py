@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 _project_options = combine_options(
     compose_options.file_options,
     compose_options.overwrite_option,
+    compose_options.reset_env_option,
     compose_options.keep_env_option,
     compose_options.env_from_option,
     compose_options.trust_option,
@@ -98,14 +99,15 @@ def deploy(
     anything. One-time services, such as migrations, run before the services that wait for them get
     their new code. Without --detach, the exit code is 0 only if the whole deployment runs.
 
-    The stack remembers --file, --env-file, --profile, --build and --no-prune, as defaults.
+    The stack remembers --file, --env-file, --profile, --build and --no-prune, as defaults. This
+    computer remembers --keep-env for the checkout, until one of its env files changes.
     """
     if options["images_from"] and (rebuild or no_cache):
         raise click.UsageError("--images-from builds nothing; leave out --rebuild and --no-cache")
     client.start_ssh_login()
     # Imported here, as only these commands need YAML.
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
-    from cli.deploy import consent, preflight, promotion
+    from cli.deploy import consent, kept_variables, preflight, promotion
     from common.model.stack import NEVER
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
@@ -115,6 +117,7 @@ def deploy(
         is_plan=False,
         quiet=waiting.is_quiet,
         verbose=waiting.verbose,
+        recalls_keep_env=not accept_losses,
     )
     spec = loaded.stack.spec
     deployed = loaded.checkout.deployed
@@ -142,6 +145,8 @@ def deploy(
     if no_compare:
         request["NoCompare"] = True
     started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
+    if options["keep_env"]:
+        kept_variables.remember(loaded.checkout)
     if expires and expires.lower() != NEVER and not waiting.is_quiet:
         click.echo(f"Note: {spec['Name']} and its volumes will be removed in {expires}", err=True)
     if expires is None and deployed.expires_at and not waiting.is_quiet:

@@ -29,10 +29,11 @@ def report_stored_values(project: Project, *, quiet: bool) -> None:
         see = f"see: shoal stack env ls {project.name}"
         _say(f"Note: using the stored values of {_listed(stored)}; {see}")
     if store.overruled:
+        name = next(iter(store.overruled)) if len(store.overruled) == 1 else "NAME"
         _say(
             f"Warning: the env files here are ignored for {_listed(store.overruled)}, which "
-            "`shoal stack env` has changed; set them again there, or drop "
-            "all its changes with --overwrite-env"
+            "`shoal stack env` has changed; to deploy a file's value, add: "
+            f"--reset-env {name}"
         )
 
 

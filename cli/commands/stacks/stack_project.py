@@ -1,6 +1,7 @@
 """Takes a checkout through the pipeline for `stack deploy`, `plan` and `config`, and reports."""
 
 import contextlib
+import functools
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -12,8 +13,8 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.stacks import stack_env_checks
 from cli.commands.stacks.stack_mount_paths import show_mount_decisions
-from cli.deploy import checkout_losses, pipeline, promotion
-from cli.deploy.checkout import Checkout, read_alone, read_checkout
+from cli.deploy import checkout_losses, kept_variables, pipeline, promotion
+from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
 from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
 from cli.deploy.stack_images import pin_stack_images
@@ -36,6 +37,7 @@ class ProjectOptions(NamedTuple):
     build_all: bool | None
     prune: bool | None
     overwrite_env: bool
+    reset_env: tuple[str, ...]
     keep_env: bool
     trust_env: bool
     env_from: str | None
@@ -52,6 +54,11 @@ class ProjectOptions(NamedTuple):
     def given(self) -> GivenOptions:
         return GivenOptions(self.files, self.env_files, self.profiles, self.build_all, self.prune)
 
+    @property
+    def chooses_variables(self) -> bool:
+        flags = (self.env_files, self.overwrite_env, self.reset_env, self.keep_env, self.env_from)
+        return any(flags)
+
 
 class LoadedStack(NamedTuple):
     """A checkout as a stack, with all but its built images."""
@@ -66,13 +73,20 @@ class LoadedStack(NamedTuple):
 
 
 def load_stack(
-    client: Client, options: ProjectOptions, *, is_plan: bool, quiet: bool, verbose: bool
+    client: Client,
+    options: ProjectOptions,
+    *,
+    is_plan: bool,
+    quiet: bool,
+    verbose: bool,
+    recalls_keep_env: bool = True,
 ) -> LoadedStack:
     """Read the checkout and its stack, and print what the user should know. Raises CliError."""
     if options.images_from == "":  # probably an unset variable, which must not start a build
         raise click.UsageError("--images-from is empty; name a stack, or leave it out")
     if options.images_from and options.pull:
         raise click.UsageError("--images-from builds nothing; leave out --pull")
+    again = functools.partial(load_stack, client, is_plan=is_plan, quiet=quiet, verbose=verbose)
     with _as_cli_error():
         checkout = read_checkout(
             client,
@@ -82,16 +96,15 @@ def load_stack(
             keep_env=options.keep_env,
             trust_env=options.trust_env,
             env_from=options.env_from,
+            reset_env=options.reset_env,
         )
         project = checkout.project
         deployed = checkout.deployed
         if not is_plan and offer_to_wait(client, project.name, deployed, quiet=quiet):
-            return load_stack(client, options, is_plan=is_plan, quiet=quiet, verbose=verbose)
+            return again(options, recalls_keep_env=recalls_keep_env)
         source = None
         if options.images_from is not None:
             source = promotion.fetch_source(client, options.images_from, project.name)
-        if checkout.recalled_flags and not quiet:
-            _note(f"using {' '.join(checkout.recalled_flags)}, as the stack was deployed")
         choices = pipeline.Choices(
             content=checkout.options,
             docker_socket=options.docker_socket,
@@ -101,10 +114,23 @@ def load_stack(
             conflict_choices=options.conflict_choices,
             prebuilt=source.built_services(project.name) if source else None,
         )
+        may_recall = recalls_keep_env and not options.chooses_variables
+        if may_recall and kept_variables.is_remembered(checkout):
+            if names := kept_variables.refused_names(client, checkout, choices):
+                _note(
+                    "using --keep-env, as this checkout did before, to keep the stored "
+                    f"{', '.join(names)}; if you add --accept-losses, add --keep-env, too"
+                )
+            # Read again, as preparing a stack has added notes to its project.
+            return again(options._replace(keep_env=bool(names)), recalls_keep_env=False)
+        if checkout.recalled_flags and not quiet:
+            _note(f"using {' '.join(checkout.recalled_flags)}, as the stack was deployed")
         try:
             stack = pipeline.prepare_stack(client, project, deployed, choices)
         finally:  # a note may have the cause of an error
             digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
+        for variable in options.reset_env:
+            check_reset_variable(checkout, variable)
         losses = [] if options.overwrite_env else checkout_losses.find_losses(checkout, stack.spec)
         doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, losses)
         fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})

@@ -1,11 +1,13 @@
 """Runs one sequence, and shrinks a sequence that fails."""
 
 import contextlib
+import os
 import tempfile
 import traceback
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 from tests.support.finders.project_finder.cluster import Cluster, open_cluster
 from tests.support.finders.project_finder.facts import Broken
@@ -33,6 +35,7 @@ class Finder:
         with (
             tempfile.TemporaryDirectory(dir=self._directory) as name,
             self._cluster.emptied(Path(name, "node")),
+            mock.patch.dict(os.environ, XDG_STATE_HOME=str(Path(name, "state"))),
         ):
             try:
                 team = Team(self._cluster, Path(name), steps[0].split()[1:], log)

@@ -36,7 +36,7 @@ def check_deployment(
 ) -> dict[str, Value]:
     """Check the stored `texts` after a deployment from `checkout`, and return them as values."""
     offered = offered_values(checkout)
-    if "--keep-env" in command.flags:
+    if "--keep-env" in command.flags or "using --keep-env" in command.output:
         offered = {}
     own = frozenset({checkout.sender})
     values = {}

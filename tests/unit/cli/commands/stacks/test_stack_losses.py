@@ -640,3 +640,62 @@ def test_a_leader_of_release_5_is_not_told_about_committed_env_files(team, monke
     team.run("stack deploy")
     assert "Services" in sent
     assert "Checkout" not in sent
+
+
+def test_a_checkout_remembers_keep_env_until_its_env_file_changes(team):
+    team.run("stack deploy")
+    team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=dev"})
+    team.run("stack plan --keep-env")
+    team.run("stack deploy", fails=True)
+    team.run("stack deploy --keep-env")
+    team.enter("bob", {"compose.yaml": COMPOSE.replace("web:1", "web:2")})
+    assert "needs a yes" not in team.run("stack plan")
+    assert "to keep the stored MASTER, PASSWORD" in team.run("stack deploy")
+    assert (team.web.task_template.container_spec.image, team.env) == ("web:2", ENV)
+    team.run("stack deploy --env-file .env", fails=True)
+    team.enter("carl", {"compose.yaml": COMPOSE, ".env": "PASSWORD=dev"})
+    team.run("stack deploy", fails=True)
+    team.enter("bob", {".env": "PASSWORD=for-production"})
+    team.run("stack deploy", fails=True)
+
+
+def test_keep_env_is_not_repeated_for_a_file_that_may_change_its_values(team):
+    team.run("stack deploy")
+    team.enter("ann", {".env": LIVE.replace("real", "next")})
+    team.run("stack deploy --keep-env")
+    assert team.env == ENV
+    team.run("stack deploy")
+    assert team.env["MASTER"] == "next"
+
+
+def test_a_remembered_keep_env_hides_nothing_that_accept_losses_would_cover(team):
+    compose = PLAIN.replace("environment", "volumes: ['./d:/d:ro'], environment")
+    team.enter("ann", {"compose.yaml": compose, ".env": "KEY=live", "d/a": "a", "d/tls.key": "k"})
+    team.run("stack deploy")
+    team.enter("bob", {"compose.yaml": compose, ".env": "KEY=dev", "d/a": "a"})
+    team.run("stack deploy --keep-env --keep-files")
+    said = team.run("stack deploy", fails=True)
+    assert "tls.key is missing" in said
+    assert "KEY gets the value" in said
+
+
+@pytest.mark.parametrize("role", ["admin", "deploy"])
+@pytest.mark.parametrize("change", ["set s MASTER=by-hand", "unset s MASTER"])
+def test_reset_env_gives_one_variable_back_to_its_file(team, role, change):
+    team.role = role
+    team.run("stack deploy")
+    team.run("stack env set s PASSWORD=rotated NEW=1")
+    team.run(f"stack env {change}")
+    kept = ENV | {"PASSWORD": "rotated", "URL": "db://rotated", "NEW": "1"}
+    for value, flags in (("edited", "--reset-env MASTER"), ("again", "")):
+        team.enter("ann", {".env": LIVE.replace("real", value)})
+        assert "add: --reset-env PASSWORD" in team.run(f"stack deploy {flags}")
+        assert team.env == kept | {"MASTER": value}
+
+
+@pytest.mark.parametrize("name", ["NEW", "MISTYPED"])
+def test_reset_env_needs_a_value_in_the_checkout(team, name):
+    team.run("stack deploy")
+    team.run("stack env set s NEW=1")
+    assert "has no value for it" in team.run(f"stack deploy --reset-env {name}", fails=True)
+    assert team.env["NEW"] == "1"

@@ -1,0 +1,68 @@
+"""Remembers, on this computer, the checkouts that have deployed a stack with `--keep-env`.
+
+The stack cannot remember it like other options: the env files of other checkouts still count. It
+only takes the place of a refusal, so a deployment that the leader accepts is made as it is.
+"""
+
+import contextlib
+import hashlib
+import os
+from pathlib import Path
+
+from cli.client.client import Client
+from cli.deploy import pipeline, preflight
+from cli.deploy.checkout import Checkout
+from common.compose.variable_usage import service_env_files
+from common.errors import Invalid
+from common.model.deployment import VARIABLE
+
+
+def remember(checkout: Checkout) -> None:
+    """Note that the present env files of `checkout` are not meant for its stack."""
+    with contextlib.suppress(OSError):  # without the note, the next deployment only stops again
+        note = _note_path(checkout)
+        note.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        note.parent.mkdir(mode=0o700, exist_ok=True)
+        note.write_bytes(_digest(checkout))
+
+
+def is_remembered(checkout: Checkout) -> bool:
+    """Whether `remember` has seen these env files. A later edit may be meant for the stack."""
+    if "-" in checkout.options.files:  # standard input cannot be read again
+        return False
+    try:
+        return _note_path(checkout).read_bytes() == _digest(checkout)
+    except OSError:
+        return False
+
+
+def refused_names(client: Client, checkout: Checkout, choices: pipeline.Choices) -> list[str]:
+    """Return the variables that the leader would stop for, if it has no other reason.
+
+    Otherwise the user has to see all losses, because --accept-losses would cover the variables.
+    """
+    try:
+        stack = pipeline.prepare_stack(client, checkout.project, checkout.deployed, choices)
+    except Invalid:  # the deployment itself reports it
+        return []
+    request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
+    losses = preflight.fetch_losses(client, request)
+    if any(loss.kind != VARIABLE for loss in losses):
+        return []
+    return [loss.subject for loss in losses]
+
+
+def _note_path(checkout: Checkout) -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    place = os.fsencode(f"{checkout.project.name}:{checkout.project.root}")
+    return Path(state, "shoal", "keep-env", hashlib.sha256(place).hexdigest())
+
+
+def _digest(checkout: Checkout) -> bytes:
+    project = checkout.project
+    names = {".env", *checkout.options.env_files, *service_env_files(project)}
+    paths = {base / name for base in (project.root, project.directory) for name in names}
+    digest = hashlib.sha256()
+    for path in sorted(filter(Path.is_file, paths)):
+        digest.update(hashlib.sha256(path.read_bytes()).digest())
+    return digest.digest()
