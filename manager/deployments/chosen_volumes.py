@@ -6,6 +6,7 @@ variable that is left out.
 
 import functools
 from collections.abc import Mapping
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from common.errors import Invalid
@@ -33,7 +34,7 @@ def replaced(view: View, spec: StackSpec) -> dict[DataMount, DataMount]:
         return {}
     stacks = (contents.unpack(past).stack for past in history.list_deployments(view, spec.name))
     latest: dict[DataMount, _Choice] = {}
-    templates: dict[tuple[str, str], str] = {}
+    templates: dict[tuple[str, PurePosixPath], str] = {}
     for stack in stacks:
         for old in _choices(stack):
             latest.setdefault(old.mount, old)
