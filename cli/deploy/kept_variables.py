@@ -46,7 +46,7 @@ def refused_names(client: Client, checkout: Checkout, choices: pipeline.Choices)
     except Invalid:  # the deployment itself reports it
         return []
     request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
-    losses = preflight.fetch_losses(client, request)
+    losses = [loss for loss in preflight.fetch_losses(client, request) if not loss.otherwise]
     if any(loss.kind != VARIABLE for loss in losses):
         return []
     return [loss.subject for loss in losses]

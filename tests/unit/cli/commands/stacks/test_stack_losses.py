@@ -699,3 +699,17 @@ def test_reset_env_needs_a_value_in_the_checkout(team, name):
     team.run("stack env set s NEW=1")
     assert "has no value for it" in team.run(f"stack deploy --reset-env {name}", fails=True)
     assert team.env["NEW"] == "1"
+
+
+def test_keep_env_is_remembered_beside_a_file_that_stays_deployed(team):
+    compose = PLAIN.replace("environment", "volumes: ['./d:/d:ro'], environment")
+    team.enter("ann", {"d/a": "a"})
+    commit(team, "ann", "KEY=dev")
+    team.enter("ann", {"compose.yaml": compose, ".env": "KEY=live", "d/local": "only here"})
+    team.run("stack deploy --path ./d=copy")
+    clone(team, "bob")
+    team.enter("bob", {"compose.yaml": compose})
+    team.run("stack deploy --keep-env")
+    said = team.run("stack deploy")
+    assert "using --keep-env" in said
+    assert "d/local" in said
