@@ -59,13 +59,14 @@ def pin_stack_images(
     for spec in services:
         action = actions[spec["Name"]]
         before = deployed.services.get(spec["Name"], {})
+        policy = policies.get(spec["Name"])
         if action is _Action.TAKE:
-            warnings += _take(spec, before, answers[_image(spec)], is_required=when == "require")
+            is_required = when == "require" or _must_pull(spec, before, policy, now)
+            warnings += _take(spec, before, answers[_image(spec)], is_required=is_required)
         if action is _Action.KEEP_AND_COMPARE:
             notes += _newer_image_notes(spec, before, answers[_image(spec)])
         if action in (_Action.KEEP, _Action.KEEP_AND_COMPARE):
             keep_image(spec, before)
-        policy = policies.get(spec["Name"])
         if policy is PullPolicy.NEVER:
             set_pulls_allowed(spec, is_allowed=when == "always")
         if isinstance(policy, Refresh) and _digest(_image(spec)):
@@ -87,9 +88,13 @@ def _choose(
         return _Action.TAKE
     before = deployed.services.get(spec["Name"], {})
     is_same = names_same_image(spec, before)
+    is_stateful = bool(_stateful_reason(spec, deployed))
     is_held = policy in (PullPolicy.MISSING, PullPolicy.NEVER)
-    if is_same and (is_held or (policy is None and _stateful_reason(spec, deployed))):
+    if is_same and (is_held or (policy is None and is_stateful)):
         may_ask = when in ("auto", "require") and policy is not PullPolicy.NEVER
+        # The Compose specification exempts the tag latest from the policy missing.
+        if may_ask and not is_stateful and _is_latest(_image(spec)):
+            return _Action.TAKE
         return _Action.KEEP_AND_COMPARE if may_ask else _Action.KEEP
     if when == "never" or policy is PullPolicy.NEVER:
         return _Action.LEAVE
@@ -97,6 +102,19 @@ def _choose(
     if (when == "changed" or is_fresh) and is_same and "@" in _image(before):
         return _Action.KEEP
     return _Action.TAKE
+
+
+def _is_latest(image: str) -> bool:
+    return not _digest(image) and resolve_image.familiar_name(image).endswith(":latest")
+
+
+def _must_pull(spec: Spec, before: Spec, policy: Policy | None, now: dt.datetime) -> bool:
+    """Whether `policy` accepts only the image that the registry has now."""
+    if _digest(_image(spec)):
+        return False  # that can be no other image
+    if isinstance(policy, Refresh):
+        return not names_same_image(spec, before) or policy.is_due(before, now)
+    return policy is PullPolicy.ALWAYS
 
 
 def _take(spec: Spec, before: Spec, answer: Pinned | CliError, *, is_required: bool) -> list[str]:

@@ -7,7 +7,7 @@ import pytest
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.deploy.pull_policies import PullPolicy, Refresh
+from cli.deploy.pull_policies import Policy, PullPolicy, Refresh
 from cli.deploy.stack_images import pin_stack_images
 from cli.flags.resolve_image import pin_image_digest, short_image_name
 from common.compose.stack_labels import PULL_POLICY, PULLED_AT
@@ -160,7 +160,10 @@ def test_an_image_with_tag_and_digest_keeps_its_platforms_without_the_registry()
         ("postgres", PullPolicy.ALWAYS, "auto", NEW, 1, 0),
         ("postgres", PullPolicy.ALWAYS, "changed", OLD, 0, 0),
         ("gone/postgres", None, "require", OLD, 1, 0),
-        ("web", PullPolicy.MISSING, "auto", OLD, 1, 1),
+        ("postgres", PullPolicy.MISSING, "auto", OLD, 1, 1),
+        ("web", PullPolicy.MISSING, "auto", NEW, 1, 0),
+        ("web", PullPolicy.MISSING, "changed", OLD, 0, 0),
+        ("web", PullPolicy.MISSING, "never", OLD, 0, 0),
         ("web", PullPolicy.MISSING, "always", NEW, 1, 0),
         ("web", PullPolicy.NEVER, "auto", OLD, 0, 0),
     ],
@@ -199,6 +202,25 @@ def test_a_database_keeps_its_image_only_under_the_same_name(
     made = spec(given)
     pin(Daemon(), [made], {"s_web": spec(before)}, "auto", {})
     assert image(made) == expect
+
+
+@pytest.mark.parametrize("name", ["web:1", "gone:latest", "gone:1"])
+def test_the_policy_missing_keeps_other_tags_and_needs_no_registry(name: str) -> None:
+    made = spec(name)
+    pin(Daemon(), [made], {"s_web": spec(f"{name}@{OLD}")}, "auto", {"s_web": PullPolicy.MISSING})
+    assert image(made) == f"{name}@{OLD}"
+
+
+@pytest.mark.parametrize("name", ["gone:1", "none:1", "gone/postgres:17"])
+@pytest.mark.parametrize("policy", [PullPolicy.ALWAYS, Refresh(0)])
+def test_a_policy_that_demands_a_pull_fails_without_it(name: str, policy: Policy) -> None:
+    deployed = {"s_web": spec(f"{name}@{OLD}")}
+    for before in (deployed, {}):
+        with pytest.raises(CliError, match=f"cannot look up {name}, so nothing was changed"):
+            pin(Daemon(), [spec(name)], before, "auto", {"s_web": policy})
+    for made, when in ((spec(name), "changed"), (spec(f"{name}@{OLD}"), "auto")):
+        pin(Daemon(), [made], deployed, when, {"s_web": policy})
+        assert image(made) == f"{name}@{OLD}"
 
 
 def test_the_policy_never_asks_no_registry_for_a_new_service() -> None:
