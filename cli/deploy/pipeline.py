@@ -4,12 +4,14 @@ The project is either a checkout (`checkout.py`), or a text with the stack's sto
 (`stored_project.py`). The steps are the same, so a plan cannot differ from its deployment.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
 
 from cli.client.client import Client
 from cli.client.deployed_stack import translate_compose_keys
-from cli.deploy import committed_env_files, deployed_files, preflight
+from cli.deploy import build_settings, committed_env_files, deployed_files, preflight
 from cli.deploy.pull_policies import Policy, read_pull_policies
 from cli.flags.resolve_image import reuse_deployed_image
 from cli.output import format as fmt
@@ -25,6 +27,7 @@ from common.errors import Invalid
 from common.model.base import to_builtins
 from common.model.extension_labels import DEVICES
 from common.model.stack_inputs import ContentOptions
+from common.release_versions import FIRST, is_older
 
 if TYPE_CHECKING:
     from cli.project_paths.resolve_mounts import ResolvedPath
@@ -134,13 +137,15 @@ def _stores_variables(project: Project) -> bool:
 def _inputs(
     project: Project,
     profiles: Collection[str],
-    builds: Collection[str],
+    builds: Mapping[str, BuildConfig],
     deployed: DeployedStack,
     choices: Choices,
 ) -> Spec:
     inputs = collect_stack_inputs(
         project, profiles, builds, choices.content, with_origins=deployed.checks_losses
     )
+    if project.is_on_disk and not is_older(deployed.release or FIRST, build_settings.RELEASE):
+        inputs = replace(inputs, build_digests=build_settings.digests(project.name, builds))
     return dict(to_builtins(inputs))
 
 

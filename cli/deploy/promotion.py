@@ -1,4 +1,4 @@
-"""Gives the services of a stack the images that another stack runs: `--images-from`.
+"""Gives the services of a stack the images of a deployment of another stack: `--images-from`.
 
 A built image keeps the name that it has there. Managers keep an image as long as any service or
 deployment names its digest, so the other stack may move on, or be removed.
@@ -7,13 +7,14 @@ deployment names its digest, so the other stack may move on, or be removed.
 import contextlib
 import datetime as dt
 import functools
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from cli.client.client import Client
-from cli.client.deployed_stack import fetch_deployed_stack, stack_path
+from cli.client.deployed_stack import fetch_deployed_stack, fetch_earlier_release, stack_path
 from cli.client.errors import ApiError, CliError, ignore_not_found
-from cli.deploy import stack_images
+from cli.deploy import build_settings, stack_images
 from cli.deploy.pipeline import PreparedStack
 from cli.deploy.pull_policies import Refresh, record_pull_time
 from cli.deploy.stack_images import ImageReport
@@ -21,26 +22,23 @@ from cli.deploy.stored_project import load_stored_project
 from cli.flags import resolve_image
 from cli.flags.resolve_image import Spec
 from cli.waiting.deployment import deployment_outcome, fetch_history, last_deployment_number
-from common.compose.build_config import parse_build
-from common.compose.error_collector import ComposeProblems
 from common.compose.project import Project
-from common.compose.section_reader import Section
 from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.docker.image_reference import is_shared_image, parse
 from common.errors import Invalid
 from common.model.deployment import OPTION, Loss
-from common.model.extension_labels import STACK
 
-_UNFINISHED_UPDATES = ("updating", "paused", "rollback_started", "rollback_paused")
+_SOURCE = re.compile(r"([^@]+)(?:@([1-9][0-9]{0,8}))?")
 
 
 class SourceStack(NamedTuple):
-    """A stack whose last deployment has succeeded. `number` and `message` are that one's."""
+    """A stack as one of its deployments, which has succeeded, has made it."""
 
     name: str
     deployed: DeployedStack
     number: int
     message: str
+    notes: list[str]  # on images that the stack has got since then
 
     @property
     def title(self) -> str:
@@ -61,8 +59,15 @@ class SourceStack(NamedTuple):
         ]
 
 
-def fetch_source(client: Client, name: str, target: str) -> SourceStack:
-    """Read the stack `name`, whose images `target` is to get. Raises CliError."""
+def fetch_source(client: Client, given: str, target: str) -> SourceStack:
+    """Read the deployment whose images `target` is to get. Raises CliError.
+
+    `given` is STACK@NUMBER, or only STACK for its last deployment.
+    """
+    named = _SOURCE.fullmatch(given)
+    if named is None:
+        raise CliError(f"--images-from {given}: write STACK, or STACK@NUMBER such as staging@7")
+    name = named[1]
     if name == target:
         raise CliError(f"--images-from {name} is this stack itself; name another one")
     try:
@@ -75,36 +80,55 @@ def fetch_source(client: Client, name: str, target: str) -> SourceStack:
             f"--stack {name} --stack {target}"
         ) from error
     history = fetch_history(client, name)
-    if reason := refusal_reason(name, history["Deployments"]):
-        raise CliError(f"--images-from {name}: {reason}")
-    deployed = fetch_deployed_stack(client, name, history)
-    for service in client.get("/services", filters={"label": [f"{STACK}={name}"]}):
-        if (service.get("UpdateStatus") or {}).get("State") in _UNFINISHED_UPDATES:
-            raise CliError(
-                f"--images-from {name}: the update of {service['Spec']['Name']} has not "
-                f"completed; see: shoal why {name}"
-            )
-    number = last_deployment_number(history)
-    if last_deployment_number(fetch_history(client, name)) != number:
-        raise CliError(f"--images-from {name}: a deployment of it has just begun; wait for its end")
-    return SourceStack(name, deployed, number, history["Deployments"][0]["Message"])
+    last = last_deployment_number(history)
+    number = int(named[2] or last)
+    deployments = {one["Number"]: one for one in history["Deployments"]}
+    if reason := _refusal_reason(name, deployments, number, is_chosen=bool(named[2])):
+        raise CliError(f"--images-from {given}: {reason}")
+    present = fetch_deployed_stack(client, name, history)
+    if present.checks_losses:
+        deployed, _ = fetch_earlier_release(client, name, present, number)
+    elif number == last and _still_has_images(client, name, number):
+        deployed = present
+    else:
+        raise CliError(
+            f"--images-from {given}: {name} has changed since deployment {number}, whose images "
+            f"only managers with release 0.6.0 can tell; deploy {name} again"
+        )
+    notes = [
+        f"{service} has got another image since deployment {number}, which is not promoted; to "
+        f"promote that, deploy it to {name}"
+        for service, spec in deployed.services.items()
+        if number == last and _image(present.services.get(service, spec)) != _image(spec)
+    ]
+    return SourceStack(name, deployed, number, deployments[number]["Message"], notes)
 
 
-def refusal_reason(name: str, deployments: list[Any]) -> str:
-    """Return why the stack with these deployments, newest first, has no tested images, or ""."""
+def _still_has_images(client: Client, name: str, number: int) -> bool:
+    history = fetch_history(client, name)
+    changed = (text for part in history["Changes"] for text in part.get("Changed") or ())
+    has_other_image = any(text.startswith("Image") for text in changed)
+    return last_deployment_number(history) == number and not has_other_image
+
+
+def _refusal_reason(
+    name: str, deployments: Mapping[int, Any], number: int, *, is_chosen: bool
+) -> str:
+    """Return why deployment `number` of the stack `name` has no tested images, or ""."""
     if not deployments:
         return f"it has no deployments; first run: shoal stack deploy {name}"
-    latest = deployments[0]
-    number = latest["Number"]
-    outcome = deployment_outcome(latest)
     see = f"see: shoal stack history {name}"
+    if number not in deployments:
+        kept = ", ".join(map(str, sorted(deployments)))
+        return f"it has no deployment {number}; kept: {kept}; {see}"
+    outcome = deployment_outcome(deployments[number])
     if outcome == "running":
         return f"its deployment {number} is still running; wait for its end, {see}"
     if outcome != "succeeded":
         return f"its deployment {number} has not succeeded ({outcome}); deploy it again, or {see}"
     # The checkout is probably that of the failed release, and its images are gone from the stack.
-    for failed in deployments:
-        if failed["RolledBackBy"] == number:
+    for failed in deployments.values():
+        if failed["RolledBackBy"] == number and not is_chosen:
             return (
                 f"its deployment {failed['Number']} has failed and was rolled back; deploy a "
                 f"release that works, or {see}"
@@ -121,7 +145,7 @@ def promote_images(
     """
     services = stack.spec["Services"]
     stateful = stack_images.stateful_reasons(stack.pulled, deployed)
-    report = ImageReport([], [])
+    report = ImageReport([*source.notes], [])
     problems = []
     for spec in services:
         name = spec["Name"]
@@ -207,37 +231,36 @@ def secure_shared_images(client: Client, stack: Spec, source: SourceStack) -> No
             )
 
 
-def build_doubts(project: Project, stack: PreparedStack, source: SourceStack) -> Iterator[Loss]:
-    """Find what a build for this stack would do otherwise, such as write in another address."""
-    if source.deployed.inputs is None:
-        return
-    try:
-        other = load_stored_project(source.name, source.deployed.template, source.deployed.inputs)
-    except Invalid:  # any client can store any text
-        return
-    tested = _build_settings(other)
-    differing: set[str] = set()
-    for key, settings in _build_settings(project).items():
-        if f"{project.name}_{key}" in stack.builds and key in tested:
-            differing |= {name for name, _ in settings.items() ^ tested[key].items()}
-    for name in sorted(differing):
-        yield Loss(
+def compare_builds(project: Project, stack: PreparedStack, source: SourceStack) -> list[Loss]:
+    """Find what a build for this stack would do otherwise, such as write in another address.
+
+    `stack` gets the record of `source`, so that a promotion from it is compared with the truth.
+    """
+    built = _build_digests(project, source)
+    wanted = build_settings.digests(project.name, stack.builds)
+    inputs = stack.spec.get("Inputs", {})
+    if inputs.get("BuildDigests"):
+        inputs["BuildDigests"] = {key: built.get(key, own) for key, own in wanted.items()}
+    return [
+        Loss(
             kind=OPTION,
             subject=name,
             text=f"the images were built with the {name} of {source.name}, which differs here",
             keep="to build with the settings of this stack, leave out --images-from",
         )
+        for name in build_settings.differences(wanted, built)
+    ]
 
 
-def _build_settings(project: Project) -> dict[str, Mapping[str, str]]:
-    """Return the target and the arguments of each service with `build`."""
-    settings: dict[str, Mapping[str, str]] = {}
-    for key, section in Section(project.tree, (), ComposeProblems()).sections("services").items():
-        if section.get_raw("build") is not None:
-            build = parse_build(section, project.variables(section), {})
-            arguments = {f"build argument {name}": text for name, text in build.arguments.items()}
-            settings[key] = arguments | {"build target": build.target}
-    return settings
+def _build_digests(project: Project, source: SourceStack) -> build_settings.Digests:
+    inputs = source.deployed.inputs
+    if inputs is not None and inputs.build_digests:
+        return inputs.build_digests
+    try:
+        stored = load_stored_project(source.name, source.deployed.template, inputs)
+    except Invalid:  # any client can store any text
+        return {}
+    return build_settings.inferred_digests(project, stored)
 
 
 def _repository(image: str) -> str:

@@ -58,6 +58,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
     limited_to: tuple[str, ...] | None = None  # the stacks of the role that has written `template`
     untrusted: tuple[str, ...] = ()  # variables that the role deploy has stored
     options: ContentOptions | None = None  # None: not known; in a request: as before
+    build_digests: dict[str, dict[str, str]] = {}  # see cli/deploy/build_settings.py
 
     def __repr__(self) -> str:
         return f"StackInputs({len(self.files)} files)"

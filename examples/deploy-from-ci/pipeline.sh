@@ -1,6 +1,7 @@
 #!/bin/sh
-# Usage: pipeline.sh preview NUMBER | close NUMBER | staging | promote STACK
+# Usage: pipeline.sh preview NUMBER | close NUMBER | staging | promote STACK [DEPLOYMENT]
 # It needs the variables of deploy.sh, and PREVIEW_DOMAIN for a preview.
+# The step staging prints the number of its deployment, which the step promote takes.
 set -eu
 
 deploy=$(dirname "$0")/deploy.sh
@@ -22,10 +23,10 @@ preview)
         "$deploy" "pr-$2" --env-from staging --expires 7d
     ;;
 close) "$deploy" --remove "pr-$2" ;;
-staging) "$deploy" staging --rollback-on-failure ;;
-promote) "$deploy" "${2:?name the stack}" --images-from staging --rollback-on-failure ;;
+staging) "$deploy" staging --rollback-on-failure --format '{{.Deployment.Number}}' ;;
+promote) "$deploy" "${2:?name the stack}" --images-from "staging${3+@$3}" --rollback-on-failure ;;
 *)
-    echo "usage: $0 preview NUMBER | close NUMBER | staging | promote STACK" >&2
+    echo "usage: $0 preview NUMBER | close NUMBER | staging | promote STACK [DEPLOYMENT]" >&2
     exit 2
     ;;
 esac

@@ -109,6 +109,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     SentForms: FieldPermissions("sender forms"),
     StackInputs: FieldPermissions(
         "files project_files template directory shell scopes fixed limited_to untrusted options"
+        " build_digests"
     ),
     EnvFile: FieldPermissions("path variables sources"),
     ContentOptions: FieldPermissions(
@@ -168,11 +169,12 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
-        " is_preview",
+        " awaited_ports is_preview",
     ),
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",
-        "message err reason_code reason_subject image_volumes image_env kept_files ran_s",
+        "message err reason_code reason_subject image_volumes image_env kept_files ran_s"
+        " listening_ports",
     ),
     task.ContainerStatus: FieldPermissions("container_id pid exit_code"),
     task.PortStatus: FieldPermissions("ports"),

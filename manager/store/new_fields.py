@@ -42,7 +42,10 @@ class NewField(msgspec.Struct, frozen=True):
 
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
-    Stack: (NewField("leftover", "0.7.0", "the variables of removed stacks"),),
+    Stack: (
+        NewField("leftover", "0.7.0", "the variables of removed stacks"),
+        NewField("inputs.build_digests", "0.7.0", "records of build arguments"),
+    ),
 }
 
 

@@ -51,8 +51,9 @@ pull_option = click.option(
 )
 images_from_option = click.option(
     "--images-from",
-    metavar="STACK",
-    help="Deploy the images that STACK runs, such as staging, instead of building them.",
+    metavar="STACK[@NUMBER]",
+    help="Instead of building, take the images of a deployment of STACK, such as staging@7 "
+    "(default: its last one).",
 )
 prune_option = click.option(
     "--prune/--no-prune",

@@ -19,7 +19,7 @@ from cli.commands.stacks.stack_mount_paths import path_options
 from cli.flags.option_groups import combine_options
 from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
-from cli.output.command_helpers import pass_client
+from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.timestamps import format_timestamp
 from cli.output.views.dry_run_plan import show_plan
 from cli.project_paths.conflict_choices import conflict_option
@@ -79,6 +79,15 @@ _project_options = combine_options(
     help="Let the nodes use your registry credentials to pull the images.",
 )
 @waiting_options
+@click.option(
+    "--format",
+    "output",
+    type=OutputFormat("text"),
+    default="text",
+    metavar="text|json|TEMPLATE",
+    help="Print only the result of --json, or a Go template of it, such as "
+    "'{{.Deployment.Number}}' (default: text).",
+)
 @pass_client
 def deploy(
     client: Client,
@@ -91,6 +100,7 @@ def deploy(
     rollback_on_failure: bool,
     no_compare: bool,
     with_registry_auth: bool,
+    output: str,
     **options: Any,
 ) -> None:
     """Create or update a stack from compose files.
@@ -111,6 +121,8 @@ def deploy(
     from common.model.stack import NEVER
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
+    if output != "text":
+        waiting = waiting._replace(as_json=True)
     loaded = load_stack(
         client,
         ProjectOptions(**options),
@@ -155,7 +167,8 @@ def deploy(
             f"{format_timestamp(deployed.expires_at)}; to change that, add: --expires TIME|never",
             err=True,
         )
-    follow_deployment(client, spec["Name"], started, waiting)
+    style = "json" if output == "text" else output
+    follow_deployment(client, spec["Name"], started, waiting, style)
 
 
 def _checked_lifetime(expires: str, release: str) -> str:

@@ -107,9 +107,12 @@ def _git(directory: Path, *words: str) -> str | None:
 
 
 def follow_deployment(
-    client: Client, stack: str, started: DeploymentStarted, how: WaitOptions
+    client: Client, stack: str, started: DeploymentStarted, how: WaitOptions, style: str = "json"
 ) -> None:
-    """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds."""
+    """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds.
+
+    `style` is the format of the result for `how.as_json`.
+    """
     deployment, parts = started["Deployment"], started["Parts"]
     fmt.show_warnings(started)
     if not how.is_quiet:
@@ -143,7 +146,7 @@ def follow_deployment(
     if how.as_json:
         services = {one["Name"]: one["Status"] for one in deployment["Services"]}
         answer = {"Name": stack, "Parts": parts, "Services": {} if how.detach else services}
-        click.echo(json.dumps(answer | {"Error": str(error or ""), "Deployment": deployment}))
+        fmt.show_object(answer | {"Error": str(error or ""), "Deployment": deployment}, style)
     if error is not None:
         raise error
 

@@ -147,7 +147,7 @@ def load_stack(
         )
     else:
         images = promotion.promote_images(stack, deployed, source, options.resolve_image)
-        doubts += promotion.build_doubts(project, stack, source)
+        losses += promotion.compare_builds(project, stack, source)
         stack = stack._replace(builds={})
         if not quiet:
             click.echo(fmt.replace_control_chars(f"The images are those of {source.title}"))

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from cli.commands.stacks import stack_builds
-from cli.deploy import running_deployment
+from cli.deploy import build_settings, running_deployment
 from cli.flags import resolve_image
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from tests.support.team import running_team
 
-OLD, NEW = (f"@sha256:{digit * 64}" for digit in "12")
+OLD, NEW, OTHER = (f"@sha256:{digit * 64}" for digit in "123")
 PROMOTE = "stack deploy --images-from staging s"
 SERVICES = {
     "web": {"build": {"context": ".", "args": ["API"], "secrets": ["token"]}, "image": "app"},
@@ -34,7 +34,7 @@ def team(tmp_path, monkeypatch):
     def build(client, stack, builds, deployed, **_):
         for spec in stack["Services"]:
             if spec["Name"] in builds:
-                image = f"shoal.invalid/{spec['Name']}{digest}"
+                image = f"shoal.invalid/{spec['Name']}{OLD if stack['Name'] == 's' else NEW}"
                 resolve_image.set_image(spec["TaskTemplate"], image, None)
 
     monkeypatch.setattr(stack_builds, "build_stack_images", build)
@@ -43,7 +43,7 @@ def team(tmp_path, monkeypatch):
     with running_team(tmp_path, monkeypatch) as made:
         for stack, tag in (("s", 1), ("staging", 2)):
             digest = OLD if stack == "s" else NEW
-            sources = {"Dockerfile": "", "token": "x", ".env": f"TAG={tag}\nAPI={stack}"}
+            sources = {"Dockerfile": "", "token": "x", ".env": f"TAG={tag}\nAPI=one"}
             write(made, stack, sources)
             made.run(f"stack deploy {stack}", resolves=True)
         digest = "@the-registry-must-not-be-asked"
@@ -61,14 +61,13 @@ def images(team):
 
 
 def test_a_promotion_takes_all_images_but_that_of_the_database(team):
-    said = team.run(PROMOTE, resolves=True)
+    team.run(PROMOTE, resolves=True)
     assert images(team) == {
         "web": f"shoal.invalid/staging_web{NEW}",
         "worker": f"shoal.invalid/staging_worker{NEW}",
         "proxy": f"nginx:2{NEW}",
         "db": f"postgres:17{OLD}",
     }
-    assert "built with the build argument API of staging" in said
     assert "from deployment 1 of staging" in team.run("stack history s")
     assert "Nothing differs" in team.run("stack plan --images-from staging s", resolves=True)
     team.run(f"{PROMOTE} --resolve-image always", resolves=True)
@@ -93,6 +92,78 @@ def test_what_staging_has_not_tested_changes_nothing(team):
     team.role = "deploy"
     assert "--stack staging --stack s" in team.run(PROMOTE, fails=True)
     assert images(team) == before
+
+
+def test_an_image_that_was_set_after_the_deployment_is_not_promoted(team):
+    team.run(f"service update --detach --no-resolve-image --image nginx:2{OTHER} staging_proxy")
+    assert "staging_proxy has got another image since deployment 1" in team.run(PROMOTE)
+    assert images(team)["proxy"] == f"nginx:2{NEW}"
+
+
+@pytest.mark.parametrize("state", [SUCCEEDED, RUNNING, FAILED])
+def test_the_printed_number_names_the_images_whatever_has_followed(team, state):
+    def deploy_staging(digest):
+        write(team, "staging", {}, proxy={"image": f"nginx:2{digest}"})
+        return team.run("stack deploy --format {{.Deployment.Number}} staging").splitlines()[-1]
+
+    assert (deploy_staging(OTHER), deploy_staging(OLD)) == ("2", "3")
+    team.change(Deployment, lambda one: replace(one, state=state) if one.number == 3 else one)
+    write(team, "ci", {})
+    team.run("stack plan --images-from staging@3 s", fails=state != SUCCEEDED)
+    assert "those of deployment 2 of staging" in team.run("stack deploy --images-from staging@2 s")
+    assert images(team)["proxy"] == f"nginx:2{OTHER}"
+
+
+@pytest.mark.parametrize("source", ["staging@", "staging@0", "staging@x", "@1", "staging@1@1"])
+def test_a_lost_number_does_not_mean_the_last_deployment(team, source):
+    assert "such as staging@7" in team.run(f"stack deploy --images-from {source} s", fails=True)
+
+
+def test_the_error_for_an_unknown_number_names_the_known_ones(team):
+    said = team.run("stack deploy --images-from staging@9 s", fails=True)
+    assert "no deployment 9; kept: 1" in said
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize(
+    ("build", "differs"),
+    [
+        ({"args": {"URL": "https://${TAG}"}}, "argument URL"),
+        ({"args": ["URL=https://${TAG}"]}, "argument URL"),
+        ({"args": ["TAG"]}, "argument TAG"),
+        ({"target": "stage${TAG}"}, "target"),
+        ({"args": {"URL": "https://${API}", "NODE": "${NODE:-22}", "MODE": "fast"}}, ""),
+        ({"args": ["COMMIT", "UNSET", "VERSION=${COMMIT}"]}, ""),
+    ],
+)
+def test_a_promotion_stops_only_if_the_build_would_differ(
+    team, monkeypatch, build, differs, is_recorded
+):
+    if not is_recorded:
+        monkeypatch.setattr(build_settings, "RELEASE", "9.0.0")
+    monkeypatch.setenv("COMMIT", "1a2b3c4")
+    web = {"build": {"context": ".", "secrets": ["token"]} | build, "image": "app"}
+    write(team, "staging", {}, web=web)
+    team.run("stack deploy staging")
+    write(team, "ci", {}, web=web)
+    before = images(team)
+    said = team.run(PROMOTE, fails=bool(differs))
+    if differs:
+        assert f"built with the build {differs} of staging" in said
+        assert images(team) == before
+        team.run(f"{PROMOTE} --accept-losses")
+    assert images(team)["web"].startswith("shoal.invalid/staging_web")
+
+
+def test_an_argument_from_the_shell_is_compared_through_two_promotions(team, monkeypatch):
+    monkeypatch.setenv("API", "of-staging")
+    write(team, "staging", {})
+    team.run("stack deploy staging")
+    monkeypatch.setenv("API", "of-production")
+    write(team, "s", {})
+    assert "argument API of staging" in team.run(PROMOTE, fails=True)
+    team.run(f"{PROMOTE} --accept-losses")
+    assert "argument API of s," in team.run("stack deploy --images-from s third", fails=True)
 
 
 def test_a_terminal_waits_for_a_running_deployment(team, monkeypatch):
