@@ -31,6 +31,7 @@ CASES = [
     "published loopback at-once rollback",
     "published 403 at-once",
     "worker crash cpu-boot rollback",
+    "internal crash waiting-boot rollback",
     # Broken after the command
     "routed 500 trigger",
     "routed 403 trigger",
@@ -50,6 +51,7 @@ CASES = [
     "nginx same-404 at-once",
     "nginx wanted-404 at-once",
     "routed insist-on-404 at-once",
+    "internal other-port waiting-boot",
 ]
 
 

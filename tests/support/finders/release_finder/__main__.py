@@ -5,14 +5,18 @@
 import argparse
 import os
 import sys
+import tempfile
 import time
 from concurrent.futures import as_completed
+from pathlib import Path
 
+from lab import release
 from lab.cluster import Cluster
 from tests.support.finders.release_finder.case import Case, draw, parse
 from tests.support.finders.release_finder.runs import Finding, running
 
-_SLOW_CHANGES = ("wrong-port", "loopback", "wrong-route", "hang")  # they wait for long time limits
+# These wait for long time limits.
+_SLOW_CHANGES = ("wrong-port", "loopback", "wrong-route", "hang", "no-port")
 
 
 def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
@@ -24,10 +28,12 @@ def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
     return {f"seed {seed}": draw(seed) for seed in numbers}
 
 
-def _count_findings(cluster: Cluster, cases: dict[str, Case], args: argparse.Namespace) -> int:
+def _count_findings(
+    cluster: Cluster, cases: dict[str, Case], code: Path | None, args: argparse.Namespace
+) -> int:
     titles = sorted(cases, key=lambda title: cases[title].change not in _SLOW_CHANGES)
     findings = 0
-    with running(cluster, [cases[title] for title in titles], args.stacks) as results:
+    with running(cluster, [cases[title] for title in titles], args.stacks, code) as results:
         titles_by_result = dict(zip(results, titles, strict=True))
         for result in as_completed(results):
             title = titles_by_result[result]
@@ -48,6 +54,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="30", help="a number of seeds, or FIRST-LAST")
     parser.add_argument("--case", help="run these cases, with semicolons between them")
     parser.add_argument("--stacks", type=int, default=30, help="cases that run at the same time")
+    parser.add_argument("--release", choices=release.COMMITS, help="run the daemons of a release")
     parser.add_argument("--verbose", action="store_true", help="also print the cases that agree")
     args = parser.parse_args()
     try:
@@ -56,10 +63,12 @@ def main() -> int:
         parser.error(str(error))
     began_s = time.monotonic()
     cluster = Cluster(f"release-finder-{os.getpid()}")
-    try:
-        findings = _count_findings(cluster, cases, args)
-    finally:
-        cluster.down()
+    with tempfile.TemporaryDirectory() as directory:
+        code = release.extract(args.release, Path(directory, "code")) if args.release else None
+        try:
+            findings = _count_findings(cluster, cases, code, args)
+        finally:
+            cluster.down()
     print(f"{findings} of {len(cases)} cases disagree, in {time.monotonic() - began_s:.0f} s")
     return int(findings > 0)
 

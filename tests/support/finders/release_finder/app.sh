@@ -7,12 +7,13 @@ ask() {
     until echo "$STACK $RELEASE $task $1" | nc "$QUEUE" "$QUEUE_PORT"; do sleep 1; done
 }
 
-# Takes eight seconds. Less than a third of that is work, so that many can boot at a time. Each
-# burst is 25 ms of CPU time: on a busy computer, the program waits for a CPU, as a real boot does.
+# Takes $1 hundredths of a second, or eight seconds. Less than a third of that is work, so that many
+# can boot at a time. Each burst is 25 ms of CPU time: on a busy computer, the program waits for a
+# CPU, as a real boot does.
 use_cpu() {
     read -r began _ </proc/uptime
     now=$began
-    while [ $((${now%.*}${now#*.} - ${began%.*}${began#*.})) -lt 800 ]; do
+    while [ $((${now%.*}${now#*.} - ${began%.*}${began#*.})) -lt "${1:-800}" ]; do
         read -r before_ns _ </proc/self/schedstat
         used_ns=$before_ns
         while [ $((used_ns - before_ns)) -lt 25000000 ]; do
@@ -39,8 +40,11 @@ serve() {
     case $BEHAVIOUR in
     wrong-port) address=8001 ;;
     loopback) address=127.0.0.1:8000 ;;
+    other-port) address=8002 ;;
+    no-port) work ;;
     *) address=8000 ;;
     esac
+    [ "$KIND" = internal ] && { work & }
     httpd -f -p $address -h /www
 }
 
@@ -49,6 +53,7 @@ main() {
     [ "$WORKS_FIRST" ] && { serve & }
     case $DELAY in
     cpu-boot) use_cpu ;;
+    waiting-boot) use_cpu 400; sleep 15 ;;
     short-sleep) sleep 2 ;;
     sleep) sleep 12 ;;
     trigger) until [ "$(ask trigger)" = now ]; do :; done ;;

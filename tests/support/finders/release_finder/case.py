@@ -4,16 +4,20 @@ import random
 from dataclasses import dataclass
 
 ROUTED, PUBLISHED, WORKER, NGINX = KINDS = "routed", "published", "worker", "nginx"
+INTERNAL = "internal"  # a worker that also listens at a port, which Shoal is not told about
 _WEB = (ROUTED, PUBLISHED, NGINX)
 _WITH_ROUTE = (ROUTED, NGINX)
 
 # `sleep` is longer than the five seconds for which the command watches a task, and `short-sleep`
-# is shorter. `trigger` lasts until the command has ended.
+# is shorter. `trigger` lasts until the command has ended. `waiting-boot` computes, and then waits
+# idly, as for a database, before the program listens.
 AT_ONCE, CPU_BOOT, SHORT_SLEEP = "at-once", "cpu-boot", "short-sleep"
-SLEEP, TRIGGER = "sleep", "trigger"
+SLEEP, TRIGGER, WAITING_BOOT = "sleep", "trigger", "waiting-boot"
 _BOOTS = (AT_ONCE, CPU_BOOT, SHORT_SLEEP, SLEEP)
 _DELAY_WEIGHTS = {AT_ONCE: 5, CPU_BOOT: 2, SHORT_SLEEP: 1, SLEEP: 2, TRIGGER: 1}
 DELAYS = tuple(_DELAY_WEIGHTS)
+_WAITING_SHARE = 0.15  # of all cases
+_WAITING_CHANGES = ("crash", "crash", "one-crash", "styles", "styles", "other-port", "no-port")
 
 _OPTIONS = ("replicas", "volume", "rollback")
 
@@ -65,6 +69,8 @@ HEALTHY = {
     "warm-up": Change((ROUTED,), (AT_ONCE,)),
     "maintenance": Change((ROUTED,), (AT_ONCE,)),
     "other-path": Change(_WITH_ROUTE, (AT_ONCE,)),  # the first page fails by design
+    "other-port": Change((), ()),  # these two are only drawn with `waiting-boot`
+    "no-port": Change((), ()),
     "repair": Change(_WITH_ROUTE, (AT_ONCE,), before="500"),
 }
 CHANGES = BROKEN | HEALTHY
@@ -97,7 +103,11 @@ class Case:
     @property
     def works_first(self) -> bool:
         """Whether the new tasks work during their delay."""
-        return CHANGES[self.change].is_late and self.delay not in (AT_ONCE, CPU_BOOT)
+        return CHANGES[self.change].is_late and self.delay not in (AT_ONCE, CPU_BOOT, WAITING_BOOT)
+
+    @property
+    def takes_jobs(self) -> bool:
+        return self.kind in (WORKER, INTERNAL)
 
     @property
     def has_route(self) -> bool:
@@ -132,14 +142,22 @@ def draw(seed: int) -> Case:
     [name] = chance.choices(list(changes), [change.weight for change in changes.values()])
     delays = changes[name].delays
     [delay] = chance.choices(delays, [_DELAY_WEIGHTS[delay] for delay in delays])
-    return Case(
-        kind,
-        name,
-        delay,
-        replicas=chance.random() < 0.5,
-        volume=chance.random() < 0.3,
-        rollback=chance.random() < 0.5,
-    )
+    options = {
+        "replicas": chance.random() < 0.5,
+        "volume": chance.random() < 0.3,
+        "rollback": chance.random() < 0.5,
+    }
+    if chance.random() < _WAITING_SHARE:
+        name, delay = chance.choice(_WAITING_CHANGES), WAITING_BOOT
+        kind = chance.choice([INTERNAL, *_waiting_kinds(name)])
+    return Case(kind, name, delay, **options)
+
+
+def _waiting_kinds(change: str) -> tuple[str, ...]:
+    """Return the kinds for a boot that waits. Nothing shows it in a program that never listens."""
+    if change not in _WAITING_CHANGES:
+        return ()
+    return (INTERNAL, *(kind for kind in CHANGES[change].kinds if kind != WORKER))
 
 
 def parse(text: str) -> Case:
@@ -151,6 +169,10 @@ def parse(text: str) -> Case:
     if name not in CHANGES:
         raise ValueError(f"{text!r}: the change has to be one of {tuple(CHANGES)}")
     change = CHANGES[name]
-    if kind not in change.kinds or delay not in change.delays:
-        raise ValueError(f"{text!r}: {name} needs one of {change.kinds} and of {change.delays}")
+    is_waiting = delay == WAITING_BOOT and kind in _waiting_kinds(name)
+    if not is_waiting and (kind not in change.kinds or delay not in change.delays):
+        raise ValueError(
+            f"{text!r}: {name} needs one of {change.kinds} and of {change.delays}, or "
+            f"{WAITING_BOOT} and one of {_waiting_kinds(name)}"
+        )
     return Case(kind, name, delay, **dict.fromkeys(options, True))

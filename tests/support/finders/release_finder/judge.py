@@ -26,7 +26,7 @@ def is_served(case: Case, visit: Visit) -> bool:
 
 def crashes_again_and_again(case: Case) -> bool:
     # A worker that misses its queue exits, and one that hangs is replaced for its health check.
-    return case.is_broken and (case.kind == WORKER or case.change in ("crash", "daemonize"))
+    return case.is_broken and (case.takes_jobs or case.change in ("crash", "daemonize"))
 
 
 def judge_exit_code(case: Case, command: Command, lives: list[Life]) -> Iterator[str]:

@@ -6,12 +6,13 @@ import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.release_finder import job_queue, judge, visitors
-from tests.support.finders.release_finder.case import WORKER, Case
+from tests.support.finders.release_finder.case import Case
 from tests.support.finders.release_finder.commands import Shoal, command_line
 from tests.support.finders.release_finder.facts import Command, Outcome, Visit
 from tests.support.finders.release_finder.job_queue import JobQueue
@@ -62,7 +63,7 @@ class Run:
         return self._log()
 
     def _visitors(self) -> list[Callable[[], Visit]]:
-        if self._case.kind == WORKER:
+        if self._case.takes_jobs:
             return [functools.partial(visitors.wait_for_job, self._queue)] * 2
         return [
             functools.partial(visitors.load_page, self._stack, str(machine.ip))
@@ -166,8 +167,16 @@ def _enter_switch(cluster: Cluster) -> None:
 
 
 @contextlib.contextmanager
-def running(cluster: Cluster, cases: Sequence[Case], at_a_time: int) -> Iterator[list[Future[str]]]:
-    """Start the lab, and yield the result of `Run.run` for each case."""
+def running(
+    cluster: Cluster, cases: Sequence[Case], at_a_time: int, code: Path | None = None
+) -> Iterator[list[Future[str]]]:
+    """Start the lab, and yield the result of `Run.run` for each case.
+
+    `code` has the daemons of another release.
+    """
+    if code is not None:
+        cluster.prepare(2, 1)
+        cluster.each(lambda machine: machine.start_daemon(code=code))
     cluster.up(2, 1)
     prepare_lab(cluster)
     address = str(cluster.switch.address.ip)
