@@ -316,6 +316,9 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_env: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
+    # See common/probes/listening_ports.py. None: not known. Managers before 0.7.0 drop it, so it is
+    # sent again.
+    listening_ports: tuple[int, ...] | None = None
     # For how long it was running, if it has ended. Managers before 0.6.0 drop it.
     ran_s: float = 0.0
     # Read these through `reason` and `blocking_resource`: earlier releases neither set nor keep
@@ -412,6 +415,7 @@ class Task(Object, frozen=True, kw_only=True):
     start_after: dt.datetime | None = None  # a READY task waits until this time (restart delay)
     new_directories: tuple[str, ...] = ()  # sources of bind mounts that its node may create
     health_rule: str = ""  # see common/probes/health_rules.py
+    awaited_ports: tuple[int, ...] = ()  # see common/probes/listening_ports.py
     stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 

@@ -2,7 +2,8 @@
 
 A worker has no route or health check that could show the end of its start. A server with a
 published port counts as one until it listens there. A node reports only a boot that outlasts the
-first seconds, so a quick start costs neither time nor a write.
+first seconds, so a quick start costs neither time nor a write. For a boot that waits without using
+the CPU, see `listening_ports.py`.
 """
 
 from typing import NamedTuple

@@ -71,7 +71,7 @@ from manager.queries.stacks import stack_objects
 from manager.routes import proxy_service
 from manager.store.change import PROVISIONAL
 from manager.store.store import Store, Tx, View
-from manager.verdicts import progress
+from manager.verdicts import progress, task_waits
 from manager.verdicts.failure_tracker import RolloutFailure
 
 NOTES_MAX = 200
@@ -167,6 +167,10 @@ class Deployments:
     def ignored_check_warnings(self, services: Collection[str]) -> list[str]:
         """Name those of these services that run without their image's health check."""
         return progress.ignored_check_warnings(self._store.view(), services)
+
+    def closed_port_warnings(self, services: Collection[str]) -> list[str]:
+        """Name the ports at which these services have listened only before their update."""
+        return list(task_waits.closed_port_warnings(self._store.view(), services))
 
     async def _describe(self, view: View, deployment: Deployment) -> DeploymentInfo:
         tasks = sum(view.count(Task, service_id=step.service_id) + 1 for step in deployment.steps)

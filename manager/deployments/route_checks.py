@@ -15,6 +15,7 @@ from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
 from common.model.task import Task
 from common.probes import http_probe
+from common.probes.listening_ports import DEBUGGER_PORTS
 from common.readiness_verdict import Verdict, VerdictState
 from manager.routes import baselines, port_status
 from manager.routes.listing import service_routes
@@ -284,7 +285,7 @@ def _is_first_release(view: View, service: Service) -> bool:
 
 
 def _listens_elsewhere(port: PortStatus) -> bool:
-    return bool(port.listeners) and port.target not in port_status.DEBUGGER_PORTS
+    return bool(port.listeners) and port.target not in DEBUGGER_PORTS
 
 
 def route_verdict(

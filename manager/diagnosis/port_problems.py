@@ -11,6 +11,7 @@ from common.model.node import Node, NodeState
 from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
+from common.probes.listening_ports import DEBUGGER_PORTS
 from common.protocol.port_checks import CLOSED, STALLED, UNREACHABLE, PortFault
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
@@ -76,7 +77,7 @@ def _is_left_to_routes(
 def _may_be_unused(fault: PortFault, service: Service) -> bool:
     if fault.kind != CLOSED:
         return False
-    is_debugger = fault.port in port_status.DEBUGGER_PORTS
+    is_debugger = fault.port in DEBUGGER_PORTS
     if fault.was_open:  # JDWP stops listening while a client is attached
         return is_debugger and bool(fault.listeners)
     return is_debugger or fault.is_optional or bool(route_label.target_ports(service.spec.labels))

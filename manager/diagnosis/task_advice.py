@@ -362,9 +362,8 @@ def _step(view: View, task: Task) -> str:
     if task.status.reason in (Reason.AWAITING_RESPONSE, Reason.BAD_RESPONSE):
         return f"starting {where}: it counts as running when it answers with a status below 500"
     if task.status.reason is Reason.AWAITING_PORT:
-        ports = format_names(
-            map(str, sorted(route_label.target_ports(task.service_annotations.labels)))
-        )
+        routed = route_label.target_ports(task.service_annotations.labels)
+        ports = format_names(map(str, sorted(routed or task.awaited_ports)))
         return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"

@@ -15,6 +15,7 @@ from itertools import islice
 import msgspec
 
 from common.model.task import Task, TaskState, TaskStatus
+from common.probes.listening_ports import PORTS_MAX
 from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import StatusReport
 from common.protocol.timeouts import GATHER_S
@@ -184,6 +185,8 @@ class StatusUpdateQueue:
 
 
 def _bounded(status: TaskStatus) -> TaskStatus:
+    if status.listening_ports and len(status.listening_ports) > PORTS_MAX:
+        status = msgspec.structs.replace(status, listening_ports=status.listening_ports[:PORTS_MAX])
     if len(status.message) <= TEXT_MAX and len(status.err) <= TEXT_MAX:
         return status
     return msgspec.structs.replace(

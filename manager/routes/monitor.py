@@ -29,11 +29,12 @@ from common.model.deployment import Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.service import Service, ServiceBaseline
+from common.probes.listening_ports import DEBUGGER_PORTS
 from common.protocol.problem import HttpsProblem
 from common.waiting import wait_for_event
 from manager.routes import baselines, maintenance, port_pages, status, traffic_history
 from manager.routes.listing import all_routes, service_routes
-from manager.routes.port_status import DEBUGGER_PORTS, PortResults, PortStatus
+from manager.routes.port_status import PortResults, PortStatus
 from manager.routes.probes import Result, SharedProbes, ended_within, loop_time
 from manager.routes.status import RouteStatus
 from manager.store.store import Event, Store, Tx, View

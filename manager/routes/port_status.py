@@ -10,7 +10,6 @@ from manager.store.view import View
 
 START = dt.timedelta(minutes=2)  # so long may a program take to open its port
 START_IF_LISTENING = dt.timedelta(seconds=30)  # if it has opened this port, at any address
-DEBUGGER_PORTS = (2345, 5005, 5678, 9003, 9229)  # Delve, JDWP, debugpy, Xdebug, Node.js
 
 
 class PortStatus(NamedTuple):

@@ -25,6 +25,7 @@ from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from common.reason_codes import NO_CAUSE, WAITS_FOR_ROOM, Cause, Reason
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.queries.cluster_volumes import cluster_mounts
+from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
 from manager.scheduler.health_rule import choose_health_rule
 from manager.scheduler.node_order_cache import NodeOrderCache
@@ -383,6 +384,7 @@ class Scheduler:
                 assigned_generic_resources=claimed,
                 new_directories=missing_bind_sources.directories_to_create(tx, task, id),
                 health_rule=choose_health_rule(tx, task),
+                awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
 
@@ -501,6 +503,7 @@ class Scheduler:
             volumes=volumes,
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
             health_rule=choose_health_rule(tx, task),
+            awaited_ports=choose_awaited_ports(tx, task),
         )
 
     def _retry_later(self, tx: Tx, task: Task, cause: Cause, now: dt.datetime) -> None:

@@ -2,11 +2,12 @@
 
 import dataclasses
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.probes import listening_ports
 from common.reason_codes import Reason
 from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.specs import defaults
@@ -42,6 +43,22 @@ def describe_wait(view: View, service: Service, tasks: Sequence[Task], now: dt.d
     return ""
 
 
+def closed_port_warnings(view: View, names: Iterable[str]) -> Iterator[str]:
+    """Name the ports that these services had before their update, and have not opened again."""
+    for name in names:
+        closed = {
+            port
+            for service in view.find(Service, name=name)
+            for task in view.find(Task, service_id=service.id)
+            if task.status.is_up and task.status.listening_ports is not None
+            for port in task.awaited_ports
+            if port not in task.status.listening_ports
+        }
+        if closed:
+            ports = ", ".join(map(str, sorted(closed)))
+            yield f"{name} no longer takes connections at port {ports}"
+
+
 def stopping_predecessor(view: View, task: Task) -> Task | None:
     """Return the task in the slot of `task` that was told to stop, and whose node can end it."""
     for old in view.find(Task, slot=(task.service_id, slot_key(task))):
@@ -58,6 +75,12 @@ def _describe_task_wait(view: View, task: Task) -> str:
     if state < TaskState.STARTING and (old := stopping_predecessor(view, task)):
         limit = defaults.stop_timeout(old.spec)
         return f"waits for the earlier task to stop, for at most {limit.total_seconds():.0f} s"
+    if task.status.reason is Reason.AWAITING_PORT and task.awaited_ports:
+        ports = ", ".join(map(str, task.awaited_ports))
+        return (
+            f"waits until its program listens at port {ports}, as the earlier task did, for at "
+            f"most {listening_ports.WAIT_MAX_S:g} s"
+        )
     if task.status.reason is Reason.AWAITING_PORT:
         return "waits until its program listens"
     if task.status.reason is Reason.AWAITING_RESPONSE:

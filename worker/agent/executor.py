@@ -26,6 +26,7 @@ from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
 from common.probes.boot_watch import CpuSample
+from common.probes.listening_ports import Listeners
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
@@ -37,7 +38,7 @@ from worker.agent.connection_draining import drain_connections
 from worker.agent.copy_and_port_forward import start_copy_or_forward
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.one_off_attach import OneOffRunClients
-from worker.agent.port_checker import PortChecker, RunningContainer
+from worker.agent.port_checker import PortChecker, RunningContainer, read_listeners
 from worker.agent.project_mounts import ProjectMounts
 from worker.agent.system_bind_mounts import adapt_mounts_to_node
 from worker.agent.task_api_sockets import TARGET, TaskApiSockets
@@ -133,6 +134,10 @@ class Executor(Protocol):
 
     async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
         """Try the task's routes (`worker/proxy/http_status_check.py`). Raises Unavailable."""
+        ...
+
+    async def listeners(self, task_id: str) -> Listeners | None:
+        """Return the ports at which the task listens, or None if the node cannot see them."""
         ...
 
     async def check_ports(self, check: PortCheck) -> PortReport:
@@ -427,6 +432,19 @@ class EngineExecutor:
 
     async def check_ports(self, check: PortCheck) -> PortReport:
         return await self._ports.check(check)
+
+    async def listeners(self, task_id: str) -> Listeners | None:
+        container = self._find(task_id)
+        if container is None or container.record.network_mode != "private":
+            return None  # the sockets may be those of other programs
+        if not self._has_kernel_sockets(container):
+            return None
+        names = (text.partition("/")[0] for text in container.record.config.exposed_ports or ())
+        exposed = {int(name) for name in names if name.isdecimal()}
+        try:
+            return await read_in_thread(read_listeners, container.pid, exposed)
+        except OSError:
+            return None
 
     def _running_container(self, task_id: str) -> RunningContainer | None:
         found = self._find(task_id)

@@ -298,7 +298,7 @@ def _is_outdated(known: TaskStatus, own: TaskStatus) -> bool:
     """Whether the cluster lacks this node's last report of a task, as after a restore."""
     if own.state > known.state or own.image_volumes != known.image_volumes:
         return True
-    if own.image_env != known.image_env:
+    if own.image_env != known.image_env or own.listening_ports != known.listening_ports:
         return True
     if own.is_up and known.state is TaskState.RUNNING and not known.is_up:
         return True

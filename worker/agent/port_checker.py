@@ -7,7 +7,7 @@ mode of a port do not matter. The container's list of sockets tells why a connec
 import asyncio
 import dataclasses
 import errno
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ from common.asyncio_tasks import read_in_thread
 from common.model.task import PortConfig
 from common.probes import half_open
 from common.probes.http_probe import RESPONSE_S
+from common.probes.listening_ports import Listeners, lasting
 from common.protocol.port_checks import (
     CLOSED,
     FAULTS_MAX,
@@ -65,6 +66,15 @@ def read_sockets(pid: int, ports: TargetPorts) -> Sockets:
         tuple(one for one in listening if str(one.address) != RESOLVER),
         tuple(proc_net_sockets.unaccepted_connections(directory)) if has_backlog else (),
         bool(ports.udp and ports.udp & proc_net_sockets.udp_ports(directory)),
+    )
+
+
+def read_listeners(pid: int, exposed: Collection[int]) -> Listeners:
+    """This function blocks, and raises OSError if the process has ended."""
+    sockets = proc_net_sockets.listening_sockets(Path(f"/proc/{pid}/net"))
+    return Listeners(
+        reachable=lasting((one.port for one in sockets if not one.address.is_loopback), exposed),
+        on_loopback=lasting((one.port for one in sockets if one.address.is_loopback), exposed),
     )
 
 

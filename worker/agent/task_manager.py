@@ -22,7 +22,7 @@ from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe_error, error_reason_code
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
-from common.probes import boot_watch, health_rules
+from common.probes import boot_watch, health_rules, listening_ports
 from common.probes.boot_watch import BootWatch
 from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
@@ -129,6 +129,11 @@ class TaskManager:
         self._boot: BootWatch | None = None
         if status.reason is Reason.BOOTING:  # the daemon has restarted meanwhile
             self._boot = BootWatch(asyncio.get_running_loop().time(), Reason.BOOTING)
+        self._has_run = status.state >= TaskState.RUNNING
+        self._listening_ports = status.listening_ports
+        self._up_since = asyncio.get_running_loop().time()  # or since the daemon's start
+        # When to look at the task's ports again. Earlier releases have not reported them.
+        self._ports_due_s = self._up_since if boot_watch.is_worker(task) else None
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
         self._started = asyncio.Event()
@@ -223,6 +228,8 @@ class TaskManager:
                 await self._report_running(seen)
             case TaskStep.WAIT if seen is not None and (delay_s := self._restart_delay_s()):
                 await self._restart_without_leader(seen, delay_s)
+            case TaskStep.WATCH if seen and (due_s := self._next_look_at_ports(seen)) is not None:
+                await self._watch_ports(due_s, seen)
             case TaskStep.WATCH if seen and self._boot and self.status.is_up:
                 await self._watch_boot(self._boot, seen)
             case TaskStep.WATCH | TaskStep.WAIT if seen is not None:
@@ -386,6 +393,8 @@ class TaskManager:
         )
         is_new = self.status.state is TaskState.STARTING
         is_revived = self.status.boot_id not in ("", self._boot_id)
+        if is_new and await self._wait_for_ports(seen, waited_s):
+            return
         if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
             if is_new and ROUTE in self.task.service_annotations.labels:
                 await self._unless(self._stopping, self._report_if_answering(seen))
@@ -405,6 +414,51 @@ class TaskManager:
             self._set_state(TaskState.STARTING, message, seen, err, code)
         await wait_for_event(self._news, poll_interval_s(waited_s))
 
+    async def _wait_for_ports(self, seen: ObservedContainer, waited_s: float) -> bool:
+        """Wait a moment if the task has yet to open its predecessor's ports. Say whether it has."""
+        if seen.health == "healthy" or not boot_watch.is_worker(self.task):
+            return False
+        awaited = () if self._has_run else self.task.awaited_ports
+        listeners = await self._executor.listeners(self.task.id) if awaited else None
+        if self._executor.container_state(self.task.id) != seen:
+            return True
+        missing = listeners is not None and listening_ports.missing(awaited, listeners)
+        if missing and waited_s < listening_ports.WAIT_MAX_S:
+            if self.status.reason is not Reason.AWAITING_PORT:
+                message = not_listening_status.WAITING
+                self._set_state(TaskState.STARTING, message, seen, "", Reason.AWAITING_PORT)
+            await wait_for_event(self._news, poll_interval_s(waited_s))
+            return True
+        if listeners is not None:
+            self._listening_ports = listeners.reachable
+        self._has_run = True
+        self._up_since = asyncio.get_running_loop().time()
+        self._ports_due_s = self._up_since + listening_ports.FIRST_LOOK_S
+        return False
+
+    def _next_look_at_ports(self, seen: ObservedContainer) -> float | None:
+        """Return when to look at the task's ports, unless a sample of its boot comes before."""
+        due_s = self._ports_due_s
+        if due_s is None or not self.status.is_up or seen.health == "healthy":
+            return None
+        return due_s if self._boot is None or due_s <= self._boot.due_s else None
+
+    async def _watch_ports(self, due_s: float, seen: ObservedContainer) -> None:
+        """Look at the task's ports at `due_s`, and report if they have changed."""
+        now = asyncio.get_running_loop().time
+        async with at_most(due_s - now()):
+            await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+            return
+        listeners = await self._executor.listeners(self.task.id)
+        if self._executor.container_state(self.task.id) != seen:
+            return
+        age_s = listening_ports.next_look_s(now() - self._up_since)
+        self._ports_due_s = None if listeners is None or age_s is None else self._up_since + age_s
+        if listeners is not None and listeners.reachable != (self._listening_ports or ()):
+            self._listening_ports = listeners.reachable
+            self.status = msgspec.structs.replace(self.status, listening_ports=listeners.reachable)
+            self._report(self.task, self.status)
+
     async def _watch_boot(self, boot: BootWatch, seen: ObservedContainer) -> None:
         """Take the next sample of a worker's CPU use, and report if its boot shows or ends."""
         now = asyncio.get_running_loop().time
@@ -422,6 +476,8 @@ class TaskManager:
             self._boot = None
         if (boot.reason is Reason.BOOTING) == (self.status.reason is Reason.BOOTING):
             return
+        if boot.is_over and self._ports_due_s is not None:
+            self._ports_due_s = now()  # the next update may follow at once
         reason = boot.reason
         if reason is Reason.BUSY and seen.health:
             reason = Reason.CHECK_IGNORED
@@ -572,6 +628,7 @@ class TaskManager:
             image_volumes=(before if seen is None else seen).image_volumes,
             image_env=(before if seen is None else seen).image_env,
             kept_files=self._kept_files,
+            listening_ports=self._listening_ports,
         )
         self._report(self.task, self.status)
 

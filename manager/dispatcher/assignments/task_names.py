@@ -29,9 +29,11 @@ def task_names(task: Task, service: Service, node: Node, *, active: bool) -> Tas
     if not (is_wanted or active):
         return TaskNames(is_single=is_single)
     has_started = task.status.state >= TaskState.STARTING
+    # A program may look up its own service before it opens the port for which its task waits.
+    is_named_early = is_from_compose_file or bool(task.awaited_ports)
     return TaskNames(
         hostname=_hostname(task, node),
-        is_starting=is_from_compose_file and has_started and not active,
+        is_starting=is_named_early and has_started and not active,
         is_single=is_single,
     )
 

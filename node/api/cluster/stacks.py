@@ -190,6 +190,7 @@ class StackRoutes:
         if found.state != RUNNING:
             changed = [service.name for service in found.services if service.is_changed]
             warnings += deployments.ignored_check_warnings(changed)
+            warnings += deployments.closed_port_warnings(changed)
         return to_builtins(found) | {"Warnings": warnings}
 
     async def start_deployment(self, request: web.Request) -> web.StreamResponse:

@@ -17,6 +17,7 @@ from common.model.node import NodeDescription
 from common.model.task import Task
 from common.model.task_template import build_template_context, expand
 from common.probes.boot_watch import CpuSample
+from common.probes.listening_ports import Listeners
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key, table_digest
 from common.protocol.exec import ExecRequest
@@ -70,6 +71,7 @@ class FakeEngine:
         self.health = ""  # health of containers that have just started
         self.bad_response: BadResponse | Unavailable | None = None
         self.cpu_use: Callable[[], CpuSample | None] = lambda: None
+        self.listening: Listeners | None = None
         self.closed_port = ""  # why proxies cannot reach the tasks
 
     def task_ids(self) -> list[str]:
@@ -157,6 +159,9 @@ class FakeEngine:
 
     async def cpu_sample(self, task: Task) -> CpuSample | None:
         return self.cpu_use()
+
+    async def listeners(self, task_id: str) -> Listeners | None:
+        return self.listening
 
     async def open_routed_ports(self, task: Task) -> str:
         return self.closed_port

@@ -177,7 +177,11 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
-WRITTEN_AGAIN = {("task", "IsPreview")}  # only the copy of a task that its node gets has it
+WRITTEN_AGAIN = {
+    ("task", "IsPreview"),  # only the copy of a task that its node gets has it
+    ("task", "Status.ListeningPorts"),
+    ("task", "AwaitedPorts"),  # without it, a task starts as in the release before
+}
 
 
 def test_every_field_that_the_release_before_lacks_is_in_new_fields() -> None:

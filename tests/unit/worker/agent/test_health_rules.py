@@ -12,6 +12,7 @@ from common.model.mounts import Mount
 from common.model.task import ContainerSpec, PortConfig, TaskState
 from common.probes.boot_watch import CpuSample
 from common.probes.health_rules import COMPOSE, WORKER
+from common.probes.listening_ports import Listeners
 from common.protocol.timeouts import WORK_S
 from common.reason_codes import Reason
 from manager.dispatcher.status_updates import store_statuses
@@ -250,3 +251,72 @@ async def test_jobs_are_not_watched(node):
     boot(node, 3600)
     await node.start(SERVER, job_iteration=Version(index=1))
     assert await reasons_at(node, 10) == [Reason.NONE]
+
+
+AWAITING_PORT = TaskState.STARTING, Reason.AWAITING_PORT
+RUNNING = TaskState.RUNNING, Reason.NONE
+
+
+async def start_successor(node, *ports, health="", rule=COMPOSE):
+    node.engine.health = health
+    node.engine.listening = Listeners()
+    await node.start(SERVER, rule, awaited_ports=ports)
+
+
+@pytest.mark.parametrize(
+    ("listeners", "expected"),
+    [
+        (Listeners((8080, 9100)), RUNNING),
+        (Listeners((3000, 9100)), RUNNING),
+        (Listeners((9100,), on_loopback=(8080,)), RUNNING),
+        (None, RUNNING),
+        (Listeners((9100,)), AWAITING_PORT),
+        (Listeners((9100,), on_loopback=(3000,)), AWAITING_PORT),
+    ],
+)
+async def test_a_task_waits_for_the_ports_of_its_predecessor(node, listeners, expected):
+    await start_successor(node, 8080, 9100)
+    assert await node.after("", 30) == AWAITING_PORT
+    node.engine.listening = listeners
+    assert await node.after("", 2) == expected
+    assert await node.after("", 30) == RUNNING
+    assert node.status.listening_ports == (listeners and listeners.reachable)
+
+
+async def test_the_wait_for_a_port_outlasts_the_daemon_but_not_a_passed_check(node):
+    await start_successor(node, 8080, health="starting", rule=WORKER)
+    await node.restart_daemon()
+    assert await node.after("starting", 30) == AWAITING_PORT
+    assert await node.after("healthy", 2) == HEALTHY
+
+
+async def test_a_crash_before_the_port_opens_is_a_failed_start(node):
+    await start_successor(node, 8080)
+    node.engine.change(node.task.id, state="exited", exit_code=1)
+    await asyncio.sleep(2)
+    assert (node.status.state, node.status.listening_ports) == (TaskState.FAILED, None)
+
+
+async def test_ports_are_reported_once_and_without_a_new_time(node):
+    await start_successor(node)
+    began = node.status
+    assert await node.after("", 10) == RUNNING
+    assert node.status is began
+    node.engine.listening = Listeners((8080,))
+    await asyncio.sleep(10)
+    reported = node.status
+    assert reported == replace(began, listening_ports=(8080,))
+    await asyncio.sleep(600)
+    node.engine.listening = Listeners((8080, 21000))
+    await asyncio.sleep(3600)
+    assert node.status is reported
+
+
+async def test_the_ports_of_a_task_from_an_earlier_release_are_reported(node):
+    node.engine.health = ""
+    await node.start(SERVER)
+    await asyncio.sleep(3600)
+    await node.kill_daemon()
+    node.engine.listening = Listeners((8080,))
+    await node.start_daemon()
+    assert node.status.listening_ports == (8080,)

@@ -1,0 +1,41 @@
+"""Chooses the ports that a new task has to open (`common/probes/listening_ports.py`)."""
+
+from common.model.task import Task
+from common.probes import boot_watch
+from manager.control.chunked_iteration import by_age
+from manager.store.view import View
+
+
+def choose_awaited_ports(view: View, task: Task) -> tuple[int, ...]:
+    """Return the value of `Task.awaited_ports` for a task that gets its node."""
+    if not boot_watch.is_worker(task):
+        return ()
+    slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
+    earlier = sorted((old for old in slot if old.node_id and old.id != task.id), key=by_age)
+    if not earlier:
+        return ()
+    last = earlier[-1]
+    if _has_run_spec(last, task):
+        return ()  # this is no release, and a recovery must not be held back on a guess
+    for old in reversed(earlier):
+        if _has_run_spec(old, task):  # a rollback
+            return old.status.listening_ports or ()
+    ports = last.status.listening_ports
+    if ports is None:  # it has ended during its start
+        ports = last.awaited_ports
+    return _without_dropped(view, task, ports) if ports else ()
+
+
+def _without_dropped(view: View, task: Task, ports: tuple[int, ...]) -> tuple[int, ...]:
+    """Only the first replica of a release waits in vain for a port."""
+    for other in view.find(Task, service_id=task.service_id):
+        if other.spec_version != task.spec_version:  # much quicker to compare than the specs
+            continue
+        if other.status.is_up and other.awaited_ports and _has_run_spec(other, task):
+            dropped = set(other.awaited_ports).difference(other.status.listening_ports or ())
+            return tuple(port for port in ports if port not in dropped)
+    return ports
+
+
+def _has_run_spec(old: Task, task: Task) -> bool:
+    return old.status.listening_ports is not None and old.spec == task.spec

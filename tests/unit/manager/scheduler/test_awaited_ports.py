@@ -1,0 +1,74 @@
+"""Tests which ports a new task has to open, by the tasks that its service has had."""
+
+import datetime as dt
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.task import ContainerSpec, TaskState
+from common.probes.listening_ports import lasting
+from manager.scheduler.awaited_ports import choose_awaited_ports
+from manager.verdicts.task_waits import closed_port_warnings
+from tests.support import build
+from tests.support.fakes.memory_proposer import memory_store
+
+WEB = build.service("web")
+
+
+def task(image, listening=None, *, awaited=(), slot=1):
+    """Return a task that runs, or without `listening` one that has crashed during its start."""
+    state = TaskState.FAILED if listening is None else TaskState.RUNNING
+    made = build.task(WEB, state=state)
+    return replace(
+        made,
+        slot=slot,
+        node_id="m1",
+        spec=build.task_spec(container_spec=ContainerSpec(image=image)),
+        status=replace(made.status, listening_ports=listening),
+        awaited_ports=awaited,
+    )
+
+
+async def view_with(tasks):
+    store = memory_store()
+    await store.update(lambda tx: tx.put(WEB))
+    for number, one in enumerate(tasks, 1):
+        created_at = one.created_at + dt.timedelta(seconds=number)
+        stored = replace(one, id=f"old{number}", created_at=created_at)
+        await store.update(lambda tx, stored=stored: tx.put(stored))
+    return store.view()
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        pytest.param([], (), id="a new service"),
+        pytest.param([task("old", (80, 81))], (80, 81), id="an update"),
+        pytest.param([task("old")], (), id="a predecessor that has reported nothing"),
+        pytest.param([task("old", (80,), slot=2)], (), id="a new replica"),
+        pytest.param([task("new", (80,))], (), id="a restart"),
+        pytest.param([task("new", awaited=(80,))], (80,), id="a second attempt"),
+        pytest.param([task("new", (80,)), task("bad", (81,))], (80,), id="a rollback"),
+        pytest.param(
+            [task("new", (80,)), task("bad", awaited=(80,))], (80,), id="a rollback after a crash"
+        ),
+        pytest.param(
+            [task("old", (80, 81)), task("new", (80,), awaited=(80, 81), slot=2)],
+            (80,),
+            id="a port that another replica has waited for in vain",
+        ),
+    ],
+)
+async def test_a_task_awaits_what_its_slot_has_listened_at(earlier, expected):
+    assert choose_awaited_ports(await view_with(earlier), task("new")) == expected
+
+
+async def test_a_port_that_was_not_opened_again_is_named():
+    view = await view_with([task("new", (80,), awaited=(80, 81)), task("new", awaited=(82,))])
+    assert list(closed_port_warnings(view, ["web"])) == [
+        "web no longer takes connections at port 81"
+    ]
+
+
+def test_random_ports_and_those_of_debuggers_do_not_last():
+    assert lasting([8080, 5005, 9229, 41234, 40000, 50051], {40000}) == (8080, 40000, 50051)
