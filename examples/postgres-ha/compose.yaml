@@ -63,7 +63,7 @@ services:
       labels:
         shoal.replicated: postgres
         shoal.stateful: "on"
-        shoal.backup.before: is-current
+        shoal.backup.before: is-spare
 
   # etcd's members need names, which replicas do not have.
   etcd1: {<<: *etcd, volumes: ["etcd1:/var/lib/etcd"]}

@@ -41,7 +41,7 @@ from manager.backups import (
 from manager.backups.coverage import CoveredVolume
 from manager.backups.repository import BackupTaskFailed, RemoteRepository
 from manager.queries import nodes
-from manager.specs import extensions
+from manager.specs import backup_labels, extensions
 from manager.store.store import Store, Tx, View
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import consumers
@@ -153,18 +153,24 @@ class BackupSteps:
     async def _prepare_any_member(self, group: Sequence[CoveredVolume]) -> Sequence[CoveredVolume]:
         """Return `group`, or the volumes of another member if its command fails. Raises Conflict.
 
-        So the command can refuse a member that lags behind.
+        So the command can refuse a member that lags behind, or put last one that others wait for.
         """
-        for stand_in in coverage.stand_ins(self._store.view(), group):
+        choices = [group, *coverage.stand_ins(self._store.view(), group)]
+        last_resort = None
+        for choice in choices:
             try:
-                await self._run_commands(group)
+                await self._run_commands(choice)
             except Conflict as error:
-                self._notify(f"{describe_error(error)}; trying another member")
-                group = stand_in
+                is_polite = isinstance(error.__cause__, backup_labels.AnotherMemberPreferred)
+                if is_polite and all(target.replicated for target in choice):
+                    last_resort = last_resort or choice
+                elif choice is not choices[-1]:
+                    self._notify(f"{describe_error(error)}; trying another member")
+                elif last_resort is None:
+                    raise
             else:
-                return group
-        await self._run_commands(group)
-        return group
+                return choice
+        return last_resort or group
 
     async def _run_commands(self, group: Sequence[CoveredVolume]) -> None:
         """Run the commands in the label shoal.backup.before of the writers. Raises Conflict."""

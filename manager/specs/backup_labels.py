@@ -1,11 +1,20 @@
-"""Reads the label shoal.backup of a volume, which a service has in its mount."""
+"""Reads the label shoal.backup of a volume, which a service has in its mount.
 
+It also has the exit code with a meaning for the command in shoal.backup.before.
+"""
+
+from common.errors import Conflict
 from common.model.extension_labels import BACKUP
 from common.model.mounts import Mount
 from common.model.service import ServiceSpec
 
 # YAML turns an unquoted `off` into "false".
 _VALUES = {"on": False, "true": False, "off": True, "false": True}
+PREFER_ANOTHER_MEMBER = 75  # EX_TEMPFAIL
+
+
+class AnotherMemberPreferred(Conflict):
+    """The command has ended with PREFER_ANOTHER_MEMBER. Outside a group, that is a failure."""
 
 
 def _value(mount: Mount, default: str = "on") -> str:

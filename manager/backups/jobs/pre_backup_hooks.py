@@ -20,7 +20,7 @@ from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.orchestrator.dependencies import has_backup_hook_succeeded
 from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.jobs import current_iteration
-from manager.specs import extensions
+from manager.specs import backup_labels, extensions
 from manager.store.store import Store, Tx
 
 COMMAND_S = 6 * 3600.0  # time limit for a command in seconds; large databases need hours
@@ -123,7 +123,9 @@ class PreBackupHooks:
         if entry.exit_code != 0:
             text = said.decode(errors="replace").strip()
             output = f": {text}" if text else ""
-            raise Conflict(f"the command ended with code {entry.exit_code}{output}")
+            is_polite = entry.exit_code == backup_labels.PREFER_ANOTHER_MEMBER
+            kind = backup_labels.AnotherMemberPreferred if is_polite else Conflict
+            raise kind(f"the command ended with code {entry.exit_code}{output}")
 
 
 def _waits_for_command(job: Service) -> bool:

@@ -20,6 +20,7 @@ from manager.backups.restore.request import RestoreRequest
 from manager.backups.runner import BackupRunner
 from manager.diagnosis.backup_problems import backup_problems
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.specs.backup_labels import AnotherMemberPreferred
 from tests.support.fakes.memory_proposer import LoopClock
 
 KIT = RecoveryKit(
@@ -61,6 +62,10 @@ class Nodes:
             await asyncio.Event().wait()
         if command in ("false", f"fail in slot {slot}"):
             raise Conflict("the command ended with code 1")
+        codes = command.split()[1:] if command.startswith("codes ") else ()  # one for each slot
+        if codes and (code := codes[(slot or 1) - 1]) != "0":
+            kind = AnotherMemberPreferred if code == "75" else Conflict
+            raise kind(f"the command ended with code {code}")
 
     async def request(self, node_id, request, progress=None):
         task = request.backup

@@ -114,6 +114,25 @@ async def test_another_member_stands_in_if_the_command_fails(disks, nodes):
     assert (last_saved_volume(nodes), nodes.why()) == ("shop_pg-2", set())
 
 
+@pytest.mark.parametrize(
+    ("codes", "slot"), [("75 75 0", 3), ("75 0 75", 2), ("75 75 1", 1), ("1 1 75", 3)]
+)
+async def test_a_member_that_others_wait_for_is_paused_only_as_a_last_resort(
+    disks, nodes, codes, slot
+):
+    await create(disks, **{"shoal.backup.before": f"codes {codes}"})
+    await nodes.enable(schedule="@yearly")
+    assert await nodes.run() == ""
+    assert last_saved_volume(nodes) == f"shop_pg-{slot}"
+
+
+async def test_outside_a_group_no_exit_code_but_0_allows_a_backup(disks, nodes):
+    await disks.create("db", "data", labels={"shoal.backup.before": "codes 75"})
+    await nodes.enable(schedule="@yearly")
+    assert "code 75" in await nodes.run()
+    assert not nodes.of("data")
+
+
 @pytest.mark.parametrize("name", ["shop", "shop_pg", "shop_pg-2"])
 @pytest.mark.parametrize("is_stopped", [False, True])
 async def test_all_members_stop_and_get_the_same_files(disks, nodes, pg, name, is_stopped):
