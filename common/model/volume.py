@@ -212,6 +212,7 @@ class DatabaseFiles(Model, frozen=True, kw_only=True):
     directory: str  # within the volume
     is_configured: bool = False  # an option or a variable of the service names the directory
     generation: int = 0  # of the volume; a restore brings other files
+    distribution: str = ""  # whose order its indexes have, see common/volumes/distributions.py
 
 
 class VolumeRecord(Object, frozen=True, kw_only=True):

@@ -22,17 +22,18 @@ Series = tuple[int, ...]
 
 _VARIABLES = {"PG_MAJOR": POSTGRESQL, "MYSQL_VERSION": MYSQL, "MONGO_VERSION": MONGODB}
 # The images whose tags begin with the program's version. Other numbers would be a build's.
+# After 9.7, MySQL counts by year and month, from 26.7 on.
 _TAGS = {
     POSTGRESQL: ("postgres postgresql postgis", r"9\.[0-6]|[12]\d"),
-    MYSQL: ("mysql mysql-server percona percona-server", r"[589](\.\d)?"),
-    MONGODB: (MONGODB_ROW.images, r"[3-9](\.\d)?"),
+    MYSQL: ("mysql mysql-server percona percona-server", r"[589](\.\d)?|(2[6-9]|3\d)(\.\d\d?)?"),
+    MONGODB: (MONGODB_ROW.images, r"([3-9]|1\d)(\.\d)?"),
 }
 _PG_IN_TAG = re.compile(r"(?:^|-)pg(9\.[0-6]|[12]\d)(?!\d)")  # as in timescaledb:2.17.2-pg16
 _NUMBERS = re.compile(r"(\d{1,4})(?:\.(\d{1,4}))?(?!\d)")
 # The versions that an upgrade cannot skip
 _STOPS: dict[str, tuple[Series, ...]] = {
-    MYSQL: ((5, 7), (8, 0), (8, 4)),
-    MONGODB: ((3, 4), (3, 6), (4, 0), (4, 2), (4, 4), (5, 0), (6, 0), (7, 0), (8, 0)),
+    MYSQL: ((5, 7), (8, 0), (8, 4), (9, 7)),
+    MONGODB: ((3, 4), (3, 6), (4, 0), (4, 2), (4, 4), (5, 0), (6, 0), (7, 0), (8, 0), (9, 0)),
 }
 _LAST_MINOR = 99
 

@@ -25,7 +25,7 @@ _SCRIPT_OPTION = re.compile(r"-[a-z]*c")
 _SHELLS = frozenset({"sh", "ash", "bash", "dash", "su", "runuser"})
 _KEYWORDS = frozenset({"if", "then", "else", "do", "fi", "done", "{", "}"})
 # These run the rest of their line, the second group after the name of a user.
-_WRAPPER = re.compile(r"exec|env|export|nice|nohup|tini|dumb-init|(?!wait).*(entry|start|wrap).*")
+_WRAPPER = re.compile(r"(exec|env|export|nice|nohup|tini|dumb-init)$|(?!wait).*(entry|start|wrap)")
 _USER_SWITCHES = frozenset({"gosu", "su-exec", "chpst", "setuidgid", "sudo"})
 _ARGUMENT = re.compile(r"[-$/.<>&\d]|.*\.conf$|(start|run|serve)$")
 _NO_SERVER = frozenset({"--version", "-V", "--help"})
@@ -130,7 +130,7 @@ def _without_wrappers(words: Sequence[str]) -> Sequence[str]:
         name = posixpath.basename(words[0])
         if name in _USER_SWITCHES:
             words = words[3:] if "-u" in words[1:2] else words[2:]
-        elif words[0][:1] in "-" or _ASSIGNMENT.match(words[0]) or _WRAPPER.fullmatch(name):
+        elif words[0][:1] in "-" or _ASSIGNMENT.match(words[0]) or _WRAPPER.match(name):
             words = words[1:]
         elif "--" in words and not database_of(name) and name not in _SHELLS:
             words = words[words.index("--") :]  # as in `wait-for host:80 -- postgres`

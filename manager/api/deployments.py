@@ -210,7 +210,7 @@ class Deployments:
             spec = contents.with_data_of(request.stack, spec)
             spec, _ = variable_losses.review_deployment(view, spec, overwrite=True)
         spec = self._prepare_spec(spec)
-        version_changes.check(view, spec, {})
+        version_changes.check_rollback(view, spec)
         asked = DeploymentRequest(
             stack=spec,
             message=request.message or target.message,

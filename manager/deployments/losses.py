@@ -16,6 +16,7 @@ from manager.deployments import (
     project_files,
     unfinished_starts,
     variable_losses,
+    version_changes,
 )
 from manager.store.view import View
 
@@ -68,6 +69,8 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     )
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
+    if is_rollback:
+        data += version_changes.rollback_losses(view, spec)
     return Review(spec, [*data, *files, *variables], unfinished_starts.find(view, spec.name))
 
 

@@ -2,10 +2,11 @@
 
 Managers do not see the files. Their version is that of the server that is known to have run on
 them; after a stack's removal, the volume's record has it. If either version is unknown, nothing is
-refused.
+refused. The same holds for PostgreSQL on another distribution, where its indexes would be wrong.
 """
 
 import functools
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.cluster import Cluster
-from common.model.deployment import Deployment
+from common.model.deployment import DATA, Deployment, Loss
 from common.model.extension_labels import DATA_VERSION, STACK
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
@@ -22,7 +23,7 @@ from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import DatabaseFiles, VolumeRecord
 from common.reason_codes import Reason
 from common.release_versions import is_older
-from common.volumes import major_versions, service_kind
+from common.volumes import distributions, major_versions, service_kind
 from common.volumes.image_settings import ImageSettings
 from common.volumes.major_versions import MajorVersion
 from manager.deployments import contents, history
@@ -35,7 +36,9 @@ from manager.store.view import Tx, View
 from manager.volume_rules import records
 
 _RELEASE = "0.6.0"  # earlier managers would drop `VolumeRecord.databases`
+_DISTRIBUTION_RELEASE = "0.7.0"
 _GUIDE = "docs/guides/stateful-services.md"
+_REINDEX = "reindexdb --all"
 _DUMPS = {
     major_versions.POSTGRESQL: "pg_dumpall",
     major_versions.MYSQL: "mysqldump",
@@ -48,10 +51,12 @@ class _Server(NamedTuple):
     version: MajorVersion
     mount: DataMount
     directory: PurePosixPath  # within the volume of `mount`
+    distribution: str  # only of PostgreSQL; "": unknown
 
     @property
     def files(self) -> DatabaseFiles:
         row = major_versions.ROWS[self.version.program]
+        is_by_bytes = distributions.sorts_by_bytes(_container(self.spec).env)
         return DatabaseFiles(
             service=self.spec.name,
             program=self.version.program,
@@ -59,21 +64,40 @@ class _Server(NamedTuple):
             subpath=str(self.mount.subpath),
             directory=str(self.directory),
             is_configured=not service_kind.classify_spec(self.spec, assumed=row).is_guess,
+            distribution="" if is_by_bytes else self.distribution,
         )
 
 
-def check(view: View, stack: StackSpec, images: Mapping[str, ImageSettings]) -> None:
-    """Raise Conflict with the `refusals`, if there are any."""
-    if texts := refusals(view, stack, images):
+def check_rollback(view: View, stack: StackSpec) -> None:
+    """Raise Conflict if a database of the prepared `stack` could not read its files."""
+    if texts := list(_Comparison(view, stack, {}).unreadable_files()):
         raise Conflict("\n".join(texts))
 
 
+def rollback_losses(view: View, stack: StackSpec) -> list[Loss]:
+    """Return a loss for each PostgreSQL that goes back to another distribution.
+
+    A rollback has no compose file for the label with which a deployment goes on.
+    """
+    return [
+        Loss(
+            kind=DATA,
+            subject=f"indexes of {new.spec.name}",
+            text=f"{new.spec.name}: {_other_order(old, new)}",
+            keep=f"if they were built on {old.distribution}, run afterwards: {_REINDEX}",
+        )
+        for old, new in _Comparison(view, stack, {}).other_distributions()
+    ]
+
+
 def refusals(view: View, stack: StackSpec, images: Mapping[str, ImageSettings]) -> list[str]:
-    """Return a text for each database of the prepared `stack` that could not read its files.
+    """Return a text for each database of the prepared `stack` that does not fit its files.
 
     `images` has the settings of those `unknown_images` that could be looked up.
     """
-    return list(_Comparison(view, stack, images).refusals())
+    comparison = _Comparison(view, stack, images)
+    resorted = (pair for pair in comparison.other_distributions() if not _is_announced(pair[1]))
+    return [*comparison.unreadable_files(), *itertools.starmap(_order_refusal, resorted)]
 
 
 def unknown_images(view: View, stack: StackSpec) -> list[ServiceSpec]:
@@ -95,11 +119,13 @@ def record_versions(tx: Tx, stack: str) -> None:
     if any(is_older(cluster.release, _RELEASE) for cluster in tx.all(Cluster)):
         return
     comparison = _Comparison(tx, StackSpec(name=stack), {})
+    is_known = not any(is_older(one.release, _DISTRIBUTION_RELEASE) for one in tx.all(Cluster))
     for name, databases in comparison.databases_by_volume().items():
         record = tx.get(VolumeRecord, name)
         if record is not None:
             stamped = (replace(files, generation=record.generation) for files in databases)
-            tx.put(replace(record, databases=tuple(stamped)))
+            stored = (files if is_known else replace(files, distribution="") for files in stamped)
+            tx.put(replace(record, databases=tuple(stored)))
 
 
 class _Comparison:
@@ -112,11 +138,23 @@ class _Comparison:
         services = stack_objects(view, stack.name, Service)
         self._deployed = {service.spec.name: service for service in services}
 
-    def refusals(self) -> Iterator[str]:
-        for new in filter(None, map(self._server, self._changed())):
-            old = self._find_files(new, self._earlier_servers())
-            if old is not None and self._refuses(new, old):
+    def unreadable_files(self) -> Iterator[str]:
+        for old, new in self._handovers:
+            if self._refuses(new, old):
                 yield _refusal(self._stack.name, old, new)
+
+    def other_distributions(self) -> Iterator[tuple[DatabaseFiles, _Server]]:
+        """Yield the files that keep their version, but get a server with another C library."""
+        for old, new in self._handovers:
+            is_same = _version(old) == new.version  # an upgrade builds its indexes anew
+            if is_same and distributions.differ(old.distribution, new.distribution):
+                yield old, new
+
+    @functools.cached_property
+    def _handovers(self) -> list[tuple[DatabaseFiles, _Server]]:
+        servers = filter(None, map(self._server, self._changed()))
+        found = ((self._find_files(new, self._earlier_servers()), new) for new in servers)
+        return [(old, new) for old, new in found if old is not None]
 
     def unknown_images(self) -> list[ServiceSpec]:
         unknown = [s for s in self._changed() if self._settings(_container(s).image) is None]
@@ -215,14 +253,34 @@ class _Comparison:
             return None
         row = major_versions.ROWS[version.program]
         # With another command, it is a client, or an entrypoint that may upgrade the files.
-        assumed = row if service_kind.runs_image_command(container) else None
+        is_server = service_kind.runs_image_command(container) or _start(spec) in self._scripts
+        assumed = row if is_server else None
+        is_sorted = version.program == major_versions.POSTGRESQL
+        base = distributions.image_distribution(container.image, settings) if is_sorted else ""
         # The table comes second: a volume at its path has the files that the image is meant for.
         for image in (settings, None):
             kind = service_kind.classify_spec(spec, image, assumed=assumed)
             database = locate_database(spec, kind) if kind.database is row else None
             if database is not None and database.mount is not None:
-                return _Server(spec, version, database.mount, database.directory)
+                return _Server(spec, version, database.mount, database.directory, base)
         return None
+
+    @functools.cached_property
+    def _scripts(self) -> set[object]:
+        """Return the `_start` of each service whose script starts its server out of sight.
+
+        The script has run on the files and stays the same, and no other server has them.
+        """
+        before = [service.spec for service in self._deployed.values()]
+        starts = set(map(_start, before))
+        kinds = map(service_kind.classify_spec, (*before, *self._stack.services))
+        served = {kind.data.mount.source for kind in kinds if kind.data is not None}
+        return {
+            _start(spec)
+            for spec in self._stack.services
+            if _start(spec) in starts and _is_start_script(_container(spec))
+            if served.isdisjoint(mount.source for mount in _container(spec).mounts)
+        }
 
     def _settings(self, image: str) -> ImageSettings | None:
         return self._images.get(image) or ephemeral_data.image_settings(self._tasks, image)
@@ -237,6 +295,22 @@ class _Comparison:
 
 def _may_have_data(spec: ServiceSpec) -> bool:
     return not spec.mode.is_job and bool(service_kind.writable_directories(_container(spec)))
+
+
+def _start(spec: ServiceSpec) -> object:
+    container = _container(spec)
+    return spec.name, container.command, container.args
+
+
+def _is_start_script(container: ContainerSpec) -> bool:
+    may_upgrade = any("upgrade" in word for word in (*container.command, *container.args))
+    return service_kind.runs_script(container) and not may_upgrade
+
+
+def _is_announced(new: _Server) -> bool:
+    """Say whether the label of `new` names its distribution, so that its user knows of REINDEX."""
+    stated = new.spec.labels.get(DATA_VERSION, "").strip().partition("-")[2]
+    return bool(stated) and not distributions.differ(stated, new.distribution)
 
 
 def _gets_files(new: DatabaseFiles, old: DatabaseFiles) -> bool:
@@ -281,6 +355,29 @@ def _refusal(stack: str, old: DatabaseFiles, new: _Server) -> str:
         f'"{new.version.number}" under deploy: labels:'
     )
     return "\n".join(lines)
+
+
+def _other_order(old: DatabaseFiles, new: _Server) -> str:
+    return (
+        f"the image goes from {old.distribution} to {new.distribution}, whose C library can sort "
+        f"text differently. The indexes in {new.mount.path or new.mount.source} would then miss "
+        "rows, and accept duplicates"
+    )
+
+
+def _order_refusal(old: DatabaseFiles, new: _Server) -> str:
+    name, number = new.spec.name, new.version.number
+    suffix = "" if old.distribution == distributions.DEBIAN else f"-{old.distribution}"
+    return "\n".join(
+        [
+            f"{name}: {_other_order(old, new)}, so nothing was changed.",
+            f"Keep the distribution, as with postgres:{number}{suffix}. Or rebuild the indexes:",
+            "  1. Stop all writers.",
+            f'  2. Write {DATA_VERSION}: "{number}-{new.distribution}" under deploy: labels:, '
+            "and deploy.",
+            f"  3. In {name}, run REINDEX in each database: {_REINDEX}",
+        ]
+    )
 
 
 def _image_and_mounts(spec: ServiceSpec) -> object:

@@ -18,6 +18,7 @@ from common.model import extension_labels, route_label
 from common.model.service import ServiceSpec
 from common.protocol import route_settings
 from common.protocol.route_settings import RouteSettings
+from common.volumes import distributions
 from manager.specs import api_socket_labels, cron
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
@@ -522,9 +523,13 @@ def parse_on_off(name: str, text: str) -> bool:
 
 
 def parse_data_version(name: str, text: str) -> str:
-    """Check a major version such as 17 or 8.4. Raises Invalid."""
-    if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,4})?", text):
-        raise Invalid(f"label {name} = {text[:80]!r} is not a major version; write 17 or 8.4")
+    """Check a major version such as 17 or 8.4, perhaps with a distribution. Raises Invalid."""
+    if not re.fullmatch(
+        rf"[0-9]{{1,4}}(\.[0-9]{{1,4}})?(-({'|'.join(distributions.NAMES)}))?", text
+    ):
+        raise Invalid(
+            f"label {name} = {text[:80]!r} is not a major version; write 17, 8.4 or 17-alpine"
+        )
     return text
 
 

@@ -17,6 +17,7 @@ from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
 from common.model.stack import Stack
+from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from common.version import VERSION
 
@@ -45,6 +46,9 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     Stack: (
         NewField("leftover", "0.7.0", "the variables of removed stacks"),
         NewField("inputs.build_digests", "0.7.0", "records of build arguments"),
+    ),
+    VolumeRecord: (
+        NewField("databases.distribution", "0.7.0", "the distributions of databases' files"),
     ),
 }
 

@@ -3,6 +3,8 @@ x-check: &check {interval: 3s, timeout: 30s, retries: 3, start_period: "${START_
 services:
   postgres:
     image: ${REGISTRY}/postgres:17
+    # Behind a shell, it needs all the care that the other databases get by their images.
+    command: sh -c "echo starting; exec docker-entrypoint.sh postgres"
     environment: {POSTGRES_PASSWORD: secret, RELEASE: "${RELEASE}"}
     volumes:
       - postgres:/var/lib/postgresql/data

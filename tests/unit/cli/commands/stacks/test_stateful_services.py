@@ -16,10 +16,11 @@ from common.probes import health_rules
 from common.reason_codes import Cause, Reason
 from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings
-from common.volumes.service_kind import classify
+from common.volumes.service_kind import classify, classify_service
 from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.specs.update_order import is_start_first
+from manager.volume_rules.consumers import has_database_on_volume
 from tests.support import build
 from tests.support.paths import ROOT
 from tests.support.team import running_team
@@ -91,6 +92,10 @@ def stop_tasks(team):
         ("mysql:5.7", "mysql:8.4"),
         ("mysql:8.0.36", "mysql:9"),
         ("mysql:8.4", "mysql:8.0"),
+        ("mysql:8.4", "mysql:26.7"),
+        ("mysql:9.6", "mysql:26"),
+        ("mysql:26.10.1", "mysql:26.7"),
+        ("mongo:7", "mongo:9.0"),
         ("mongo:5", "mongo:7"),
         ("mongo:8.0", "mongo:6.0"),
     ],
@@ -106,7 +111,13 @@ def test_a_version_that_cannot_read_the_files_changes_nothing(team, old, new):
 @pytest.mark.parametrize(
     ("old", "new", "keys"),
     [
-        ("postgres:17.1", "postgres:17.4-alpine", {}),
+        ("postgres:17.1", "postgres:17.4-bookworm", {}),
+        ("postgres:17-alpine3.20", "postgres:17-alpine3.22", {}),
+        ("postgres:17", "postgres:17-alpine", {"labels": {"shoal.data_version": "17-alpine"}}),
+        ("mysql:8.4", "mysql:9.7", {}),
+        ("mysql:9.7", "mysql:26.7", {}),
+        ("mysql:9", "mysql:26.10", {}),
+        ("mongo:8.0", "mongo:8.3", {}),
         ("postgres:15", "postgres:latest", {}),
         ("team/postgres:101", "team/postgres:102", {}),
         ("postgres:15", "pgautoupgrade/pgautoupgrade:17-alpine", {}),
@@ -146,6 +157,68 @@ def test_other_changes_do_not_hide_the_new_version(team, keys):
     assert "PostgreSQL 18 cannot read the files that version 17" in team.run(
         "stack deploy", fails=True
     )
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"command": "sh -c 'chown -R postgres /x; exec gosu postgres postgres -c jit=off'"},
+        {"command": "sh -c '. /secrets.env && /usr/local/bin/serve'"},
+        {"entrypoint": "/boot.sh"},
+    ],
+)
+def test_a_script_does_not_hide_the_new_version(team, keys):
+    deploy(team, "postgres:15", **keys)
+    write(team, "postgres:17", **keys)
+    assert "cannot read the files" in team.run("stack deploy", fails=True)
+
+
+def test_a_script_beside_the_server_may_have_another_version(team):
+    def write_with_tool(tag):
+        db = {"image": "postgres:17", "volumes": [f"data:{DATA}"]}
+        tool = db | {"image": f"postgres:{tag}", "command": "sh -c ./archive.sh"}
+        file = {"name": "s", "services": {"db": db, "tool": tool}, "volumes": {"data": None}}
+        team.enter("shop", {"compose.yaml": json.dumps(file)})
+
+    write_with_tool(16)
+    team.run("stack deploy")
+    start_task(team)
+    write_with_tool(18)
+    team.run("stack deploy")
+
+
+@pytest.mark.parametrize(
+    ("old", "env", "new", "label"),
+    [
+        ("postgres:17", (), "postgres:17-alpine", "17-alpine"),
+        ("postgres:17-alpine", (), "postgis/postgis:17-3.5", "17-debian"),
+        ("postgres:17", ("PG_VERSION=17.2-1.pgdg120+1",), "postgres:17-trixie", "17-trixie"),
+        ("team/db:1", ("PG_MAJOR=17", "PG_SHA256=0"), "postgres:17-bookworm", "17-bookworm"),
+    ],
+)
+def test_another_c_library_is_refused_until_the_label_names_it(team, old, env, new, label):
+    deploy(team, old, env=env)
+    write(team, new, labels={"shoal.data_version": "17"})
+    said = team.run("stack deploy --accept-losses", fails=True)
+    assert "REINDEX" in said
+    assert f'shoal.data_version: "{label}"' in said
+    write(team, new, labels={"shoal.data_version": label})
+    team.run("stack deploy")
+
+
+def test_a_database_that_sorts_by_bytes_may_change_its_c_library(team):
+    variables = {"POSTGRES_INITDB_ARGS": "-E UTF8 --locale=C"}
+    deploy(team, "postgres:17", environment=variables)
+    write(team, "postgres:17-alpine", environment=variables)
+    team.run("stack deploy")
+
+
+def test_a_rollback_to_another_c_library_asks(team):
+    deploy(team, "postgres:17")
+    stop_tasks(team)
+    deploy(team, "postgres:17-alpine", labels={"shoal.data_version": "17-alpine"})
+    assert "reindexdb" in team.run("stack rollback s", fails=True)
+    team.run("stack rollback --accept-losses s")
 
 
 def test_a_stopped_database_has_the_version_of_its_last_good_deployment(team):
@@ -217,6 +290,57 @@ def test_the_version_of_the_files_outlasts_the_stack(team):
     remove_stack(team)
     write(team, "postgres:15")
     assert "version 17 has written to s_data" in team.run("stack deploy", fails=True)
+
+
+def test_the_distribution_of_the_files_outlasts_the_stack(team):
+    deploy(team, "postgres:17-alpine")
+    remove_stack(team)
+    write(team, "postgres:17")
+    assert "from alpine to debian" in team.run("stack deploy", fails=True)
+
+
+@pytest.mark.parametrize(
+    ("image", "keys"),
+    [
+        ("postgres:17", {"command": "sh -c 'echo hi; exec docker-entrypoint.sh postgres'"}),
+        ("team/built:1", {"environment": {"POSTGRES_PASSWORD": "x"}}),
+    ],
+)
+def test_a_server_that_its_image_does_not_name_gets_the_same_care(team, image, keys):
+    deploy(team, image, **keys)
+    assert database(team).spec.task_template.restart_policy is None
+    assert has_database_on_volume(database(team), "s_data")
+    write(team, image, ports=["7000:7000"], **keys)
+    assert "database port 7000 is open" in team.run("stack plan")
+
+
+@pytest.mark.parametrize(
+    ("variables", "reported", "is_server"),
+    [
+        ({}, ("shoal.program=postgres",), True),
+        ({"POSTGRES_PASSWORD": "x"}, ("PG_MAJOR=17", f"PGDATA={DATA}"), True),
+        ({"POSTGRES_PASSWORD": "x"}, (), False),
+        ({}, ("PG_MAJOR=17", f"PGDATA={DATA}"), False),
+    ],
+)
+def test_the_first_task_shows_what_an_image_is_and_stays(team, variables, reported, is_server):
+    write(team, "team/built:1", environment=variables)
+    team.run("stack deploy")
+    task = start_task(team, env=reported)
+    team.update(lambda tx: tx.put(with_image_data_directory(database(team), [task])))
+    assert classify_service(database(team)).is_database_server == is_server
+    assert with_image_data_directory(database(team), [task]) == database(team)
+    assert "Nothing differs" in team.run("stack deploy")
+
+
+def test_kafka_is_told_of_the_directory_that_it_really_uses(team):
+    deploy(team, "apache/kafka:4.0.0", volumes=["data:/var/lib/kafka/data"])
+    said = team.run("stack plan")
+    assert "loses the files in /tmp/kraft-combined-logs " in said
+    assert "probably" in said
+    variables = {"KAFKA_LOG_DIRS": "/var/lib/kafka/data"}
+    write(team, "apache/kafka:4.0.0", volumes=["data:/var/lib/kafka/data"], environment=variables)
+    assert "loses the files" not in team.run("stack plan")
 
 
 @pytest.mark.parametrize("change", [{"generation": 9}, {"copies": ()}])

@@ -1,0 +1,184 @@
+"""What a service is, by its command, its image, its variables and its mounts."""
+
+import ast
+import random
+import shlex
+
+import pytest
+
+from common.model.mounts import Mount
+from common.model.task import ContainerSpec
+from common.volumes import database_table
+from common.volumes.database_table import MYSQL, POSTGRESQL, REDIS
+from common.volumes.image_settings import ImageSettings, telling_variables
+from common.volumes.service_kind import ServiceRole, classify
+from tests.support.paths import ROOT
+from tests.unit.import_graph import import_statements, sources
+
+DATA = (Mount(source="data", target="/var/lib/postgresql/data"),)
+PRODUCT = ("cli", "common", "manager", "node", "worker")
+
+
+def kind(command="", image="own:1", settings=None, **fields):
+    container = ContainerSpec(image=image, args=tuple(shlex.split(command)), **fields)
+    return classify({}, container, settings)
+
+
+def script(text):
+    return shlex.join(("sh", "-c", text))
+
+
+@pytest.mark.parametrize(
+    ("command", "database"),
+    [
+        ("docker-entrypoint.sh postgres -c jit=off", POSTGRESQL),
+        ("tini -- gosu postgres /usr/lib/postgresql/17/bin/postgres", POSTGRESQL),
+        ("wait-for etcd:2379 -- mysqld", MYSQL),
+        ("bash -euo pipefail -c 'exec mariadbd --user=mysql'", MYSQL),
+        (script("chown -R postgres /x && exec su-exec postgres postgres"), POSTGRESQL),
+        (script("pg_ctl start; psql -f a.sql; pg_ctl stop\nexec postgres\n"), POSTGRESQL),
+        (script("su postgres -c 'postgres -D /x'"), POSTGRESQL),
+        (script("if true; then exec postgres; else exit 1; fi"), POSTGRESQL),
+        (script("# it's the server\nA=1 postgres \\\n -c jit=off 2>&1 | tee log"), POSTGRESQL),
+        (script("bash /entrypoint.sh mysqld & sleep 9; mysql <a.sql; wait $!"), MYSQL),
+        (script('redis-server --requirepass "$(cat /run/secrets/a)"'), REDIS),
+        (script("redis-server redis.conf --daemonize no"), REDIS),
+    ],
+)
+def test_a_server_is_found_behind_shells_and_wrappers(command, database):
+    found = kind(command)
+    assert (found.database, found.role) == (database, ServiceRole.SERVER)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "./wait-for-postgres.sh postgres python app.py",
+        "./wait-for-it.sh postgres -- python app.py",
+        "./entrypoint.sh postgres python app.py",
+        "/backup.sh postgres",
+        script("until psql -h postgres -U postgres -c ''; do sleep 1; done; exec app"),
+        script("echo 'first; postgres'"),
+        script("postgres --version"),
+        script("cat >pool.ini <<END\npostgres = host=db\nEND\nexec pgbouncer pool.ini"),
+    ],
+)
+def test_the_name_of_a_server_is_not_its_start(command):
+    found = kind(command, "postgres:17")
+    assert (found.is_stateful, found.role) == (False, ServiceRole.WORKER)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "pg_ctl start && psql -f seed.sql && pg_ctl stop",
+        "mysqld --initialize-insecure",
+        "redis-server & exec node app.js",
+    ],
+)
+def test_a_script_that_only_uses_a_server_may_end(text):
+    found = kind(script(text))
+    assert (found.is_stateful, found.role) == (True, ServiceRole.WORKER)
+
+
+def test_any_script_can_be_read():
+    chance = random.Random(1)
+    parts = [*"'\"\\;&|()#\n $=-", "postgres", "exec ", "sh -c ", "gosu ", "--", " -D ", "sudo -u "]
+    for _ in range(3000):
+        text = "".join(chance.choices(parts, k=chance.randrange(12)))
+        assert kind(script(text)).database is None or "postgres" in text
+        assert kind(script(f"exec postgres\n{text}")).is_database_server
+
+
+def test_an_image_shows_its_server_by_its_own_command():
+    env = telling_variables(["A=secret"], ["docker-entrypoint.sh"], ["postgres"])
+    assert kind(settings=ImageSettings(env=env)).database is POSTGRESQL
+    assert not kind("psql", settings=ImageSettings(env=env)).is_stateful
+    assert telling_variables([], ["docker-entrypoint.sh"], ["backup", "postgres"]) == ()
+
+
+@pytest.mark.parametrize(
+    ("command", "env", "is_server"),
+    [
+        ("", ("POSTGRES_PASSWORD_FILE=/x",), True),
+        ("-c jit=off", ("POSTGRES_PASSWORD=x",), True),
+        ("", (), False),
+        ("", ("POSTGRES_PASSWORD=x", "POSTGRES_HOST=db"), False),
+        ("chown -R 999 /var/lib/postgresql", ("POSTGRES_PASSWORD=x",), False),
+    ],
+)
+def test_a_mount_alone_makes_no_server(command, env, is_server):
+    found = kind(command, env=env, mounts=DATA)
+    assert (found.is_stateful, found.is_database_server) == (True, is_server)
+
+
+@pytest.mark.parametrize(
+    ("image", "command", "env", "directories"),
+    [
+        ("postgres", "-D /a", "PGDATA=/b", "/a"),
+        ("postgres", "postgres -c data_directory=/a -D/b", "", "/a"),
+        ("postgres", script('export PGDATA=/a; exec postgres -D "$PGDATA"'), "PGDATA=/b", "/a"),
+        ("mysql", script("exec mysqld --datadir='/a/'"), "", "/a"),
+        ("redis/redis-stack", "", "REDIS_ARGS=--dir /a", "/a"),
+        ("bitnami/valkey", "", "VALKEY_DATA_DIR=/a", "/a"),
+        ("quay.io/coreos/etcd", "", "ETCD_DATA_DIR=/a", "/a"),
+        ("apache/kafka", "", "KAFKA_LOG_DIRS=/a,/b", "/a /b"),
+        ("elasticsearch", "", "path.data=/a", "/a"),
+        ("minio/minio", "server /a --console-address :9001", "", "/a"),
+        ("cockroachdb/cockroach", "start --store=path=/a,size=1GB", "", "/a"),
+    ],
+)
+def test_the_service_names_its_directory(image, command, env, directories):
+    found = kind(command, image, env=(env,))
+    assert (found.data_directories, found.is_guess) == (tuple(directories.split()), False)
+
+
+@pytest.mark.parametrize(
+    ("image", "env", "directory"),
+    [
+        ("bitnami/valkey:8", "", "/bitnami/valkey/data"),
+        ("bitnamilegacy/mariadb", "", "/bitnami/mariadb"),
+        ("redis:7", "REDIS_DATA_DIR=/srv/of/the/host", "/data"),
+        ("mysql:8", "PGDATA=/a", "/var/lib/mysql"),
+        ("apache/kafka:4", "KAFKA_HEAP_OPTS=-Xmx1g", "/tmp/kraft-combined-logs"),
+        ("apache/kafka-native", "KAFKA_NODE_ID=1", "/tmp/kafka-logs"),
+        ("confluentinc/cp-kafka", "KAFKA_NODE_ID=1", "/var/lib/kafka/data"),
+    ],
+)
+def test_otherwise_the_table_has_a_guess(image, env, directory):
+    found = kind("", image, env=(env,))
+    assert (found.data_directories[0], found.is_guess) == (directory, True)
+
+
+def test_a_job_is_no_server_and_a_port_or_a_route_makes_one():
+    database, app = ContainerSpec(image="postgres"), ContainerSpec(image="app")
+    assert classify({}, database, is_job=True).role is ServiceRole.ONE_TIME
+    assert classify({"shoal.stateful": "off"}, database).role is ServiceRole.WORKER
+    assert classify({}, app, has_ports=True).role is ServiceRole.SERVER
+    assert classify({"shoal.route": "a.test:80"}, app).role is ServiceRole.SERVER
+
+
+def other_modules():
+    paths = (path for package in PRODUCT for path in sources(package))
+    return [path for path in paths if path.parent != ROOT / "common/volumes"]
+
+
+def test_nothing_else_detects_databases():
+    """Other modules may compare the answer with a row, but neither search nor copy the table."""
+    private = {"server_commands", "data_directories", "DATABASES", "image_database"}
+    names = {n for row in database_table.DATABASES for n in f"{row.programs} {row.images}".split()}
+    names |= {"PGDATA", "/var/lib/postgresql"}
+    names |= {path for row in database_table.DATABASES for path in row.directories.split()}
+    found = set()
+    for path in other_modules():
+        text, used = path.read_text(), set()
+        if "common.volumes" in text:
+            for node in import_statements(path):
+                parts = (getattr(node, "module", "") or "").split(".")
+                if parts[:2] == ["common", "volumes"]:
+                    used |= private & {*parts, *(alias.name for alias in node.names)}
+        if any(name in text for name in names):
+            nodes = ast.walk(ast.parse(text))
+            used |= names.intersection(n.value for n in nodes if isinstance(n, ast.Constant))
+        found |= {(str(path.relative_to(ROOT)), name) for name in used}
+    assert found == {("cli/commands/stacks/stack_passwords.py", "mysqld")}  # it starts that one
