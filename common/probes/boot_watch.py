@@ -29,8 +29,8 @@ class CpuSample(NamedTuple):
     is_runnable: bool  # a thread computes at this moment, or waits for a CPU or a disk
 
 
-def is_worker(task: Task) -> bool:
-    """Say whether `task` has to keep running, and has no route."""
+def is_watched(task: Task) -> bool:
+    """Say whether `task` has to keep running, and has no route that could show its start."""
     return task.job_iteration is None and ROUTE not in task.service_annotations.labels
 
 

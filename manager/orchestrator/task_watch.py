@@ -73,7 +73,7 @@ def watched_time(before: Task, ended: Task) -> dt.timedelta:
     if before.status.state is not TaskState.RUNNING:
         return dt.timedelta()
     ran = ended.status.timestamp - before.status.timestamp
-    if ended.status.state is not TaskState.FAILED or not boot_watch.is_worker(before):
+    if ended.status.state is not TaskState.FAILED or not boot_watch.is_watched(before):
         return ran
     if before.status.reason is Reason.BOOTING:
         return dt.timedelta()

@@ -8,7 +8,7 @@ from manager.store.view import View
 
 def choose_awaited_ports(view: View, task: Task) -> tuple[int, ...]:
     """Return the value of `Task.awaited_ports` for a task that gets its node."""
-    if not boot_watch.is_worker(task):
+    if not boot_watch.is_watched(task):
         return ()
     slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
     earlier = sorted((old for old in slot if old.node_id and old.id != task.id), key=by_age)

@@ -133,7 +133,7 @@ class TaskManager:
         self._listening_ports = status.listening_ports
         self._up_since = asyncio.get_running_loop().time()  # or since the daemon's start
         # When to look at the task's ports again. Earlier releases have not reported them.
-        self._ports_due_s = self._up_since if boot_watch.is_worker(task) else None
+        self._ports_due_s = self._up_since if boot_watch.is_watched(task) else None
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
         self._started = asyncio.Event()
@@ -401,7 +401,7 @@ class TaskManager:
             else:
                 self._set_state(TaskState.RUNNING, "started", seen)
             is_unchecked = self.status.reason is not Reason.HEALTHY
-            if is_new and is_unchecked and boot_watch.is_worker(self.task):
+            if is_new and is_unchecked and boot_watch.is_watched(self.task):
                 self._boot = BootWatch(now)
             return
         message, err = (
@@ -416,7 +416,7 @@ class TaskManager:
 
     async def _wait_for_ports(self, seen: ObservedContainer, waited_s: float) -> bool:
         """Wait a moment if the task has yet to open its predecessor's ports. Say whether it has."""
-        if seen.health == "healthy" or not boot_watch.is_worker(self.task):
+        if seen.health == "healthy" or not boot_watch.is_watched(self.task):
             return False
         awaited = () if self._has_run else self.task.awaited_ports
         listeners = await self._executor.listeners(self.task.id) if awaited else None
