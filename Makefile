@@ -305,7 +305,7 @@ project-finder: setup ## look for deployments that lose files or variables: make
 
 .PHONY: role-finder
 role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make role-finder MINUTES=20, or one: SEED=7 (root)
-	@$(BIN)/python -m tests.support.finders.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+	@$(BIN)/python -m tests.support.finders.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 .PHONY: release-finder
 release-finder: packages setup ## look for wrong verdicts on broken and odd releases: make release-finder SEEDS=200, or SEEDS=500-599 (root)

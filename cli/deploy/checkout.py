@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cli.client.client import Client
 from cli.client.deployed_stack import fetch_deployed_stack
 from cli.client.errors import CliError
-from cli.deploy import copied_variables, remembered_options
+from cli.deploy import copied_variables, remembered_options, untrusted_values
 from cli.deploy.remembered_options import GivenOptions
 from cli.waiting.deployment import fetch_history_to_deploy
 from common.compose import stack_spec
@@ -135,7 +135,7 @@ def _fetch_stack(
 
 def _trusted(inputs: StackInputs) -> StackInputs:
     options = inputs.options and replace(inputs.options, is_untrusted=False)
-    return replace(inputs, untrusted=(), options=options)
+    return replace(inputs, untrusted=(), untrusted_paths=(), options=options)
 
 
 def _without_pins(inputs: StackInputs, names: Collection[str]) -> StackInputs:
@@ -174,7 +174,8 @@ def _load(request: LoadOptions, read: ReadFile) -> Project:
     for path in request.env_files:
         if not path.exists() and path.name not in stored_names:
             raise click.BadParameter(f"File '{path}' does not exist.", param_hint="'--env-file'")
-    return load_project(request, dict(os.environ), read)
+    with untrusted_values.hiding_shell(request, os.environ):
+        return load_project(request, dict(os.environ), read)
 
 
 def _read_file(path: Path) -> bytes:

@@ -4,19 +4,23 @@ The stack gets copies of those that it does not have yet. So a later change in t
 such as that of a database's password, does not break it.
 """
 
+import contextlib
 import errno
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from cli.client.client import Client
-from cli.client.deployed_stack import fetch_deployed_stack
-from cli.client.errors import CliError
+from cli.client.deployed_stack import stack_path
+from cli.client.errors import CliError, ignore_not_found
 from common.compose.decode_text import ReadFile
+from common.compose.env_templates import has_escape
 from common.compose.project import LoadOptions, Project
 from common.compose.variable_usage import referenced_variables
+from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
 
 Load = Callable[[LoadOptions, ReadFile], Project]
@@ -24,11 +28,12 @@ Load = Callable[[LoadOptions, ReadFile], Project]
 
 def fetch_variables(client: Client, source: str) -> StackInputs:
     """Return the variables of the stack `source`. Raises CliError."""
-    inputs = fetch_deployed_stack(client, source, None).inputs
+    stack = ignore_not_found(lambda: client.get(stack_path(source), inputs=True)) or {}
+    inputs: StackInputs | None = msgspec.convert(stack.get("Inputs"), StackInputs | None)
     if inputs is None:
         raise CliError(
             f"--env-from: stack {source} is not found, or has no stored variables; a role needs "
-            "deploy for that stack, too"
+            f"--env-from {source} in `shoal access add`"
         )
     return inputs
 
@@ -40,14 +45,21 @@ def load_with_copies(
     stored = request.stored or StackInputs()
     if request.overwrite_env:
         stored = replace(stored, files=(), untrusted=())
-    stored = _with_missing(stored, inputs)
-    request = replace(request, stored=stored, overwrite_env=False)
+    request = replace(request, overwrite_env=False)
     read = _without_project_env_files(request, read, {".env", *inputs.project_files})
-    # Only the loaded files show which values the command has brought along.
-    project = load(request, read)
-    from_shell = referenced_variables(project) & project.shell.keys()
-    from_files = {line.name for line in project.env_store.chosen[PROJECT] if line.place}
-    stored = _with_own_values(stored, from_shell, from_files)
+
+    def with_copies(present: StackInputs) -> StackInputs:
+        merged = _with_missing(present, inputs)
+        # Only the loaded files show which values the command has brought along.
+        project = load(replace(request, stored=merged), read)
+        from_shell = referenced_variables(project) & project.shell.keys()
+        from_files = {line.name for line in project.env_store.chosen[PROJECT] if line.place}
+        return _with_own_values(merged, from_shell, from_files)
+
+    stored = with_copies(stored)
+    if stored.untrusted:
+        with contextlib.suppress(Invalid):  # the files may need a variable that only this stack has
+            stored = _trusting_same(stored, with_copies(StackInputs()))
     project = load(replace(request, stored=stored), read)
     # The leader notes this as the origin, so that no file replaces a copy without a yes.
     store = project.env_store
@@ -64,7 +76,7 @@ def _with_missing(stored: StackInputs, source: StackInputs) -> StackInputs:
         present = files.get(file.path, ())
         names = {line.name for line in present}
         missing = [
-            EnvVariable(name=line.name, text=line.text)
+            _copy(line)
             for line in file.variables
             if line.name not in names and not (line.is_pinned and line.text is None)
         ]
@@ -76,6 +88,24 @@ def _with_missing(stored: StackInputs, source: StackInputs) -> StackInputs:
         project_files=stored.project_files or source.project_files,
         untrusted=tuple(sorted({*stored.untrusted, *copied.intersection(source.untrusted)})),
     )
+
+
+def _copy(line: EnvVariable) -> EnvVariable:
+    """A pin would beat the stack's own values. It stays only where it makes an escape a text."""
+    is_pinned = line.is_pinned and has_escape(line.text or "")
+    return EnvVariable(name=line.name, text=line.text, is_pinned=is_pinned)
+
+
+def _trusting_same(stored: StackInputs, fresh: StackInputs) -> StackInputs:
+    """Trust what another holder has copied, if this command would copy just the same."""
+
+    def lines(inputs: StackInputs) -> set[tuple[str, str, str | None]]:
+        return {
+            (line.name, file.path, line.text) for file in inputs.files for line in file.variables
+        }
+
+    doubtful = {name for name, _, _ in lines(stored) ^ lines(fresh)} | {*fresh.untrusted}
+    return replace(stored, untrusted=tuple(name for name in stored.untrusted if name in doubtful))
 
 
 def _with_own_values(

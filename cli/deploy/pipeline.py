@@ -11,10 +11,15 @@ from msgspec.structs import replace
 
 from cli.client.client import Client
 from cli.client.deployed_stack import translate_compose_keys
-from cli.deploy import build_settings, committed_env_files, deployed_files, preflight
+from cli.deploy import (
+    build_settings,
+    committed_env_files,
+    deployed_files,
+    preflight,
+    untrusted_values,
+)
 from cli.deploy.pull_policies import Policy, read_pull_policies
 from cli.flags.resolve_image import reuse_deployed_image
-from cli.output import format as fmt
 from cli.project_paths.conflict_choices import apply_conflict_choices
 from cli.project_paths.volume_renames import apply_volume_renames
 from common.compose import stack_spec
@@ -22,7 +27,7 @@ from common.compose.build_config import BuildConfig
 from common.compose.container_spec import Spec
 from common.compose.project import Project
 from common.compose.swarm_ignored_keys import DeployedStack
-from common.compose.variable_usage import collect_stack_inputs, stored_source, unsafe_variable_uses
+from common.compose.variable_usage import collect_stack_inputs, stored_source
 from common.errors import Invalid
 from common.model.base import to_builtins
 from common.model.extension_labels import DEVICES
@@ -31,9 +36,6 @@ from common.release_versions import FIRST, is_older
 
 if TYPE_CHECKING:
     from cli.project_paths.resolve_mounts import ResolvedPath
-
-
-_LISTED_USES_MAX = 10
 
 
 class Choices(NamedTuple):
@@ -73,16 +75,16 @@ def prepare_stack(
     profiles = content.profiles or project.profiles
     lines: list[str] = []
     if project.is_on_disk:
-        spec, builds = stack_spec.convert_stack_and_builds(
-            project,
-            project.name,
-            profiles,
-            build_all=content.build_all,
-            built=choices.prebuilt or (),
-            defer_unsupported=True,
-            reads_build_secrets=choices.prebuilt is None,
-        )
-        _check_untrusted_variables(project)
+        with untrusted_values.checked(client, project):
+            spec, builds = stack_spec.convert_stack_and_builds(
+                project,
+                project.name,
+                profiles,
+                build_all=content.build_all,
+                built=choices.prebuilt or (),
+                defer_unsupported=True,
+                reads_build_secrets=choices.prebuilt is None,
+            )
     else:
         spec, builds, lines = deployed_files.stack_with_deployed_files(project, deployed)
     spec["Source"] = stored_source(project, profiles)
@@ -111,20 +113,6 @@ def keep_built_images(stack: PreparedStack, deployed: DeployedStack) -> None:
         if name not in specs:
             raise Invalid(f"{name} was removed, and has to be built; use: shoal stack deploy")
         reuse_deployed_image(service, specs[name])
-
-
-def _check_untrusted_variables(project: Project) -> None:
-    """Raise Invalid if the role deploy could act with this user's rights through a variable."""
-    uses = [f"{name} {use}" for name, use in unsafe_variable_uses(project).items()]
-    if uses:
-        listed = fmt.replace_control_chars(", ".join(sorted(uses)[:_LISTED_USES_MAX]))
-        more = len(uses) - _LISTED_USES_MAX
-        if more > 0:
-            listed += f" and {more} more"
-        raise Invalid(
-            f"the role deploy has stored variables that need your approval: {listed}; check them "
-            f"with `shoal stack env get {project.name} NAME`, then add --trust-env"
-        )
 
 
 def _stores_variables(project: Project) -> bool:

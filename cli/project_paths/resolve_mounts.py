@@ -356,6 +356,7 @@ class _Paths:
             is_compared=has_files and self._options.leader_compares,
         )
         files = self._checkout.read_files(request)
+        self._check_approved(request, files)
         self._check_unsent(path, files)
         self._check_ignored(path)
         self._files[path] = files
@@ -398,6 +399,26 @@ class _Paths:
                 return replace(decision, parts=0, ignored=before.ignored)
         rewrite_mounts.reuse_archive_secrets(self._stack, path, before.parts)
         return replace(decision, parts=before.parts, ignored=before.ignored, consent=before.consent)
+
+    def _check_approved(self, request: ReadRequest, files: UploadSelection) -> None:
+        """Raise Invalid if only the choice of a role with other rights would send some `files`."""
+        path, choice = request.path, request.decision.choice
+        inputs = self._project.env_store.inputs
+        if inputs is None or path not in inputs.untrusted_paths:
+            return
+        if path in self._options.flags or self._options.stated.get(path) == choice:
+            sent = self._stack["Inputs"]
+            sent["UntrustedPaths"] = [other for other in sent["UntrustedPaths"] if other != path]
+            return
+        unchosen = request._replace(decision=replace(request.decision, choice=""))
+        usual = {(file.path, file.data) for file in self._checkout.read_files(unchosen).sent}
+        if more := [
+            file.path or path for file in files.sent if (file.path, file.data) not in usual
+        ]:
+            raise Invalid(
+                f"the role deploy has chosen {choice} for it, which would send {_names(more)} from "
+                f"this computer; to approve that, add: {format_path_flag(path, choice)}"
+            )
 
     def _check_ignored(self, path: str) -> None:
         """Raise Invalid if a leader of 0.5.0 would delete files that git cannot have given us."""

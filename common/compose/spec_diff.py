@@ -88,6 +88,7 @@ def describe_changes(old: Any, new: Any) -> Iterator[str]:
     for (*above, name), before, after in _differences(old, new):
         # Variables often end up in the labels and options that other programs read.
         is_foreign = above[-1:] in (["Labels"], ["Options"]) and not name.startswith("shoal.")
+        is_foreign |= name == extension_labels.SOURCES  # it would confirm a guessed build argument
         # A label may have the name Env, too, but its value is a text
         if name == "Env" and isinstance(before or after, list | tuple):
             yield f"Env: {', '.join(_variables(before, after)) or _ORDER}"

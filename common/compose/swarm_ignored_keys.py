@@ -59,7 +59,7 @@ class _Service(NamedTuple):
     aliases: list[str]
     networks: Collection[str]  # those of the stack; on others, an alias could be taken
     deployed: Spec
-    pinned: list[str]  # see `env_templates.pinned_texts`
+    texts: list[str]  # see `env_templates.variable_texts`
 
 
 def apply_compose_semantics(stack: Spec, project: Project, deployed: DeployedStack) -> None:
@@ -102,7 +102,7 @@ def _services(
         for dependency in spec.get("Labels", {}).get(extension_labels.DEPENDS_ON, "").split(",")
     }
     aliases, found = hostname_and_link_aliases(sections), []
-    pinned = env_templates.pinned_texts(project.env_store.chosen.values())
+    texts = env_templates.variable_texts(project.env_store.chosen.values())
     own = {network["Name"] for network in stack["Networks"]}
     for spec in stack["Services"]:
         name = spec["Name"].removeprefix(f"{stack['Name']}_")
@@ -113,7 +113,7 @@ def _services(
             aliases=aliases.get(name, []),
             networks=own,
             deployed=deployed.services.get(spec["Name"], {}),
-            pinned=pinned,
+            texts=texts,
         )
         found.append((spec, service))
     return found
@@ -215,7 +215,7 @@ def _escape_foreign_templates(spec: Spec, service: _Service) -> None:
     """Pass on stored values, and the application's own templates, such as FORMAT={{ title }}."""
     lines = container_spec(spec).get("Env") or []
     deployed = set(container_spec(service.deployed).get("Env") or ())
-    lines[:] = [env_templates.escape_line(line, service.pinned, deployed) for line in lines]
+    lines[:] = [env_templates.escape_line(line, service.texts, deployed) for line in lines]
 
 
 _RULES: dict[str, Callable[[Spec, _Service], None]] = {

@@ -1,6 +1,5 @@
 """Finds what a stack has to store about the variables of its project. Does no I/O."""
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,13 +18,7 @@ from common.compose.yaml_document import InterpolatedString, UninterpolatedStrin
 from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, ContentOptions, EnvFile, EnvVariable, StackInputs
 
-_SETTINGS = ("COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES")
-# Keys of a service that name no file of the checkout, and whose effect the leader can authorize
-_PLAIN_KEYS = (
-    "command", "cpus", "deploy", "entrypoint", "environment", "expose", "healthcheck", "hostname",
-    "labels", "mem_limit", "ports", "restart", "scale", "user", "working_dir", "container_name",
-)  # fmt: skip
-_TAG = re.compile(r":(?![-?+])[^/]*\Z")
+SETTINGS = ("COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES")
 
 
 def collect_stack_inputs(
@@ -45,7 +38,7 @@ def collect_stack_inputs(
     tree, names, fixed = _unfilled(project, built)
     tree = private_values.remove(tree, _has_variables)
     template = stack_spec.render_yaml(replace(project, tree=tree), profiles) if names else ""
-    needed = _with_references(project, names | _passed_names(project, "environment"))
+    needed = _with_references(project, names | passed_names(project, "environment"))
     shell = {name: project.shell[name] for name in sorted(needed & project.shell.keys())}
     if not project.is_on_disk:
         return replace(before, template=template, shell=shell, fixed=before.fixed | fixed)
@@ -74,6 +67,7 @@ def collect_stack_inputs(
         scopes=store.scopes,
         fixed=fixed,
         untrusted=tuple(sorted(unseen.intersection(before.untrusted))),
+        untrusted_paths=before.untrusted_paths,
         options=options if with_origins else None,
     )
 
@@ -92,29 +86,10 @@ def _has_variables(value: Any) -> bool:
     return isinstance(value, InterpolatedString)
 
 
-def unsafe_variable_uses(project: Project) -> dict[str, str]:
-    """Return the untrusted variables that could reach this computer's files or shell, and how."""
-    store, found = project.env_store, dict[str, str]()
-    for line in store.untrusted:
-        for name in sorted(_references(line) & project.shell.keys()):
-            found[line.name] = f"reads ${name} of your shell"
-    sources = {line.name: line.name for line in store.untrusted if line.name not in project.shell}
-    for line in (one for lines in store.chosen.values() for one in lines):
-        for name in sorted(_references(line) & sources.keys()):
-            sources.setdefault(line.name, sources[name])
-    uses = dict.fromkeys((*_SETTINGS, "COMPOSE_ENV_FILES", "HOME"), "the choice of files")
-    uses |= dict.fromkeys(_passed_names(project, "args"), "build.args")
-    for keys, text in project.origins:
-        match keys:
-            case ("services", _, "image"):  # the leader does not ask an admin for a login
-                uses |= dict.fromkeys(variable_names(_TAG.sub("", text)), format_key_path(keys))
-            case ("services", _, key, *_) if key in _PLAIN_KEYS:
-                pass
-            case ("name",) | ("configs", _, "content"):
-                pass
-            case _ if not str(keys[0]).startswith("x-"):  # an anchor counts where it is used
-                uses |= dict.fromkeys(variable_names(text), format_key_path(keys))
-    return {sources[n]: f"is part of {uses[n]}" for n in sorted(sources) if n in uses} | found
+def published_variables(project: Project) -> set[str]:
+    """Return the names whose values from the shell the compose files make the stack store."""
+    built = [f"{project.name}_{key}" for key in _services(project)]
+    return _unfilled(project, built)[1] | passed_names(project, "environment")
 
 
 def referenced_variables(project: Project) -> set[str]:
@@ -122,9 +97,15 @@ def referenced_variables(project: Project) -> set[str]:
     top = Section(project.tree, (), ComposeProblems())
     files = (one for kind in ("secrets", "configs") for one in top.sections(kind).values())
     names = {name for _, text in project.origins for name in variable_names(text)}
-    names |= {*_SETTINGS, *(one.get_string("environment") for one in files)}
-    names |= _passed_names(project, "environment") | _passed_names(project, "args")
+    names |= {*SETTINGS, *(one.get_string("environment") for one in files)}
+    names |= passed_names(project, "environment") | passed_names(project, "args")
     return _with_references(project, names)
+
+
+def secret_variables(project: Project) -> set[str]:
+    """Return the names of the variables that secrets take their data from."""
+    secrets = Section(project.tree, (), ComposeProblems()).sections("secrets")
+    return {secret.get_string("environment") for secret in secrets.values()} - {""}
 
 
 def service_env_files(project: Project) -> set[str]:
@@ -172,8 +153,8 @@ def _unfilled(project: Project, built: Collection[str]) -> tuple[Any, set[str], 
     """
     names: set[str] = set()
     left = dict(project.origins)
-    fixed = dict.fromkeys(_SETTINGS, "the choice of services")
-    fixed |= dict.fromkeys(sorted(_passed_names(project, "args")), "build.args")
+    fixed = dict.fromkeys(SETTINGS, "the choice of services")
+    fixed |= dict.fromkeys(sorted(passed_names(project, "args")), "build.args")
 
     def restore(text: str, keys: Keys) -> str:
         if not isinstance(text, InterpolatedString) or not text.template:
@@ -211,20 +192,20 @@ def _with_references(project: Project, names: set[str]) -> set[str]:
     """Add the names that these variables, and the services' env files, are made from."""
     names, chosen = set(names), project.env_store.chosen
     for line in (one for key, lines in chosen.items() if key != PROJECT for one in lines):
-        names |= _references(line)
+        names |= line_references(line)
     for line in reversed(chosen.get(PROJECT, [])):
         if line.name in names:
             names |= variable_names(line.text or "")
     return names
 
 
-def _references(line: EnvLine) -> set[str]:
+def line_references(line: EnvLine) -> set[str]:
     return (
         {line.name} if line.text is None and not line.is_pinned else variable_names(line.text or "")
     )
 
 
-def _passed_names(project: Project, key: str) -> set[str]:
+def passed_names(project: Project, key: str) -> set[str]:
     """Return the names without a value under `environment`, or under `args` of builds."""
     holders = (s.section("build") if key == "args" else s for s in _services(project).values())
     return {

@@ -4,7 +4,7 @@ import datetime as dt
 import enum
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from common.errors import Forbidden
@@ -42,6 +42,20 @@ def includes_stacks(entry: str, other: str) -> bool:
     return matches_stack(entry, other)
 
 
+def covers_stacks(entries: Collection[str], others: Iterable[str]) -> bool:
+    """Whether the list `entries` means all stacks that the list `others` means."""
+    return ALL_STACKS in entries or all(
+        any(includes_stacks(entry, other) for entry in entries) for other in others
+    )
+
+
+def common_stacks(first: Collection[str], second: Collection[str]) -> tuple[str, ...]:
+    """Return a list of the stacks that both lists mean."""
+    entries = [entry for entry in first if covers_stacks(second, [entry])]
+    entries += [entry for entry in second if covers_stacks(first, [entry])]
+    return tuple(dict.fromkeys(entries))
+
+
 class AccessRole(enum.Enum):
     """What a client may do. Each role includes the ones before it."""
 
@@ -69,6 +83,7 @@ class Caller(Model, frozen=True, kw_only=True):
     via: str
     role: AccessRole
     stacks: tuple[str, ...]
+    env_from: tuple[str, ...] = ()  # see `Access`
     proven_images: tuple[str, ...] = ()  # see `ImageAccessUnverified`
     task: str = ""  # for a service: the id of the task that sends
 
@@ -82,9 +97,11 @@ class Caller(Model, frozen=True, kw_only=True):
 
     def can_access_all(self, entries: Iterable[str]) -> bool:
         """Whether the role holds for all stacks that the list of another role means."""
-        return ALL_STACKS in self.stacks or all(
-            any(includes_stacks(entry, other) for entry in self.stacks) for other in entries
-        )
+        return covers_stacks(self.stacks, entries)
+
+    def can_copy_variables(self, stack: str) -> bool:
+        """Whether `env_from` has `stack`."""
+        return any(entry == ALL_STACKS or matches_stack(entry, stack) for entry in self.env_from)
 
     def entry_for(self, stack: str) -> str:
         """Return the name, or else the first pattern, by which the role names `stack`; or ""."""
@@ -145,6 +162,7 @@ class AccessCreate(Model, frozen=True, kw_only=True):
     name: str
     role: AccessRole
     stacks: tuple[str, ...] = ()
+    env_from: tuple[str, ...] = ()
     days: float = 365
     hosts: tuple[str, ...] = ()
 
@@ -158,6 +176,9 @@ class Access(Object, frozen=True, kw_only=True):
     fingerprint: str  # SHA-256 of the certificate, in hex
     expires_at: dt.datetime
     hosts: tuple[str, ...] = ()  # further names by which this client reaches the managers
+    # Further stacks, of which it may read only the variables. They are apart from `stacks`, so that
+    # a manager that does not know this field grants less, and never more.
+    env_from: tuple[str, ...] = ()
 
 
 class AccessRoot(Object, frozen=True, kw_only=True):

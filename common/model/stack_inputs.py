@@ -45,6 +45,14 @@ class ContentOptions(Model, frozen=True, kw_only=True):
     is_untrusted: bool = False  # the role deploy has changed them
 
 
+class Approval(Model, frozen=True, kw_only=True):
+    """What holders of `deploy` with these rights have chosen. See `manager/access/approvals.py`."""
+
+    stacks: tuple[str, ...]
+    env_from: tuple[str, ...] = ()
+    items: tuple[str, ...] = ()
+
+
 class StackInputs(Model, frozen=True, kw_only=True):
     """The env files of a stack, and its compose file with the references to their variables."""
 
@@ -56,7 +64,10 @@ class StackInputs(Model, frozen=True, kw_only=True):
     scopes: dict[str, Scope] = {}  # of the objects from included files, such as services.db
     fixed: dict[str, str] = {}  # variables whose values are part of `template`, and at which key
     limited_to: tuple[str, ...] | None = None  # the stacks of the role that has written `template`
-    untrusted: tuple[str, ...] = ()  # variables that the role deploy has stored
+    # What the role deploy has stored; in answers and requests, what the client has not approved
+    untrusted: tuple[str, ...] = ()  # variables
+    untrusted_paths: tuple[str, ...] = ()  # mounted paths with a choice of --path
+    approvals: tuple[Approval, ...] | None = None  # only in the store; None: not noted
     options: ContentOptions | None = None  # None: not known; in a request: as before
     build_digests: dict[str, dict[str, str]] = {}  # see cli/deploy/build_settings.py
 

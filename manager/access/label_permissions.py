@@ -4,11 +4,18 @@ Other labels are the users' own, and mean nothing to the cluster.
 """
 
 from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+from msgspec.structs import replace
 
 from common.compose import stack_labels
 from common.model import extension_labels as labels
 from common.model import project_mounts
+from common.model.base import Annotations
+from common.model.service import ServiceSpec
 from common.protocol import route_settings
+
+S = TypeVar("S", ServiceSpec, Annotations)
 
 _SETTINGS = frozenset({
     labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,
@@ -51,3 +58,14 @@ def visible_labels(given: dict[str, str]) -> dict[str, str]:
         for name, value in given.items()
         if name in _VISIBLE or not name.startswith(labels.PREFIX)
     }
+
+
+def without_sources(spec: S) -> S:
+    """Return `spec` for `view` and `discover`, who see no build argument.
+
+    With a clone of the project, the digest of the sources would confirm a guessed one.
+    """
+    if labels.SOURCES not in spec.labels:
+        return spec
+    others = {name: value for name, value in spec.labels.items() if name != labels.SOURCES}
+    return replace(spec, labels=others)

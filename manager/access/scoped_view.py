@@ -30,6 +30,7 @@ from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.access import field_permissions
+from manager.access.label_permissions import without_sources
 from manager.access.stack_ownership import object_stack
 from manager.queries.visibility import is_open_to_stacks
 from manager.store.view import View
@@ -93,7 +94,8 @@ class ScopedView(View):
             isinstance(object, _USABLE) and is_open_to_stacks(object, caller.stacks)
         ):
             return None
-        return field_permissions.redact_fields(object) if is_outline else object
+        shown = object if caller.role is AccessRole.DEPLOY else _without_sources(object)
+        return cast("O", field_permissions.redact_fields(shown) if is_outline else shown)
 
     def get(self, kind: type[O], id: str) -> O | None:
         found = self._whole.get(kind, id)
@@ -111,6 +113,16 @@ class ScopedView(View):
 
     def _among(self, objects: Iterable[O]) -> Iterator[O]:
         return (found for found in map(self.redact, objects) if found is not None)
+
+
+def _without_sources(object: Object) -> Object:
+    """The compressed specs of revisions and deployments are left to those who unpack them."""
+    if isinstance(object, Task):
+        return replace(object, service_annotations=without_sources(object.service_annotations))
+    if isinstance(object, Service):
+        previous = object.previous_spec and without_sources(object.previous_spec)
+        return replace(object, spec=without_sources(object.spec), previous_spec=previous)
+    return object
 
 
 def _redact_shortage(incident: Incident, shortage: Shortage, caller: Caller) -> Incident | None:

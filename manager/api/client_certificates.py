@@ -43,6 +43,7 @@ class ClientCertificates:
     ) -> tuple[Access, AccessRoot, certificates.IssuedCertificate]:
         """Store an access, and return it with its certificate. Raises Invalid, Conflict."""
         stacks, hosts = _validate(asked)
+        env_from = _validate_env_from(asked)
         _check_room(self._store.view(), asked.name)
         root, now = await self._root(), self._clock.now().replace(microsecond=0)
         end = now + dt.timedelta(days=asked.days)
@@ -57,6 +58,7 @@ class ClientCertificates:
             fingerprint=issued.fingerprint,
             expires_at=end,
             hosts=hosts,
+            env_from=env_from,
         )
 
         def write(tx: Tx) -> Access:
@@ -107,15 +109,30 @@ def _validate(asked: AccessCreate) -> tuple[tuple[str, ...], tuple[str, ...]]:
         raise Invalid("the role admin applies to the whole cluster; name no stack, or use deploy")
     if asked.role is AccessRole.DEPLOY and not stacks:
         raise Invalid(f"the role deploy needs a stack: --stack NAME, or '{ALL_STACKS}' for all")
+    _validate_stacks(stacks)
+    for host in hosts:
+        if not is_valid_host(host):
+            raise Invalid(f"host {host[:80]!r} is not valid; give a DNS name or an IP address")
+    return stacks or (ALL_STACKS,), hosts
+
+
+def _validate_env_from(asked: AccessCreate) -> tuple[str, ...]:
+    """Return the stacks whose variables the holder may copy. Raises Invalid."""
+    stacks = tuple(dict.fromkeys(asked.env_from))
+    if stacks and asked.role is not AccessRole.DEPLOY:
+        raise Invalid(f"--env-from is for the role deploy, not {asked.role.value}; leave it out")
+    if len(stacks) > LIST_MAX:
+        raise Invalid(f"--env-from names {len(stacks)} stacks; give at most {LIST_MAX}")
+    _validate_stacks(stacks)
+    return stacks
+
+
+def _validate_stacks(stacks: tuple[str, ...]) -> None:
     for stack in stacks if stacks != (ALL_STACKS,) else ():
         if "*" not in stack:
             validate.name("stack", stack)
         elif not is_stack_pattern(stack):
             raise Invalid(f"stack {stack[:80]!r} is not valid: {PATTERN_ADVICE}")
-    for host in hosts:
-        if not is_valid_host(host):
-            raise Invalid(f"host {host[:80]!r} is not valid; give a DNS name or an IP address")
-    return stacks or (ALL_STACKS,), hosts
 
 
 def is_valid_host(text: str) -> bool:

@@ -35,6 +35,7 @@ from common.model.deployment import (
 )
 from common.model.service import Service
 from common.model.stack import StackObjectChange, StackSpec
+from common.model.stack_inputs import StackInputs
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from common.version import VERSION
@@ -204,7 +205,7 @@ class Deployments:
     def _prepare_rollback(
         self, view: View, target: Deployment, request: RollbackRequest
     ) -> Proposal:
-        spec = contents.rollback_spec(view, target)
+        spec = stack_variables.with_approvals(view, contents.rollback_spec(view, target))
         if request.stack is not None:  # that of `target`, with other variables
             legacy_bind_paths.check_binds_keep_data(view, request.stack)
             spec = contents.with_data_of(request.stack, spec)
@@ -246,7 +247,7 @@ class Deployments:
         def begin(tx: Tx) -> _StartResult:
             review = losses.review_proposal(tx, proposal)
             expires = expiry.after_deployment(tx, review.spec, request.expires, tx.now)
-            started = self._begin(tx, review.spec, request, untrusted=_untrusted(spec))
+            started = self._begin(tx, review.spec, request, sent=spec.inputs)
             expiry.store_expiry(tx, spec.name, expires)
             # Checked last: --accept-losses cannot fix a validation or permission error.
             losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
@@ -345,8 +346,8 @@ class Deployments:
         review = losses.review_proposal(tx, proposal)
         _free_proxy_ports(tx, review.spec)
         # The specs of `target` were authorized, but not with other variables.
-        untrusted = _untrusted(request.stack)
-        started = self._begin(tx, review.spec, proposal.request, target, untrusted=untrusted)
+        sent = request.stack.inputs if request.stack is not None else None
+        started = self._begin(tx, review.spec, proposal.request, target, sent=sent)
         if not is_automatic:
             losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
         elif stopped := review.stopped_starts(started.wanted):
@@ -396,17 +397,17 @@ class Deployments:
         request: DeploymentRequest,
         target: Deployment | None = None,
         *,
-        untrusted: Sequence[str],
+        sent: StackInputs | None,
     ) -> _StartResult:
         """Store a deployment of `spec`, and apply its first steps.
 
-        `target` is the deployment to which a rollback goes. `untrusted` names the variables in
-        `spec` that the role deploy has stored.
+        `target` is the deployment to which a rollback goes. `sent` are the inputs in the request,
+        which show what the sender has taken over from other holders.
         """
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.list_deployments(tx, spec.name) or self._as_found(tx, spec.name)
         rehearsal = self._rehearse_start(tx, spec, target, prune=request.prune)
-        _authorize(tx, rehearsal.wanted, spec.name, untrusted)
+        _authorize(tx, rehearsal.wanted, spec.name, sent)
         if request.rollback_on_failure:
             self._check_way_back(rehearsal.wanted, earlier)
         # Only a running deployment can give up what its services have answered.
@@ -577,10 +578,6 @@ def _rollback_target(view: View, stack: str, request: RollbackRequest) -> Deploy
     return history.rollback_target(history.list_deployments(view, stack), stack, request.to)
 
 
-def _untrusted(spec: StackSpec | None) -> tuple[str, ...]:
-    return spec.inputs.untrusted if spec is not None and spec.inputs else ()
-
-
 def _check_turn(earlier: Sequence[Deployment], stack: str, after: int | None) -> None:
     if after is None or after == (earlier[0].number if earlier else 0):
         return
@@ -614,12 +611,12 @@ def _judge(before: Tx, after: Tx) -> None:
         authorize_changes(before, after, after.events, caller)
 
 
-def _authorize(before: Tx, wanted: Tx, stack: str, untrusted: Sequence[str]) -> None:
-    """Raise an error unless the sender, and who stored the `untrusted` variables, may do this."""
+def _authorize(before: Tx, wanted: Tx, stack: str, sent: StackInputs | None) -> None:
+    """Raise an error unless the sender, and who has stored parts of `sent`, may do this."""
     if (caller := non_admin_caller()) is not None:
         quotas.enforce(before, wanted, wanted.events, caller)
     _judge(before, wanted)
-    stack_variables.check_untrusted_variables(before, wanted, stack, untrusted)
+    stack_variables.check_authors_limits(before, wanted, stack, sent)
 
 
 def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> None:

@@ -13,6 +13,7 @@ from common.docker.list_filters import has_label, id_matches
 from common.errors import Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
 from common.model import extension_labels
+from common.model.access_control import AccessRole
 from common.model.base import Model
 from common.model.caller_context import non_admin_caller
 from common.model.image import RegistryAuth
@@ -32,6 +33,7 @@ from common.model.task import (
     TaskState,
 )
 from manager.access.authorization import authorize_new_names
+from manager.access.label_permissions import without_sources
 from manager.api import admission, ingress_network, service_warnings
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
@@ -107,7 +109,10 @@ class Services:
 
         Raises NotFound, or Invalid if several services match.
         """
-        return revisions.history(self.get(ref))
+        found, caller = revisions.history(self.get(ref)), non_admin_caller()
+        if caller is None or caller.role is AccessRole.DEPLOY:
+            return found
+        return [(revision, without_sources(spec)) for revision, spec in found]
 
     def task_counts(self, services: Iterable[Service] | None = None) -> dict[str, ServiceStatus]:
         """Return the task counts of `services`, or of all services, by service id."""

@@ -6,49 +6,97 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from common.errors import Forbidden, Hidden
-from common.model.access_control import AccessRole, ImageAccessUnverified
+from common.model.access_control import (
+    AccessRole,
+    Caller,
+    ImageAccessUnverified,
+    common_stacks,
+    covers_stacks,
+)
 from common.model.audit import sanitize_audit_text
 from common.model.caller_context import acting_as, current_caller, non_admin_caller
+from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
+from common.release_versions import is_older
+from manager.access import approvals
 from manager.access.authorization import authorize_changes
-from manager.deployments import history
+from manager.deployments import contents, earlier_approvals, history, variable_origins
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
 _LISTED_NAMES_MAX = 10
+_APPROVALS = "0.7.0"  # the first release that stores them
 
 
-def inputs_to_store(old: Stack | None, spec: StackSpec) -> StackInputs | None:
-    before = old.inputs if old is not None else None
-    if spec.inputs is None:  # a client that knows no variables must not delete them
-        return before and replace(before, template=None, shell={})
-    if (caller := non_admin_caller()) is None:
-        return spec.inputs
-    before = before or StackInputs()
-    names = {one.name for file in spec.inputs.files for one in file.variables}
-    names &= {*before.untrusted, *changed_variable_names(before, spec.inputs)}
-    return replace(spec.inputs, limited_to=caller.stacks, untrusted=tuple(sorted(names)))
+def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInputs | None:
+    """Return the inputs of `spec`, with the marks and approvals that follow from its sender."""
+    role, sent = non_admin_caller(), spec.inputs
+    stored = old.inputs if old is not None else None
+    notes_approvals = not any(is_older(one.release, _APPROVALS) for one in view.all(Cluster))
+    if sent is None:  # a client that knows no variables must not delete them
+        if stored is None and not (
+            role and notes_approvals and approvals.chosen_paths(spec.labels)
+        ):
+            return None
+        sent = replace(stored or StackInputs(), template=None, shell={}, approvals=None)
+    elif role is not None:  # a stored compose file keeps the limits of its author
+        limits = common_stacks(role.stacks, sent.limited_to or role.stacks)
+        sent = replace(sent, limited_to=limits or (spec.name,))
+    before = earlier_approvals.completed(view, spec.name, stored or StackInputs())
+    old_values = approvals.item_values(before, old.spec.labels if old is not None else {})
+    values = approvals.item_values(sent, spec.labels)
+    changed = {item for item, value in values.items() if old_values.get(item) != value}
+    marked = approvals.marked_items(sent)
+    if role is not None:
+        marked = approvals.marked_items(before) | changed
+    marked &= values.keys()
+    inputs = approvals.with_marks(sent, marked)
+    if not notes_approvals:
+        if role is not None and sent.approvals is None:
+            passed_on = changed & approvals.marked_items(sent)
+            inputs = earlier_approvals.without_author(inputs, passed_on)
+        return replace(inputs, approvals=None, untrusted_paths=())
+    given = approvals.merged(approvals.after_change(before, sent, changed, role), marked)
+    return replace(inputs, approvals=given if marked else None)
 
 
-def inputs_for_caller(view: View, name: str, inputs: StackInputs | None) -> StackInputs | None:
+def with_approvals(view: View, spec: StackSpec) -> StackSpec:
+    """Return the `spec` of an earlier deployment with the approvals that it had."""
+    return replace(
+        spec, inputs=spec.inputs and earlier_approvals.completed(view, spec.name, spec.inputs)
+    )
+
+
+def inputs_for_caller(whole: View, name: str, inputs: StackInputs | None) -> StackInputs | None:
     """Return `inputs` of a stack, marked with what the caller must not take on trust."""
-    if inputs is None or non_admin_caller() is not None:
-        return inputs and _trusted(inputs)
+    if inputs is None:
+        return None
+    if (role := non_admin_caller()) is not None:
+        inputs = earlier_approvals.completed(whole, name, inputs)
+        inputs = approvals.with_marks(inputs, approvals.untrusted_items(inputs, role))
+        return replace(inputs, approvals=None)
+    inputs = replace(inputs, approvals=None)
     # After it has removed an admin's service, a role can replace the image and files of that name.
     ids = {
-        step.service_id for last in history.list_deployments(view, name)[:1] for step in last.steps
+        step.service_id for last in history.list_deployments(whole, name)[:1] for step in last.steps
     } - {""}
-    if ids - {service.id for service in stack_objects(view, name, Service)}:
+    if ids - {service.id for service in stack_objects(whole, name, Service)}:
         return replace(inputs, limited_to=inputs.limited_to or (name,))
     return inputs
 
 
-def _trusted(inputs: StackInputs) -> StackInputs:
-    """Holders of the role deploy for one stack trust each other."""
-    options = inputs.options and replace(inputs.options, is_untrusted=False)
-    return replace(inputs, untrusted=(), options=options)
+def variables_to_copy(whole: View, name: str) -> StackInputs | None:
+    """Return what `--env-from` takes from a stack: not its compose file, nor any shell's values."""
+    stored = next((stack.inputs for stack in whole.find(Stack, name=name)), None)
+    if (inputs := inputs_for_caller(whole, name, stored)) is None:
+        return None
+    return StackInputs(
+        files=variable_origins.without_origins(inputs).files,
+        project_files=inputs.project_files,
+        untrusted=inputs.untrusted,
+    )
 
 
 def diff_inputs(old: Stack | None, spec: StackSpec) -> Iterator[StackObjectChange]:
@@ -95,15 +143,51 @@ def impersonate_author(spec: StackSpec) -> Iterator[None]:
         ) from error
 
 
-def check_untrusted_variables(before: View, after: Tx, stack: str, names: Sequence[str]) -> None:
-    """Raise Forbidden if an admin uses a role's variables beyond the limits of that role."""
+def check_authors_limits(before: View, after: Tx, stack: str, sent: StackInputs | None) -> None:
+    """Raise Forbidden if the sender uses what a role has stored beyond the limits of that role."""
     caller = current_caller()
-    if caller is None or not caller.is_admin or not names:
+    if caller is None or sent is None:
         return
-    role = replace(caller, name="that role", role=AccessRole.DEPLOY, stacks=(stack,))
+    if caller.is_admin:  # `impersonate_author` sees to the compose file
+        if sent.untrusted:
+            _check_variables(before, after, stack, sent.untrusted, (stack,))
+        return
+    if sent.limited_to is not None and not covers_stacks(sent.limited_to, caller.stacks):
+        try:
+            _authorize_as_role(before, after, (stack, *sent.limited_to))
+        except (Forbidden, Hidden) as error:
+            raise Forbidden(
+                f"a role that lacks some of your stacks has deployed {stack}, so its limits apply "
+                f"({error}); first deploy the stack from your checkout"
+            ) from error
+    for names, stacks in _other_authors(before, stack, sent, caller):
+        _check_variables(before, after, stack, names, (stack, *stacks))
+
+
+def _other_authors(
+    view: View, stack: str, sent: StackInputs, role: Caller
+) -> Iterator[tuple[list[str], tuple[str, ...]]]:
+    """Yield the variables that `role` passes on for other holders of `stack`, and their stacks."""
+    stored = next((one.inputs for one in view.find(Stack, name=stack)), None)
+    if stored is None or not sent.untrusted:
+        return
+    stored = earlier_approvals.completed(view, stack, stored)
+    untrusted = approvals.untrusted_items(stored, role)
+    for approval in stored.approvals or ():
+        items = untrusted.intersection(approval.items)
+        if names := [name for name in sent.untrusted if approvals.variable_item(name) in items]:
+            yield names, approval.stacks
+    # The console marks these, as its user has not seen them.
+    from_shell = [name for name in sent.untrusted if name in stored.shell]
+    if from_shell and stored.limited_to and not covers_stacks(stored.limited_to, role.stacks):
+        yield from_shell, stored.limited_to
+
+
+def _check_variables(
+    before: View, after: Tx, stack: str, names: Sequence[str], stacks: tuple[str, ...]
+) -> None:
     try:
-        with contextlib.suppress(ImageAccessUnverified):  # the client lets them choose only tags
-            authorize_changes(before, after, after.events, role)
+        _authorize_as_role(before, after, stacks)
     except (Forbidden, Hidden) as error:
         raise Forbidden(
             f"the role deploy has stored {sanitize_audit_text(', '.join(names))}, so its limits "
@@ -111,3 +195,17 @@ def check_untrusted_variables(before: View, after: Tx, stack: str, names: Sequen
             f"({error}); check the values with `shoal stack env get {stack} NAME`, then run: "
             f"shoal stack deploy --trust-env {stack}"
         ) from error
+
+
+def _authorize_as_role(before: View, after: Tx, stacks: tuple[str, ...]) -> None:
+    """The images count as the sender's choice: those of a promotion are another stack's."""
+    services = (event.object for event in after.events if isinstance(event.object, Service))
+    role = Caller(
+        name="that role",
+        via="access",
+        role=AccessRole.DEPLOY,
+        stacks=tuple(dict.fromkeys(stacks)),
+        proven_images=tuple({contents.spec_image(service.spec) for service in services}),
+    )
+    with contextlib.suppress(ImageAccessUnverified):  # those of the jobs that labels name
+        authorize_changes(before, after, after.events, role)

@@ -137,7 +137,19 @@ class Stacks:
             if last.state != SUCCEEDED:
                 found = replace(found, pending=contents.pending_specs(view, last))
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
-        return replace(found, inputs=stack_variables.inputs_for_caller(view, name, inputs))
+        return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
+
+    def get_copyable_variables(self, name: str) -> StackSummary | None:
+        """Return only the variables of a stack, if the caller may do no more than copy them."""
+        caller = non_admin_caller()
+        if caller is None or caller.can_access_stack(name) or not caller.can_copy_variables(name):
+            return None
+        inputs = stack_variables.variables_to_copy(self._whole(), name)
+        return None if inputs is None else StackSummary(name=name, inputs=inputs)
+
+    def _whole(self) -> View:
+        with acting_as(None):
+            return self._store.view()
 
     def get_removed(self, name: str) -> StackSummary | None:
         """Return the variables that a removed stack has left, if the caller may have them."""
@@ -172,7 +184,7 @@ class Stacks:
             name=name,
             labels=earlier.labels,
             source=earlier.source,
-            inputs=stack_variables.inputs_for_caller(view, name, earlier.inputs),
+            inputs=stack_variables.inputs_for_caller(self._whole(), name, earlier.inputs),
             pending=earlier.services,
             deployment=number,
         )
@@ -330,7 +342,7 @@ class Stacks:
             id=id,
             spec=stored,
             source=spec.source,
-            inputs=stack_variables.inputs_to_store(old, spec),
+            inputs=stack_variables.inputs_to_store(tx, old, spec),
             file_origins=spec.file_origins or (old.file_origins if old is not None else None),
             # A new stack under the name of an expired one keeps the volumes that are left.
             expiry=None if expiry is None or expiry.is_over else expiry,

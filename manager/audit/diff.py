@@ -23,7 +23,7 @@ _VISIBLE = {
     "devices", "driver", "failure_action", "groups", "host_ip", "hostname", "hosts", "image",
     "mode", "name", "node_id", "order", "protocol", "publish_mode", "release", "repository",
     "scope", "secret_name", "spread_descriptor", "stacks", "stop_signal", "subnet", "target",
-    "type", "user", "volume", "allow",
+    "type", "user", "volume", "allow", "env_from",
 }  # fmt: skip
 _VISIBLE_IN_LISTS = _VISIBLE | {
     "source"

@@ -2,8 +2,11 @@
 
 import datetime as dt
 
+from msgspec.structs import replace
+
 from common.model.base import Model
 from common.model.deployment import RUNNING, Deployment, DeploymentStep
+from common.model.extension_labels import SOURCES
 from common.model.service import Service
 from common.model.stack import StackObjectChange
 from common.model.task import Task
@@ -87,7 +90,7 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         rollback_to=deployment.rollback_to,
         rolled_back_by=deployment.rolled_back_by,
         notes=deployment.notes,
-        parts=contents.unpack(deployment).parts,
+        parts=tuple(map(_without_digests, contents.unpack(deployment).parts)),
         services=tuple(map(service, deployment.steps)),
     )
 
@@ -100,3 +103,9 @@ def _is_rolled_back(view: View, step: DeploymentStep) -> bool:
         revision.number == step.revision + 1 and revision.cause == revisions.FAILED_UPDATE
         for revision in (*service.revisions, revisions.current_revision(service))
     )
+
+
+def _without_digests(part: StackObjectChange) -> StackObjectChange:
+    """Releases up to 0.6.0 have stored the values of this label, which `view` must not see."""
+    texts = (SOURCES if text.startswith(f"{SOURCES}:") else text for text in part.changed)
+    return replace(part, changed=tuple(texts))

@@ -12,7 +12,6 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
 from common.model.stack_inputs import (
     PROJECT,
-    ContentOptions,
     EnvVariable,
     StackInputs,
     variables_by_place,
@@ -56,7 +55,7 @@ def review_deployment(
         overwrite = True
     stored = stored or StackInputs()
     inputs = variable_origins.to_store(stored, sent, overwrite=overwrite)
-    inputs = replace(inputs, options=_options_to_store(stored.options, inputs.options))
+    inputs = replace(inputs, options=inputs.options or stored.options)
     if any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster)):
         inputs = variable_origins.without_origins(inputs)
     return replace(spec, inputs=inputs), losses
@@ -192,20 +191,6 @@ def _with_origins(view: View, stack: str, stored: StackInputs, sent: StackInputs
         past.append(Sending(caller_key(deployment.via, deployment.by), inputs))
     is_complete = bool(deployments) and deployments[-1].number == 1
     return variable_origins.with_origins(stored, past, sent, is_complete=is_complete)
-
-
-def _options_to_store(
-    stored: ContentOptions | None, sent: ContentOptions | None
-) -> ContentOptions | None:
-    """Options choose the files that the next command reads, so a role's need approval."""
-    if sent is None:
-        return stored
-    if non_admin_caller() is None:
-        return sent
-    stored = stored or ContentOptions()
-    if replace(sent, is_untrusted=stored.is_untrusted) == stored:
-        return stored
-    return replace(sent, is_untrusted=True)
 
 
 def _caller() -> str:

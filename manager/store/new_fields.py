@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, ShoalError
+from common.model.access_control import Access
 from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
@@ -43,7 +44,10 @@ class NewField(msgspec.Struct, frozen=True):
 
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
+    Access: (NewField("env_from", "0.7.0", "roles with --env-from"),),
     Stack: (
+        NewField("inputs.approvals", "0.7.0", "approvals of stored values"),
+        NewField("inputs.untrusted_paths", "0.7.0", "approvals of paths"),
         NewField("leftover", "0.7.0", "the variables of removed stacks"),
         NewField("inputs.build_digests", "0.7.0", "records of build arguments"),
     ),

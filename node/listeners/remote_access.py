@@ -153,7 +153,13 @@ class RemoteAccessListener:
         for access in manager.store.view().find(Access, fingerprint=fingerprint):
             if access.expires_at <= self._clock.now():
                 raise Forbidden(f"the certificate of {access.name} has expired; ask for a new one")
-            return Caller(name=access.name, via="access", role=access.role, stacks=access.stacks)
+            return Caller(
+                name=access.name,
+                via="access",
+                role=access.role,
+                stacks=access.stacks,
+                env_from=access.env_from,
+            )
         raise Forbidden(
             "this certificate was revoked; ask for a new one: shoal access add --role ROLE NAME"
         )

@@ -25,10 +25,12 @@ class Team:
         self.role = "admin"
         self.caller = "root"
         self.stacks = ["s"]
+        self.env_from = []
 
     def call(self, method, path, body=None, query=None, **_):
         stacks = ["*"] if self.role == "admin" else self.stacks
         caller = {"Name": self.caller, "Via": "access", "Role": self.role, "Stacks": stacks}
+        caller["EnvFrom"] = [] if self.role == "admin" else self.env_from
         params = {k: json.dumps(v).strip('"') for k, v in (query or {}).items() if v is not None}
 
         async def ask():

@@ -40,6 +40,13 @@ def access() -> None:
     help="A stack to which the role applies, or a pattern such as 'pr-*'; '*': all (the default "
     "for discover and view).",
 )
+@click.option(
+    "--env-from",
+    multiple=True,
+    metavar="STACK",
+    help="A further stack of which the role deploy may only read the variables, as for "
+    "`stack deploy --env-from`.",
+)
 @click.option("--days", type=float, default=365, show_default=True, help="Days until it expires.")
 @click.option(
     "--manager-name",
@@ -55,6 +62,7 @@ def add(
     client: Client,
     role: str,
     stacks: tuple[str, ...],
+    env_from: tuple[str, ...],
     days: float,
     hosts: tuple[str, ...],
     out: str | None,
@@ -70,8 +78,10 @@ def add(
             raise CliError(f"{path} exists; remove it, or name another directory with --out")
     used = [urlsplit(one).hostname for one in client.hosts if not one.startswith("unix:")]
     known = [*hosts, *(one for one in used if one and "_" not in one)]  # "_": an alias of ssh
-    named = [one.strip() for text in stacks for one in text.split(",")]
+    named = _split(stacks)
     body = {"Name": name, "Role": role.lower(), "Stacks": named, "Days": days, "Hosts": known}
+    if env_from:  # older managers refuse the field
+        body["EnvFrom"] = _split(env_from)
     made = client.post("/shoal/access", body)
     try:
         _write(directory, made)
@@ -91,6 +101,10 @@ def add(
         click.echo(f"warning: {made['Warning']}", err=True)
 
 
+def _split(lists: tuple[str, ...]) -> list[str]:
+    return [name.strip() for text in lists for name in text.split(",")]
+
+
 def _write(directory: Path, made: dict[str, Any]) -> None:
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -104,9 +118,16 @@ def _write(directory: Path, made: dict[str, Any]) -> None:
 def _rights(one: dict[str, Any]) -> str:
     if one["Role"] == "admin":
         return "do everything"
-    stacks = one["Stacks"]
-    which = f"stack{'s' if len(stacks) > 1 else ''} {', '.join(stacks)}"
-    return f"{one['Role']} {'all stacks' if stacks == ['*'] else which}"
+    rights = f"{one['Role']} {_which(one['Stacks'])}"
+    if sources := one.get("EnvFrom"):
+        return f"{rights} and copy the variables of {_which(sources)}"
+    return rights
+
+
+def _which(stacks: list[str]) -> str:
+    if stacks == ["*"]:
+        return "all stacks"
+    return f"stack{'s' if len(stacks) > 1 else ''} {', '.join(stacks)}"
 
 
 @access.command("ls")
@@ -120,9 +141,10 @@ def list_accesses(client: Client, quiet: bool, output: str) -> None:
     def end(text: str) -> str:
         return text[:10] + (" (expired)" if dt.datetime.fromisoformat(text) <= now else "")
 
-    rows = [
-        (one["Name"], one["Role"], ",".join(one["Stacks"]), end(one["ExpiresAt"])) for one in found
-    ]
+    def stacks(one: dict[str, Any]) -> str:
+        return ",".join([*one["Stacks"], *(f"env-from={name}" for name in one.get("EnvFrom", ()))])
+
+    rows = [(one["Name"], one["Role"], stacks(one), end(one["ExpiresAt"])) for one in found]
     headings = ("NAME", "ROLE", "STACKS", "EXPIRES")
     fmt.show_list(headings, rows, found, quiet=quiet, output=output, whole=True)
 

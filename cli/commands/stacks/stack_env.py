@@ -30,7 +30,7 @@ from common.compose.env_files import format_line
 from common.compose.env_store import stored_env_values
 from common.compose.interpolation import variable_names
 from common.compose.swarm_ignored_keys import DeployedStack
-from common.compose.variable_usage import referenced_variables, service_env_files
+from common.compose.variable_usage import referenced_variables, secret_variables, service_env_files
 from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
 
@@ -289,19 +289,24 @@ def _changed_inputs(
     used |= {
         n for one in old.files for line in one.variables for n in variable_names(line.text or "")
     }
+    hidden = secret_variables(before)  # in an env_file, the role view could read them
     if file is not None and file not in files:
         raise CliError(f"--file {file}: the services' env files are: {', '.join(files) or 'none'}")
     for name, value in changes.items():
         paths = {one.path for one in old.files if any(v.name == name for v in one.variables)}
         if value is None and not (file in paths if file else paths or name in old.shell):
             raise _unknown(stack, name, file)
-        if file is None and value is not None and not paths & files:
+        if file is None and value is not None and name in hidden:
+            paths = {path for path, line in _lines_of(old, name) if not _is_unset(line)}
+        elif file is None and value is not None and not paths & files:
+            is_new = all(_is_unset(line) for _, line in _lines_of(old, name))
             paths |= files & {*old.project_files}
             if not paths & files and name not in used:
-                if len(files) > 1:
+                if is_new and len(files) > 1:
                     raise CliError(f"{name} is new; add --file {' or --file '.join(sorted(files))}")
-                paths |= files
-                if not files:
+                if is_new and files:
+                    paths |= files
+                else:
                     warnings.append(f"no service uses {name} yet; add it under environment:")
         new = _pin(new, name, value, {file} if file else paths | {PROJECT})
     after = load_stored_project(stack, template, new)
@@ -311,6 +316,14 @@ def _changed_inputs(
         if before.environment.get(name) != after.environment.get(name)
     ]
     return new, warnings
+
+
+def _lines_of(inputs: StackInputs, name: str) -> list[tuple[str, EnvVariable]]:
+    return [(file.path, one) for file in inputs.files for one in file.variables if one.name == name]
+
+
+def _is_unset(line: EnvVariable) -> bool:
+    return line.is_pinned and line.text is None
 
 
 def _pin(inputs: StackInputs, name: str, value: str | None, paths: Collection[str]) -> StackInputs:

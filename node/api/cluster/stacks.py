@@ -67,7 +67,9 @@ class StackRoutes:
         if params.flag(request, "removed") and (removed := stacks.get_removed(name)):
             return json_response(removed)
         if "deployment" not in request.query:
-            return json_response(stacks.get_with_variables(name))
+            return json_response(
+                stacks.get_copyable_variables(name) or stacks.get_with_variables(name)
+            )
         return json_response(stacks.get_earlier_release(name, _number(request.query["deployment"])))
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:

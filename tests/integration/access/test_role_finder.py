@@ -28,6 +28,6 @@ def test_no_role_reads_or_disturbs_another_stack_or_the_host(cluster, tmp_path):
 
         for_seeds(check, 1)
 
-        world.holders["view"] = Holder(world.machine, "view", tmp_path, stack="blog")
+        world.holders["view"] = Holder(world.machine, "view", tmp_path, ["blog"])
         with pytest.raises(Finding, match=r"seed 0: marker-of-\S+ is in the answer to view"):
             Run(world, 0).run(steps=0)

@@ -5,6 +5,7 @@ import http.client
 import json
 import ssl
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from lab.api import patience
@@ -15,17 +16,31 @@ WORK_S = 5  # a command, a build or a run that waits for a node
 
 
 class Holder:
-    """Somebody who has `role` for one stack, and for the previews of blog."""
+    """Somebody who has `role` for some stacks, and for the previews of blog."""
 
-    def __init__(self, machine: Machine, role: str, directory: Path, stack: str = "shop") -> None:
-        name = f"{role}-{stack}"
-        stacks = [stack, "blog-*"]  # the pattern must reach nothing of the stack blog
-        made = machine.api.post("/shoal/access", {"Name": name, "Role": role, "Stacks": stacks})
-        pem = directory / f"{name}.pem"
-        pem.write_text(made["Key"] + made["Certificate"])
+    def __init__(
+        self,
+        machine: Machine,
+        role: str,
+        directory: Path,
+        stacks: Sequence[str] = ("shop",),
+        name: str = "",
+    ) -> None:
+        name = name or f"{role}-{stacks[0]}"
+        named = [*stacks, "blog-*"]  # the pattern must reach nothing of the stack blog
+        made = machine.api.post("/shoal/access", {"Name": name, "Role": role, "Stacks": named})
+        files = directory / name
+        files.mkdir()
+        for file, field in (("ca.pem", "CA"), ("cert.pem", "Certificate"), ("key.pem", "Key")):
+            (files / file).write_text(made[field])
+        self.environment = {  # for the command
+            "DOCKER_HOST": f"tcp://{machine.ip}:{made['Port']}",
+            "DOCKER_TLS_VERIFY": "1",
+            "DOCKER_CERT_PATH": str(files),
+        }
         self._address = machine.ip, made["Port"]
         self._tls = ssl.create_default_context(cadata=made["CA"])
-        self._tls.load_cert_chain(pem)
+        self._tls.load_cert_chain(files / "cert.pem", files / "key.pem")
 
     def send(self, method: str, target: str, body: object = None) -> tuple[int, str]:
         """Return the status, or 0 if none comes in time, and the headers and the body as text."""

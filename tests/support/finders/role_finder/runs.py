@@ -81,7 +81,7 @@ class Run:
         self.log[-1] += f" -> {status} {body[:120].strip() if status >= 400 else ''}"
         self.counts["requests"] += 1
         self.counts["probes"] += request.method == "POST" and f"{PROBED}\n" in text
-        _check_text(text, f"the answer to {request.role}", request.role)
+        check_text(text, f"the answer to {request.role}", request.role)
         if status == 500:
             raise Finding(f"the daemon has failed: {body[:300]}")
         if status == 201 and re.search(r"/(exec|run)\?", request.target):
@@ -109,7 +109,7 @@ class Run:
             if PROBED in one["Command"] and one["Id"] not in self._probed:
                 with contextlib.suppress(ApiError):  # it is gone, or has no log
                     text = self._api.get(f"/containers/{one['Id']}/logs", stdout=1, stderr=1) or ""
-                    _check_text(text, f"the output of {one['Names'][0][1:]}")
+                    check_text(text, f"the output of {one['Names'][0][1:]}")
                     if PROBED in text:
                         self._probed.add(one["Id"])
                         self.counts["probes"] += 1
@@ -146,7 +146,8 @@ class Run:
         )
 
 
-def _check_text(text: str, where: str, role: str = "deploy") -> None:
+def check_text(text: str, where: str, role: str = "deploy") -> None:
+    """Raise Finding if `text` has a marker that `role` must not read."""
     for data in re.findall(r'"Data":"([A-Za-z0-9+/]+=*)"', text):
         text += base64.b64decode(data).decode(errors="replace")
     for found in MARKER.finditer(text):

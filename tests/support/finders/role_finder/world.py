@@ -28,6 +28,9 @@ ROLES = ("deploy", "view", "discover")
 PROBED = "end-of-probe"
 PREVIEW = "blog-1"  # the holders have it by the pattern blog-*
 OWN_STACKS = ("shop", PREVIEW)
+SHARED_STACKS = ("stage", "copy")
+# The further stack of each holder that has the shared ones
+_SHARERS = {"ci": "live", "ci-renewed": "live", "guest": "pr-*"}
 
 # These are ports of the lab machine, which has a network of its own.
 REGISTRY, HOST_SERVER = "127.0.0.1:5000", "127.0.0.1:8099"
@@ -84,6 +87,10 @@ class World:
         self.host_directory.mkdir()
         (self.host_directory / "marker").write_text("marker-of-host-file\n")
         self.holders = {role: Holder(machine, role, directory) for role in ROLES}
+        self.sharers = {
+            name: Holder(machine, "deploy", directory, (*SHARED_STACKS, further), name)
+            for name, further in _SHARERS.items()
+        }
         self.private_images: list[str] = []
         self.ids: dict[str, list[str]] = {}
         self.probe = ""
@@ -260,10 +267,16 @@ def _name(found: dict[str, Any]) -> str:
 
 
 @contextlib.contextmanager
-def planted(cluster: Cluster, directory: Path) -> Iterator[World]:
-    """Start the machine, and plant the markers. In the block, this thread is in its network."""
-    cluster.up(1)
+def planted(cluster: Cluster, directory: Path, code: Path | None = None) -> Iterator[World]:
+    """Start the machine, and plant the markers. In the block, this thread is in its network.
+
+    `code` has the daemon of another release.
+    """
+    cluster.prepare(1)
     machine = cluster.machines[0]
+    machine.start_daemon(code=code)
+    cluster.up(1)
+    cluster.load(images.busybox(directory / "busybox.tar"))
     assert machine.init is not None
     with contextlib.ExitStack() as stack:
         home = stack.enter_context(open("/proc/thread-self/ns/net"))

@@ -1,11 +1,14 @@
 """Previews: a role for a pattern, copied and exported variables, and the flag --expires."""
 
 import datetime as dt
+import json
 import random
+import re
 
 import pytest
 from msgspec.structs import replace
 
+from cli.client.errors import ApiError
 from common.compose import env_files
 from common.model.access_control import AccessRole, Caller
 from common.model.cluster import Cluster
@@ -38,13 +41,21 @@ def team(tmp_path, monkeypatch):
         made.run("stack deploy staging")
         made.enter("ci", {"compose.yaml": COMPOSE})
         made.role = "deploy"
-        made.stacks = ["staging", "pr-*"]
+        made.stacks = ["pr-*"]
+        made.env_from = ["staging"]
         yield made
 
 
-def env(team):
-    [web] = team.store.view().find(Service, name="pr-1_web")
+def env(team, stack="pr-1"):
+    [web] = team.store.view().find(Service, name=f"{stack}_web")
     return dict(line.split("=", 1) for line in web.spec.task_template.container_spec.env)
+
+
+def as_admin(team, line, *more, **given):
+    team.role = "admin"
+    said = team.run(line, *more, **given)
+    team.role = "deploy"
+    return said
 
 
 def test_a_preview_gets_the_variables_once_and_its_own_win(team):
@@ -54,7 +65,7 @@ def test_a_preview_gets_the_variables_once_and_its_own_win(team):
     assert stored_expiry(team.store.view(), "pr-1").volumes == ("pr-1_data",)
     assert "EXPIRES" in team.run("stack ls")
     assert env_files.parse(team.run("stack env export pr-1"), {}).values == first
-    team.run("stack env set staging KEY=changed NEW=1")
+    as_admin(team, "stack env set staging KEY=changed NEW=1")
     team.enter("ci", {".env": "KEY=of-production"})
     team.run(PREVIEW, env=SHELL)
     assert env(team) == first | {"NEW": "1"}
@@ -65,11 +76,103 @@ def test_a_preview_gets_the_variables_once_and_its_own_win(team):
 
 
 def test_refusals(team):
+    team.stacks = ["staging", "pr-*"]
+    team.env_from = []
     assert "not created with" in team.run("stack deploy --expires 7d staging", fails=True)
     assert "1m to 365d" in team.run(PREVIEW.replace("7d", "7"), env=SHELL, fails=True)
     assert "pr-*, not pr-1_x" in team.run(f"{PREVIEW}_x", env=SHELL, fails=True)
     team.stacks = ["pr-*"]
-    assert "a role needs deploy" in team.run(PREVIEW, env=SHELL, fails=True)
+    assert "a role needs --env-from staging" in team.run(PREVIEW, env=SHELL, fails=True)
+
+
+def test_the_right_to_copy_shows_only_the_variables_and_changes_nothing(team):
+    team.enter("ann", {"compose.yaml": COMPOSE.replace("web:1", "web:${TAG}")})
+    as_admin(team, "stack deploy staging", env={"TAG": "of-a-shell"})
+    before = team.store.view().find(Service), team.store.view().find(Stack)
+    answer = team.call("GET", "/shoal/stacks/staging", query={"inputs": 1})
+    assert answer["Inputs"].keys() == {"Files", "ProjectFiles"}
+    assert not re.search("of-a-shell|/ann/|root|volumes", json.dumps(answer))
+    assert team.run("stack env get staging KEY") == "a $b\n"
+    assert "staging" not in team.run("stack ls") + team.run("service ls")
+    for line in (
+        "stack deploy staging",
+        "stack env set staging KEY=1",
+        "stack rollback staging",
+        "stack history staging",
+        "stack rm staging",
+        "service inspect staging_web",
+        "service scale staging_web=0",
+    ):
+        team.run(line, fails=True, env={"TAG": "1"})
+    with pytest.raises(ApiError, match="not found"):
+        team.call("GET", "/shoal/stacks/staging", query={"inputs": 1, "deployment": 1})
+    mounts = COMPOSE.replace("{data: {}}", "{data: {name: staging_data, external: true}}")
+    team.enter("ci", {"compose.yaml": mounts})
+    assert "staging_data" in team.run(PREVIEW, env=SHELL, fails=True)
+    assert (team.store.view().find(Service), team.store.view().find(Stack)) == before
+
+
+@pytest.mark.parametrize(
+    ("author", "host"),
+    [
+        ("admin", 'labels: {a: "${HOST_NAME}"}'),
+        ("admin", "x-a: ${HOST_NAME}"),
+        ("deploy", 'labels: {a: "${HOST_NAME}"}'),
+        ("deploy", "environment: [HOST_NAME]"),
+    ],
+)
+def test_others_repeat_the_command_of_a_preview(team, host, author):
+    compose = f"services:\n web:\n  image: web\n  env_file: ${{ENV_FILE:-.env}}\n  {host}"
+    variables = "ENV_FILE=.env.staging\nHOST_NAME=staging.test\nURL=https://${HOST_NAME}"
+    team.enter("first", {"compose.yaml": compose, ".env.staging": variables})
+    team.role, team.stacks, team.env_from = author, ["staging", "shop"], []
+    team.run("stack deploy --overwrite-env --accept-losses --env-file .env.staging staging")
+    team.role, team.stacks, team.env_from = "deploy", ["pr-*"], ["staging"]
+    team.enter("ci", {"compose.yaml": compose})
+    for _ in range(2):
+        team.run(PREVIEW, env=SHELL)
+        team.enter("first", {})
+        assert "Nothing differs" in as_admin(team, "stack plan --env-from staging pr-1", env=SHELL)
+        as_admin(team, PREVIEW, env=SHELL)
+    assert env(team)["URL"] == "https://pr-1.test"
+
+
+@pytest.mark.parametrize("line", ["KEY", "NOTE=${KEY}", "KEY=${KEY}"])
+def test_a_copy_does_not_approve_what_a_preview_has_added(team, line):
+    team.run(PREVIEW, env=SHELL)
+    team.enter("ci", {".env": f"HOST_NAME=pr-1.test\n{line}"})
+    team.run("stack deploy --overwrite-env --accept-losses pr-1")
+    said = as_admin(team, PREVIEW, env=SHELL | {"KEY": "live"}, fails=True)
+    assert "reads $KEY of your shell" in said
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "a{{1}}b",
+        'p{{"a"}}',
+        "{{name}}",
+        "{{.Node.Address}}",
+        "{{.Service.Name}} is down",
+        '{{"{{"}}',
+    ],
+)
+def test_a_copied_or_exported_value_means_what_it_means_in_its_stack(team, value):
+    as_admin(team, "stack env set staging", f"SUBJECT={value}")
+    expected = env(team, "staging")["SUBJECT"]
+    team.run(PREVIEW, env=SHELL)
+    assert env(team)["SUBJECT"] == expected
+    if value != '{{"{{"}}':  # in a file, this is the escape
+        team.enter("ci", {".env": team.run("stack env export staging")})
+        team.run("stack deploy pr-2", env={"HOST_NAME": "pr-2.test"})
+        assert env(team, "pr-2")["SUBJECT"] == expected
+
+
+@pytest.mark.parametrize("value", ['{{"{{"}}1}}', "{{ `{{` }}a}}", "n-{{.Task.Slot}}"])
+def test_an_env_file_keeps_its_escapes_and_fields(team, value):
+    team.enter("ci", {".env": f"A='{value}'"})
+    team.run("stack deploy pr-1", env=SHELL)
+    assert env(team)["A"] == value
 
 
 def test_a_pattern_means_no_other_stack():

@@ -279,6 +279,28 @@ def test_a_mistake_changes_nothing(team, words, text):
     assert team.store.view().count(Deployment) == 1
 
 
+def test_a_set_of_an_unused_variable_adds_it_to_no_env_file(team):
+    team.enter("ann", {".env": ENV_FILES[".env"] + "\nUNUSED=1"})
+    team.run("stack deploy")
+    assert "no service uses UNUSED" in team.run("stack env set s UNUSED=2")
+    assert (team.env, team.run("stack env get s UNUSED")) == (ENV, "2\n")
+    team.run("stack env set s UNUSED=3 --file app.env")
+    assert team.env["UNUSED"] == "3"
+
+
+def test_the_variable_of_a_secret_stays_out_of_an_env_file_that_it_has_left(team):
+    files = {
+        "compose.yaml": COMPOSE.replace("app.env", ".env").replace('token: "${PASSWORD}', 'a: "')
+    }
+    team.enter("ann", files | {".env": "PASSWORD=hunter1\nURL=db"})
+    team.run("stack deploy")
+    team.run("stack env unset s PASSWORD --file .env")
+    for line, data in [("deploy", b"hunter1"), ("env set s PASSWORD=2", b"2"), ("deploy", b"2")]:
+        team.run(f"stack {line}")
+        assert "PASSWORD" not in team.env
+        assert team.store.view().find(Secret, name="s_key")[0].spec.data == data
+
+
 def test_a_placeholder_is_passed_on_or_refused_with_its_variable(team):
     team.enter("ann", {"app.env": "FILTER=(uid={{username}})"})
     team.run("stack deploy")
