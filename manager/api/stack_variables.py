@@ -20,9 +20,9 @@ from common.model.service import Service
 from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
 from common.release_versions import is_older
-from manager.access import approvals
+from manager.access import approvals, earlier_approvals
 from manager.access.authorization import authorize_changes
-from manager.deployments import contents, earlier_approvals, history, variable_origins
+from manager.deployments import contents, history, variable_origins
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
