@@ -48,8 +48,10 @@ def test_volumes_are_listed_and_removed_through_any_manager(cluster, tmp_path):
     def on_worker():
         return sorted(volume["Name"] for volume in worker.api.get("/volumes")["Volumes"])
 
+    (tmp_path / "env").write_text("KEY=of-the-files")
+    deploy = f"stack deploy --resolve-image never --env-file {tmp_path}/env -f - s"
     for kept in ("{}", "{external: true, name: s_kept}"):
-        shoal("stack deploy --resolve-image never -f - s", text=STACK.format(kept=kept))
+        shoal(deploy, text=STACK.format(kept=kept))
     lines = shoal("volume ls --all-nodes -f name=s_data --format json").splitlines()
     (copy,) = map(json.loads, lines)
     assert (copy["Node"], copy["State"], copy["Services"]) == ("m3", "home", ["s_db"])
@@ -67,7 +69,9 @@ def test_volumes_are_listed_and_removed_through_any_manager(cluster, tmp_path):
     wait_until(lambda: worker.api.get("/containers/json"), "s_db runs again", 60)
 
     assert "these volumes stay: s_data (m3)." in shoal("stack rm s")
+    assert shoal("stack env get s KEY") == "of-the-files\n"
     assert "- remove volume s_data (m3)" in shoal("stack rm --volumes s")
+    assert "not found" in shoal("stack env get s KEY", 1)
     assert on_worker() == ["s_kept"]
     assert shoal("volume ls --all-nodes -q") == "s_kept\n"
     record = re.compile(r" remove +volume s_data +s ")
