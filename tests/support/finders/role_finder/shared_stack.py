@@ -68,7 +68,7 @@ _JOBS = (
     f"{_DEPLOY} --env-file .env {SHARED}",
     f"{_DEPLOY} --env-file .env -f compose.yaml {SHARED}",
     f"{_DEPLOY} --keep-env {SHARED}",
-    f"{_DEPLOY} --env-from {SHARED} {COPY}",
+    f"{_DEPLOY} --env-from {SHARED} --path ./data=volume {COPY}",
     f"stack plan --resolve-image never {SHARED}",
     f"{_SET} LEVEL=of-ci",
 )
@@ -94,7 +94,8 @@ class SharedRun(Run):
         self._clean_up()
         try:
             own = {".env": "LEVEL=own\n", "app.env": "OWN=${COMMIT}\n"}
-            self._expect(self._type("ci", f"{_DEPLOY} --profile other {SHARED}", own))
+            first = f"{_DEPLOY} --profile other --path ./data=volume {SHARED}"
+            self._expect(self._type("ci", first, own))
             self._expect(self._type("guest", f"{_SET} LEVEL=of-guest"))
             self._expect(self._type("ci-renewed", dice.choice(_JOBS)))
             for _ in range(steps // 2):
