@@ -198,6 +198,7 @@ class VolumeCopy(Model, frozen=True, kw_only=True):
     # Measured only if there are copies to choose from
     size: int = -1  # in bytes; -1: unknown
     changed_at: float = 0.0  # in seconds since 1970; 0: unknown
+    measured_at: dt.datetime | None = None  # when its node first told both; None: unknown
     # Set by a restore elsewhere while its node was silent. It counts in the states AWAY and LEFT.
     newer_writes: NewerWrites | None = None
 

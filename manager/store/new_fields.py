@@ -53,6 +53,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     ),
     VolumeRecord: (
         NewField("databases.distribution", "0.7.0", "the distributions of databases' files"),
+        NewField("copies.measured_at", "0.7.0", "the times of volumes' sizes"),
     ),
 }
 

@@ -31,14 +31,23 @@ def set_policy_remedy(service: Service, value: str) -> Words:
 
 
 def describe_copy(copy: VolumeCopy) -> str:
-    """Return a text such as "m2: 41 MB, last changed 2026-01-31 08:15 UTC"."""
-    facts = [format_bytes(copy.size)] if copy.size >= 0 else ["not measured yet"]
-    if copy.changed_at:
-        moment = dt.datetime.fromtimestamp(copy.changed_at, dt.UTC)
-        facts.append(f"last changed {moment:%Y-%m-%d %H:%M} UTC")
+    """Return a text such as "m2: had 41 MB at 2026-01-31 08:15 UTC, used by shop_web"."""
+    facts = [_last_measurement(copy)]
     if copy.users:
         facts.append(f"used by {', '.join(copy.users)}")
     return f"{copy.hostname}: {', '.join(facts)}"
+
+
+def _last_measurement(copy: VolumeCopy) -> str:
+    """Say what the copy was like, and when. It may have been written to ever since."""
+    if copy.size < 0:
+        return "not measured yet"
+    when = f"at {newer_copies.format_time(copy.measured_at)}" if copy.measured_at else "earlier"
+    text = f"had {format_bytes(copy.size)} {when}"
+    if copy.changed_at:
+        changed = dt.datetime.fromtimestamp(copy.changed_at, dt.UTC)
+        text += f" (then last changed {newer_copies.format_time(changed)})"
+    return text
 
 
 def with_services_stopped(services: list[Service], step: Words) -> Remedy:

@@ -24,6 +24,7 @@ from manager.orchestrator.task_reaper import Reaper
 from manager.volume_operations import copy_listing, sizes
 from manager.volume_operations.removal import VolumeRemoval
 from manager.volume_operations.stack_ownership import VolumeOwnerReconciler
+from manager.volume_rules.remedies import describe_copy
 from node.api.app import make_app
 from tests.support import build
 from tests.support.api_daemon import api_daemon
@@ -350,6 +351,9 @@ async def test_sizes_are_stored_only_where_there_is_a_choice():
     scales.size = 6
     await asyncio.sleep(2 * sizes.PAUSE_MAX_S)
     assert stored()["split"] == [6, 6, -1]
+    copy = store.view().get(VolumeRecord, "split").copies[0]
+    assert describe_copy(copy).startswith(f"m1: had 6 B at {copy.measured_at:%Y-%m-%d %H:%M} UTC")
+    assert describe_copy(replace(copy, measured_at=None)).startswith("m1: had 6 B earlier")
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await running
