@@ -40,6 +40,7 @@ from manager.backups import (
 )
 from manager.backups.coverage import CoveredVolume
 from manager.backups.repository import BackupTaskFailed, RemoteRepository
+from manager.deployments.expiry import stored_expiry
 from manager.queries import nodes
 from manager.specs import backup_labels, extensions
 from manager.store.store import Store, Tx, View
@@ -198,7 +199,7 @@ class BackupSteps:
             for one in await self._repository.snapshots(node.id):
                 if one.name in new and found[one.name].made_at is None and not one.is_foreign:
                     found[one.name] = replace(found[one.name], made_at=one.made_at, size=one.size)
-        return found
+        return {t.name: _without_namesake(view, t, found[t.name]) for t in group}
 
     async def _write(self, node_id: str, action: str, **fields: Any) -> BackupResult:
         """Make new versions. In a damaged repository, they have to be read back."""
@@ -498,8 +499,17 @@ class BackupSteps:
         return text
 
 
+def _without_namesake(view: View, target: CoveredVolume, status: BackupStatus) -> BackupStatus:
+    """Return `status`, unless it is that of an earlier preview. A new one starts empty."""
+    expiry = stored_expiry(view, target.stack)
+    if expiry is None or target.volume not in expiry.volumes or status.made_at is None:
+        return status
+    return BackupStatus(id=status.id) if status.made_at < expiry.created_at else status
+
+
 def _to_save(view: View, target: CoveredVolume, may_be_empty: Collection[str]) -> BackupVolume:
     status = view.get(BackupStatus, target.name) or BackupStatus(id="")
+    status = _without_namesake(view, target, status)
     return BackupVolume(
         name=target.volume,
         saved_as=target.name if target.replicated else "",

@@ -10,12 +10,13 @@ from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, NotFound
 from common.model.access_control import AccessRole, Caller
 from common.model.backups import CLUSTER, BackupPlan, BackupPlanCreate, BackupStatus, backup_version
-from common.model.base import to_json
+from common.model.base import Annotations, to_json
 from common.model.caller_context import acting_as
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeState
 from common.model.service import Service
+from common.model.stack import Stack, StackExpiry
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
 from common.protocol.local_volumes import SET_ASIDE
@@ -27,6 +28,7 @@ from manager.diagnosis.checks import diagnose
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support import build
 from tests.support.fakes.idle_monitor import idle_monitor
+from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.orchestrator.conftest import full_world
 from tests.unit.manager.volume_operations.disks import disks, other
@@ -341,6 +343,18 @@ async def test_a_volume_that_is_created_again_does_not_hide_the_earlier_one(disk
         Conflict, match=f"earlier files, add --version {backup_version(good.made_at)}"
     ):
         await nodes.restore("db")
+
+
+async def test_a_preview_starts_empty_without_a_word_about_its_namesake(disks, nodes):
+    await disks.create("pr_db", "pr_data", labels={STACK: "pr"})
+    await nodes.enable()
+    nodes.sizes["pr_data"] = 50_000_000
+    assert await nodes.run() == ""
+    await disks.rest()
+    expiry = StackExpiry(created_at=LoopClock().now(), volumes=("pr_data",))
+    await disks.world.put(Stack(id="again", spec=Annotations(name="pr"), expiry=expiry))
+    nodes.sizes["pr_data"] = 0
+    assert (await nodes.run("pr_db"), nodes.why()) == ("", set())
 
 
 async def test_the_dump_of_a_service_s_own_job_is_not_written_twice(disks, nodes):
