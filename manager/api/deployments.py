@@ -344,6 +344,8 @@ class Deployments:
         target = _rollback_target(tx, stack, request)
         proposal = self._prepare_rollback(tx, target, request)
         review = losses.review_proposal(tx, proposal)
+        if is_automatic:
+            data_losses.check_automatic_rollback(tx, review.spec)
         _free_proxy_ports(tx, review.spec)
         # The specs of `target` were authorized, but not with other variables.
         sent = request.stack.inputs if request.stack is not None else None

@@ -37,7 +37,7 @@ from manager.access.label_permissions import without_sources
 from manager.api import admission, ingress_network, service_warnings
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
-from manager.deployments import version_changes
+from manager.deployments import data_losses, version_changes
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update
 from manager.orchestrator.cron_jobs import start_next_run
@@ -49,6 +49,7 @@ from manager.specs import defaults, extensions, revisions
 from manager.specs.backup_job_names import backup_job_name, restore_job_name
 from manager.specs.local_volumes import max_concurrent_tasks, volume_mounts
 from manager.store.store import Store, Tx, View
+from manager.volume_rules import replica_changes, stack_boundaries
 
 PREDEFINED = ("bridge", "host", "none", "null")
 _STEPS_A_VOLUME = 200
@@ -213,7 +214,7 @@ class Services:
                 changed = _rolled_back(tx, service, rollback_to, now)
                 check_no_conflicting_run(tx, service, changed)
                 changed = _run_again(changed, now, forced=False)
-                tx.put(_with_credentials(changed, service, auth, auth_from))
+                _store_change(tx, service, _with_credentials(changed, service, auth, auth_from))
             else:
                 changed = store_service_update(tx, service, spec, now, auth, auth_from)
             check_no_conflicts(tx, changed)
@@ -276,6 +277,7 @@ def store_new_service(
     full = admission.resolve_spec(tx, spec)
     first = revisions.initial_revision(current_author(), now)
     made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
+    _check_volumes(tx, None, made)
     return tx.put(made if auth is None else pull_credentials.with_credentials(made, auth))
 
 
@@ -300,7 +302,19 @@ def store_service_update(
     if changed is not service:
         forced = service.spec.task_template.force_update != spec.task_template.force_update
         changed = _run_again(changed, now, forced=forced)
-    return tx.put(_with_credentials(changed, service, auth, auth_from))
+    return _store_change(tx, service, _with_credentials(changed, service, auth, auth_from))
+
+
+def _store_change(tx: Tx, old: Service, new: Service) -> Service:
+    _check_volumes(tx, old, new)
+    stored = tx.put(new)
+    replica_changes.gather_at_home(tx, stored)
+    return stored
+
+
+def _check_volumes(tx: Tx, old: Service | None, new: Service) -> None:
+    stack_boundaries.claim_volumes(tx, old, new)
+    replica_changes.check_database_scale(tx, old, new)
 
 
 def _with_credentials(
@@ -360,6 +374,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     full = admission.resolve_spec(tx, revisions.rollback_spec(service, spec), service.id)
     if (stack := version_changes.as_stack(tx, full)) is not None:
         version_changes.check_rollback(tx, stack)
+        data_losses.check_service_rollback(tx, service, stack)
     cause = "rollback" if to is None else f"rollback to {to}"
     changed = revisions.with_new_revision(service, full, cause, now, current_author())
     changed = replace(changed, previous_spec=service.spec)

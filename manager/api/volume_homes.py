@@ -155,7 +155,8 @@ def _concerned(
         ]
     elif not is_a_choice:
         groups = {tuple(u for u in copy.users if view.has(Service, name=u)) for copy in used}
-        if len(groups - {()}) > 1 and not record.is_shared:
+        stacks = {consumers.service_stack(one.spec) for one in services}
+        if len(groups - {()}) > 1 and (len(stacks) > 1 or not record.is_shared):
             places = sorted(f"{user} on {copy.hostname}" for copy in used for user in copy.users)
             raise Conflict(
                 f"several volumes are named {volume} ({', '.join(places)}); choose one with "

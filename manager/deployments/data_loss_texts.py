@@ -45,6 +45,21 @@ class DataLossTexts:
         keep = f"{self._mount_again(old)}, and leave the server's data directory as it was"
         return Loss(kind=DATA, subject=_subject(old), text=text, keep=keep)
 
+    def excluded(self, old: DataMount) -> Loss:
+        """Describe that the constraints of its service keep it from the nodes that have `old`."""
+        text = f"the constraints of {old.service} make it start without {self._data(old)}"
+        keep = "to keep the data, leave the constraints as they were, or move the volume first"
+        return Loss(kind=DATA, subject=_subject(old), text=text, keep=keep)
+
+    def ignored_options(self, old: DataMount) -> Loss:
+        """Describe that only the nodes without `old` would apply its new options."""
+        text = (
+            f"options and drivers count only for a new volume, so on any other node {old.service} "
+            f"starts without {self._data(old)}"
+        )
+        keep = "to keep the data, remove the options; or use them for a new volume, and copy it"
+        return Loss(kind=DATA, subject=_subject(old), text=text, keep=keep)
+
     def _data(self, old: DataMount) -> str:
         text = f"the data of {_describe(old)}"
         if copies := records.existing_copies(records.get(self._view, old.record)):

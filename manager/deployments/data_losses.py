@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from common.compose.renamed_volumes import RENAMED_VOLUMES, encode_renames
-from common.model.deployment import FAILED, Loss
+from common.errors import Conflict
+from common.model.deployment import FAILED, Deployment, Loss
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
 from common.model.task import Task, TaskState
@@ -25,7 +26,10 @@ from manager.deployments.data_mounts import (
     describe_stack_data,
     read_renames,
 )
+from manager.queries import nodes
 from manager.queries.stacks import stack_objects
+from manager.specs import local_volumes
+from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 from manager.volume_rules import consumers, records
 
@@ -38,13 +42,51 @@ def find(view: View, spec: StackSpec, *, prune: bool, is_rollback: bool) -> list
         *comparison.replaced_volumes(),
         *(() if is_rollback else comparison.earlier_volumes()),
         *comparison.moved_databases(is_rollback=is_rollback),
+        *comparison.swapped_state(is_rollback=is_rollback),
         *comparison.volumes_left_earlier(),
+        *comparison.excluded_homes(),
+        *(() if is_rollback else comparison.ignored_options()),
     ):
         losses.setdefault(loss.subject, loss)
     if is_rollback:  # it has no flags, and no compose file to change
         keep = "to keep the data, deploy that version's files with the present volumes instead"
         return [replace(loss, keep=keep) for loss in losses.values()]
     return list(losses.values())
+
+
+def check_service_rollback(view: View, service: Service, spec: StackSpec) -> None:
+    """Raise Conflict if `service` has served with a database that its earlier `spec` lacks."""
+    status = service.update_status
+    if status is not None and status.state in ("updating", "paused"):
+        return
+    for old in _Comparison(view, spec, prune=False).state_left_by_rollback():
+        if old.service == service.spec.name:
+            raise Conflict(
+                f"service {old.service} would go on without its data in volume {old.record}, so "
+                f"nothing was changed; to go back anyway: shoal stack rollback {spec.name}"
+            )
+
+
+def check_automatic_rollback(view: View, spec: StackSpec) -> None:
+    """Raise Conflict if `spec` takes a volume from a database that had it before the failure.
+
+    The sender has asked to undo the failed deployment, but not an earlier one that it skips.
+    """
+    earlier = history.list_deployments(view, spec.name)[1:]
+    for old in _Comparison(view, spec, prune=True).state_left_by_rollback():
+        if any(_has_served_with(deployment, old) for deployment in earlier):
+            raise Conflict(
+                f"{old.service} would go on without its data in volume {old.record}; to go back "
+                f"anyway: shoal stack rollback {spec.name}"
+            )
+
+
+def _has_served_with(deployment: Deployment, mount: DataMount) -> bool:
+    if not any(step.name == mount.service and step.is_ready for step in deployment.steps):
+        return False
+    stack = contents.unpack(deployment).stack
+    mounts = describe_stack_data(stack.services, stack.labels).mounts
+    return any((one.service, one.place) == (mount.service, mount.place) for one in mounts)
 
 
 def warnings(view: View, spec: StackSpec) -> list[str]:
@@ -107,8 +149,9 @@ class _Comparison:
         self._stack = spec.name
         labels = _stored_labels(view, spec.name)
         deployed = _serving_specs(view, spec.name)
-        given = {service.name for service in spec.services}
-        unpruned = [service for service in deployed if not prune and service.name not in given]
+        self._deployed = {service.name: service for service in deployed}
+        self._given = {service.name: service for service in spec.services}
+        unpruned = [one for one in deployed if not prune and one.name not in self._given]
         self._before = describe_stack_data(deployed, labels)
         self._after = describe_stack_data([*spec.services, *unpruned], spec.labels)
         self._texts = DataLossTexts(view, spec.name, labels, self._after)
@@ -191,14 +234,81 @@ class _Comparison:
 
     def moved_databases(self, *, is_rollback: bool) -> Iterator[Loss]:
         """Yield the data that a database leaves, also for another directory of the same volume."""
+        for mount, new in self._moved_databases(is_rollback=is_rollback):
+            yield self._texts.moved_database(mount, new)
+
+    def _moved_databases(self, *, is_rollback: bool) -> Iterator[tuple[DataMount, Database]]:
         for old in self._before.databases:
             if old.mount is None or not self._holds_data(old.mount):
                 continue
-            if any(new.place == old.place for new in self._after.databases):
+            # It is no comfort that another service gets the files: clients know this one's name.
+            successors = [new for new in self._after.databases if self._is_same_server(old, new)]
+            if any(new.place == old.place for new in successors):
                 continue
-            for new in self._after.databases:
-                if self._is_same_server(old, new) and (is_rollback or self._leaves_data(old, new)):
-                    yield self._texts.moved_database(old.mount, new)
+            for new in successors:
+                if is_rollback or self._leaves_data(old, new):
+                    yield old.mount, new
+
+    def swapped_state(self, *, is_rollback: bool) -> Iterator[Loss]:
+        """Yield the data that any stateful service leaves for a volume of an earlier deployment."""
+        for old, new in self._swapped_state():
+            earlier = (mount for data in self._history for mount in data.mounts)
+            if is_rollback or any(mount.place == new.place for mount in earlier):
+                yield self._texts.replaced(old, new)
+
+    def _swapped_state(self) -> Iterator[tuple[DataMount, DataMount]]:
+        for old in self._before.mounts:
+            if not old.is_state or not self._holds_data(old):
+                continue
+            if any(one.place == old.place for one in self._keeping_databases(old)):
+                continue
+            new = self._find_successor(old)
+            if new is not None and new.record and new.place != old.place:
+                yield old, new
+
+    def _keeping_databases(self, old: DataMount) -> Iterator[DataMount]:
+        """Yield the mounts in which the service of `old` is known to have its database later."""
+        found = (new.mount for new in self._after.databases if new.service == old.service)
+        return filter(None, found)
+
+    def state_left_by_rollback(self) -> Iterator[DataMount]:
+        """Yield the mounts whose data a stateful service would lack."""
+        yield from (old for old, _ in self._moved_databases(is_rollback=True))
+        yield from (old for old, _ in self._swapped_state())
+
+    def excluded_homes(self) -> Iterator[Loss]:
+        """Yield the volumes whose nodes a new constraint excludes, unless that is refused anyway.
+
+        Users copy the directory of a bind mount themselves, which no node reports.
+        """
+        staying = {(mount.service, mount.place) for mount in self._after.mounts}
+        for old in self._before.mounts:
+            if old.is_bind or (old.service, old.place) not in staying:
+                continue
+            before, after = self._deployed[old.service], self._given.get(old.service)
+            if after is None or constraints(after.task_template) == constraints(
+                before.task_template
+            ):
+                continue
+            is_per_node = local_volumes.is_on_each_node(Service(id="", spec=after), old.record)
+            if old.driver or not self._holds_data(old) or (is_per_node and not old.is_state):
+                continue
+            if self._reaches_files(before, old) and not self._reaches_files(after, old):
+                yield self._texts.excluded(old)
+
+    def ignored_options(self) -> Iterator[Loss]:
+        """Yield the volumes that get options or a driver: tasks would not stay with them."""
+        mounted = {(new.service, new.record) for new in self._after.mounts if new.driver}
+        for old in self._before.mounts:
+            is_changed = old.driver is None and (old.service, old.record) in mounted
+            if is_changed and self._holds_data(old):
+                yield self._texts.ignored_options(old)
+
+    def _reaches_files(self, spec: ServiceSpec, mount: DataMount) -> bool:
+        copies = records.existing_copies(records.get(self._view, mount.record))
+        return any(
+            nodes.constraints_allow(self._view, copy.node_id, spec.task_template) for copy in copies
+        )
 
     def volumes_left_earlier(self) -> Iterator[Loss]:
         """Yield the volumes that lost their service earlier, which now returns with empty ones."""
@@ -282,7 +392,9 @@ class _Comparison:
         is_renamed = (
             old.service not in self._after.services and new.service not in self._before.services
         )
-        return old.kind == new.kind and (old.service == new.service or is_renamed)
+        if old.kind != new.kind:  # another server may read the same files
+            return old.service == new.service and old.place[0] != new.place[0]
+        return old.service == new.service or is_renamed
 
     def _leaves_data(self, old: Database, new: Database) -> bool:
         """Whether `new` gets no volume, or other files, as an old checkout would bring back."""

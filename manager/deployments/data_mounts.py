@@ -34,6 +34,7 @@ class DataMount(NamedTuple):
     is_file: bool = False
     is_writable: bool = False
     is_cache: bool = False  # the service's label allows it to start without the files
+    is_state: bool = False  # a stateful service may have its data there
     driver: DriverConfig | None = None
 
     @property
@@ -107,6 +108,7 @@ def _data_mounts(spec: ServiceSpec, container: ContainerSpec) -> Iterator[DataMo
     entries = {_target(entry.target): entry for entry in project_mounts.from_spec(container)}
     names = local_volumes.sources_by_mount_path(Service(id="", spec=spec))
     is_cache = extensions.parse_stored(spec).volumes == local_volumes.ANYWHERE
+    state = classify_spec(spec).data_mounts
     for target, entry in entries.items():
         if entry.kind == "copy":
             yield DataMount(spec.name, images, target, path=entry.source)
@@ -125,6 +127,7 @@ def _data_mounts(spec: ServiceSpec, container: ContainerSpec) -> Iterator[DataMo
             path=entries[target].source if target in entries else "",
             is_writable=not mount.read_only,
             is_cache=is_cache,
+            is_state=mount in state,
             driver=_driver(mount),
         )
 

@@ -19,7 +19,7 @@ from manager.queries.stacks import stack_names
 from manager.specs import local_volumes
 from manager.store.node_version_checks import EXPIRY, check_manager_releases
 from manager.store.view import Tx, View
-from manager.volume_rules import consumers, records
+from manager.volume_rules import consumers, records, stack_boundaries
 
 _LIFETIME_MIN_S = 60
 _LIFETIME_MAX_S = 365 * 24 * 3600
@@ -63,6 +63,8 @@ def after_deployment(
         expiry = replace(expiry or StackExpiry(created_at=now), at=at, left_s=lifetime_s)
     if expiry is None:
         return None
+    for service in map(_as_service, spec.services):  # a preview is no stack's new name
+        stack_boundaries.check_inherits_nothing(view, service)
     defined, external = _mounted_volumes(spec)
     created = {name for name in defined if _is_unknown(view, name)}
     return replace(expiry, volumes=tuple(sorted({*expiry.volumes, *created} - external)))

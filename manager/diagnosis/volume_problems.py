@@ -23,7 +23,15 @@ from manager.specs.backup_job_names import backup_job_name
 from manager.specs.local_volumes import VolumeScope
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
-from manager.volume_rules import consumers, homes, records, remedies, sharing, spare_volumes
+from manager.volume_rules import (
+    consumers,
+    homes,
+    records,
+    remedies,
+    sharing,
+    spare_volumes,
+    stack_boundaries,
+)
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.nodes_with_copies import is_moved_by_constraints, node_name_for_copy
 from manager.volume_rules.remedies import SHOWN_MAX
@@ -40,7 +48,10 @@ def check_waiting_task(view: View, service: Service, task: Task) -> Problem | No
             return None
     if service.volume_move is not None and task.status.reason is Reason.VOLUME_MOVING:
         return None
-    for other, volume in homes.writer_conflicts(view, service, task).values():
+    for foreign in stack_boundaries.foreign_volumes(view, service, task):
+        return Problem.for_service(service, foreign.waiting_reason, stack_boundaries.REMEDY)
+    remote = filter(None, [homes.remote_writer(view, service, task)])
+    for other, volume in (*remote, *homes.writer_conflicts(view, service, task).values()):
         if task.status.blocking_resource == volume and task.status.reason is not Reason.VOLUME_HOME:
             reason = homes.writer_conflict_reason(other, volume)
             return Problem.for_service(

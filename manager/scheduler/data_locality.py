@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
-from common.model.volume import VolumeRecord, is_bind_record_name
+from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries import group_majority
 from manager.queries.held_specs import held_specs
@@ -24,6 +24,7 @@ from manager.volume_rules import (
     record_updates,
     records,
     sharing,
+    stack_boundaries,
 )
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.nodes_with_copies import is_moved_by_constraints
@@ -36,7 +37,7 @@ def choose_node_with_data(
 
     The homes of its volumes are written in `tx`. Return None if nothing ties the task to a node.
     """
-    if cause := _waits_for_move(tx, service, task) or _waits_for_leaver(tx, service, task):
+    if cause := _waits_for_move(tx, service, task) or _waits_anywhere(tx, service, task):
         return "", cause
     found = homes.locate_all(tx, service, task.slot, task.spec)
     tracked = sharing.volume_records_for_slot(tx, service, task.slot, task.spec)
@@ -64,7 +65,7 @@ def volume_writer_conflict(view: View, task: Task, node_id: str) -> Cause:
     service = view.get(Service, task.service_id)
     if service is None or not local_volumes.has_local_data(task.spec):
         return NO_CAUSE
-    if cause := _waits_for_leaver(view, service, task):
+    if cause := _waits_anywhere(view, service, task):
         return cause
     writer = homes.writer_conflicts(view, service, task).get(node_id)
     return _waits_for_writer(*writer) if writer is not None else NO_CAUSE
@@ -144,6 +145,7 @@ def _place_at_home(
         if (result := _place_as_before(view, nodes, service, task, last, now)) is not None:
             return result
         preferences += _with_sharers(view, nodes, service) if found else ()
+        preferences += _with_files_of_replicas(view, nodes, service, task)
     for preferred in preferences:
         among = [info for info in preferred if info.id not in unfit]
         if among and (placed := _place(view, nodes, task, now, among)[0]):
@@ -187,6 +189,8 @@ def _may_leave(
         return False  # the leader is new
     if len(ids) != 1 or _is_rebalanced(view, task) or placement_blocker(view, min(ids), task.spec):
         return True
+    if _has_replica_at(view, service, task, ids):
+        return False  # their files would be split
     # `cause` comes from `nodes`, which may lag behind `view`. The unread event brings a retry.
     if not any(info.node is not None and is_ready(info.node) for info in _infos(nodes, ids)):
         return False
@@ -202,6 +206,16 @@ def _may_leave(
         and (other.status.state.on_node or nodes.has_task(other.id))
         and not (starts_first and other.desired_state.to_run)
         for other in before
+    )
+
+
+def _has_replica_at(view: View, service: Service, task: Task, ids: set[str]) -> bool:
+    """Whether another slot runs on one of these nodes with a volume that `task` has to share."""
+    own = set(sharing.pinned_volumes(view, service, task.slot, task.spec))
+    return task.slot > 1 and any(
+        not own.isdisjoint(sharing.pinned_volumes(view, service, other.slot, other.spec))
+        for other in view.find(Task, service_id=service.id)
+        if other.slot != task.slot and other.node_id in ids and is_placed(other)
     )
 
 
@@ -307,6 +321,21 @@ def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list
         yield allowed
 
 
+def _with_files_of_replicas(
+    view: View, nodes: NodeSet, service: Service, task: Task
+) -> Iterator[list[NodeInfo]]:
+    """Yield the nodes with the files of spread replicas, so that a new one does not start empty."""
+    if _before(view, task) is not None:
+        return
+    name = consumers.consumer_name(service)
+    for record, _ in sharing.volume_records_for_slot(view, service, task.slot, task.spec):
+        if sharing.shares_by_default(view, service, record):
+            own = (copy for copy in records.copies_in_use(view, record) if name in copy.users)
+            ids = {copy.node_id for copy in (*own, *record.copies_in_state(CopyState.FOUND))}
+            if len(ids) > 1:
+                yield _infos(nodes, ids)
+
+
 def _add_note(cause: Cause, notes: Iterable[Cause]) -> Cause:
     """Return `cause` with one of `notes`, always the same one."""
     note = min(notes, key=lambda one: one.text, default=None)
@@ -337,6 +366,15 @@ def _waits_for_move(view: View, service: Service, task: Task) -> Cause:
             if other.id == service.id or at in (move.source, move.destination):
                 return Cause(Reason.VOLUME_MOVING, move.waiting_reason)
     return NO_CAUSE
+
+
+def _waits_anywhere(view: View, service: Service, task: Task) -> Cause:
+    """Return why `task` must not have one of its volumes now, on whichever node."""
+    for foreign in stack_boundaries.foreign_volumes(view, service, task):
+        return Cause(Reason.VOLUME_HOME, foreign.waiting_reason, foreign.name)
+    if (writer := homes.remote_writer(view, service, task)) is not None:
+        return _waits_for_writer(*writer)
+    return _waits_for_leaver(view, service, task)
 
 
 def _waits_for_leaver(view: View, service: Service, task: Task) -> Cause:

@@ -13,7 +13,7 @@ from manager.control.chunked_iteration import for_each_in_chunks
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_rules import consumers
+from manager.volume_rules import consumers, stack_boundaries
 
 PER_PASS = 200
 
@@ -25,7 +25,8 @@ def owner_stack(view: View, record: VolumeRecord) -> str | None:
     """
     defining, borrowing = set[str](), set[str]()
     for service in consumers.services_mounting(view, record.id, removed=True):
-        if stack := consumers.service_stack(service.spec):
+        stack = consumers.service_stack(service.spec)
+        if stack and not stack_boundaries.is_kept_out(view, service, record.id):
             slot = local_volumes.first_slot_mounting(service, record.id) or 0
             for mount in local_volumes.mounts_of_volume(service, record.id, slot, None):
                 labels = mount.volume_options.labels if mount.volume_options else {}

@@ -8,6 +8,8 @@ or the user chose it. While files are split, stale or lost, `shoal why` says so.
   records          reads and writes the records; `legacy_format` reads what 0.3.0 has stored
   consumers        which services mount a volume, and which of them would be a second writer
   sharing          which tasks have to run where the files are
+  stack_boundaries keeps a second stack from the same file away from the first one's volumes
+  replica_changes  refuses a database's second server, and brings replicas to the home
   homes            where that is, and why a task waits
   record_updates   what a placed task, or the user's choice, does to a record
   node_reports     what a node's report does to a record, and which mark the node gets

@@ -233,6 +233,7 @@ def _check_sharing(
             was_one
             and data_risks.has_several_writers(service, volume)
             and records.existing_copies(record)
+            and not sharing.shares_by_default(view, service, record)
         ):
             yield Problem.for_service(
                 service, data_risks.SEVERAL_WRITERS + volume, "run a database with one replica"

@@ -11,7 +11,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_bind_record_name
-from common.volumes import service_kind
+from common.volumes import database_table, service_kind
 from common.volumes.service_kind import ServiceKind
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
@@ -19,6 +19,13 @@ from manager.store.view import View
 
 _FOR_DATA = re.compile(r"data|db\b|^/var/lib/|^/bitnami/")  # usual targets for a server's data
 _FOR_SETTINGS = re.compile(r"^/(etc|run|var/run)/|/(certs|certificates|ssl|tls|secrets)(/|$)")
+# Equal replicas of the other known databases can find each other, and copy their data.
+_LONE = (
+    database_table.POSTGRESQL,
+    database_table.MYSQL,
+    database_table.MONGODB,
+    database_table.REDIS,
+)
 
 
 def consumer_name(service: Service) -> str:
@@ -244,6 +251,19 @@ def has_database_on_volume(service: Service, volume: str) -> bool:
     return data is not None and data.mount in writable_mounts(
         service, volume_record_name(service, volume)
     )
+
+
+def is_server_on_volume(service: Service, volume: str) -> bool:
+    """Whether `service` is stateful and may have its data in `volume`, which takes one writer."""
+    data_mounts = service_kind.classify_service(service).data_mounts
+    return any(mount in data_mounts for mount in writable_mounts(service, volume))
+
+
+def is_lone_server(service: Service, volume: str) -> bool:
+    """Whether `is_server_on_volume` holds, and further replicas would not join that server."""
+    kind = service_kind.classify_service(service)
+    is_lone = kind.database in _LONE if kind.database is not None else kind.is_database_server
+    return is_lone and is_server_on_volume(service, volume)
 
 
 def _source(mount: Mount) -> str:

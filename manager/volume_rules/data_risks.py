@@ -30,6 +30,7 @@ from manager.volume_rules.remedies import (
 from manager.volume_rules.sharing import SharingMode
 
 SEVERAL_WRITERS = "has several replicas that all write to the files of volume "
+_GUIDE = "docs/guides/volumes.md"
 
 
 def find_volume_hazards(view: View, service: Service) -> Iterator[Problem]:
@@ -170,7 +171,8 @@ def _split_problem(
     for at in homes.locate_all(view, service, 1):
         if extension_labels.BACKUP in service.spec.labels and at.volume == record.id and at.node_id:
             reasons += (f"its backups have only the files on {at.hostname}",)
-    if len(ways) > 1 and has_several_writers(service, record.id):
+    is_meant = sharing.shares_by_default(view, service, record)
+    if len(ways) > 1 and has_several_writers(service, record.id) and not is_meant:
         reasons += ("after set-home, all replicas write to one directory: scale a database to 1",)
     return Problem.for_service(service, text, join_remedies(OR, ways), reasons, "warning")
 
@@ -252,13 +254,14 @@ def _stale_copy_problem(
     ways = ways or ["start empty: " + command("volume", "forget", volume)]
     policy = command("swarm", "update", "--volumes", "home")
     wait = ". To let tasks wait for their files from now on: " + policy
+    rescue = f". To list or copy them first, see {_GUIDE}"
     return Problem.for_service(
         service,
         text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "
         f"{format_node_names(left[:SHOWN_MAX])}",
         reasons=(why, *map(describe_copy, (now, *left)[:SHOWN_MAX])),
         remedy=join_remedies(OR, ways if may_leave else reversed(ways))
-        + (wait if may_leave else ""),
+        + (wait if may_leave else rescue),
         severity="error" if may_leave else "warning",
     )
 
@@ -301,7 +304,8 @@ def _check_replicas(view: View, service: Service, record: VolumeRecord) -> Itera
         return
     # A move, a restore, set-home or a removed service has left one directory for all replicas.
     is_alone = kind is SharingMode.ONE and not sharing.services_sharing(view, service, volume)
-    if is_alone and has_several_writers(service, volume):
+    is_meant = sharing.shares_by_default(view, service, record)
+    if is_alone and has_several_writers(service, volume) and not is_meant:
         yield Problem.for_service(
             service,
             SEVERAL_WRITERS + volume,

@@ -298,6 +298,34 @@ def conflicting_writers(
                     yield copy.node_id, other
 
 
+def remote_writer(view: View, service: Service, task: Task) -> tuple[Service, str] | None:
+    """Return the database server that runs on a volume of `task` that has no home, and the volume.
+
+    The files may be the same on all nodes. A service that has had a task with them goes on.
+    """
+    for volume in local_volumes.task_volumes(service, task.slot, task.spec):
+        name = volume.name
+        is_local = volume.is_plain and not records.is_remote_storage(records.get(view, name))
+        if is_local or volume.scope in (VolumeScope.NODE, VolumeScope.TASK):
+            continue
+        if not consumers.has_database_on_volume(service, name) or _is_in_memory(service, name):
+            continue
+        if any(map(nodes.was_ever_placed, consumers.tasks_mounting(view, service, name))):
+            continue
+        others = filter(consumers.is_always_on, consumers.services_mounting(view, name))
+        for other in consumers.duplicate_services(name, service, others):
+            has_started = any(map(nodes.was_ever_placed, view.find(Task, service_id=other.id)))
+            if has_started and not sharing.have_disjoint_constraints(view, task.spec, other):
+                return other, name
+    return None
+
+
+def _is_in_memory(service: Service, volume: str) -> bool:
+    given = (mount.volume_options for mount in consumers.writable_mounts(service, volume))
+    drivers = (options.driver_config for options in given if options is not None)
+    return any(driver is not None and driver.options.get("type") == "tmpfs" for driver in drivers)
+
+
 def has_duplicate_service(view: View, service: Service, task: Task) -> bool:
     """Whether another service would run the program of `task` on its files, if they met."""
     names = _names(service, task)

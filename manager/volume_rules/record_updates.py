@@ -6,12 +6,20 @@ from msgspec.structs import replace
 
 from common.model.node import Node
 from common.model.service import Service
+from common.model.stack import Stack
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from manager.queries import nodes
 from manager.specs.local_volumes import HOME
 from manager.store.view import Tx, View
-from manager.volume_rules import consumers, homes, newer_copies, records, sharing
+from manager.volume_rules import (
+    consumers,
+    homes,
+    newer_copies,
+    records,
+    sharing,
+    stack_boundaries,
+)
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.sharing import SharingMode
 
@@ -68,6 +76,7 @@ def record_running_task(tx: Tx, service: Service, task: Task) -> None:
 def _used(
     view: View, record: VolumeRecord, service: Service, task: Task, node: Node, *, may_be_home: bool
 ) -> VolumeRecord:
+    is_shared = record.is_shared or _is_one_directory(view, service, record, task)
     for void in record.copies_in_state(USED):
         if void.node_id != node.id and records.has_no_needed_data(view, record, void):
             record = records.without_copy(record, void.node_id)
@@ -77,7 +86,8 @@ def _used(
     copy = record.find_copy(node.id) or replace(_new(node), is_missing=True)
     # A removed service that came back would otherwise know only its other copies.
     elsewhere = {user for one in record.copies if one != copy for user in one.users}
-    known = (user for user in copy.users if user in elsewhere or view.has(Service, name=user))
+    known = [user for user in copy.users if user in elsewhere or view.has(Service, name=user)]
+    known += _guests(view, service, record.id, copy)
     copy = replace(
         copy, state=USED, users=tuple(sorted({*known, consumers.consumer_name(service)}))
     )
@@ -95,8 +105,24 @@ def _used(
         key=record.key or task.id,
         # So it is higher than that of any earlier volume with this name.
         generation=record.generation or max(view.version, 1),
-        is_shared=record.is_shared or bool(sharing.services_sharing(view, service, record.id)),
+        is_shared=is_shared,
     )
+
+
+def _is_one_directory(view: View, service: Service, record: VolumeRecord, task: Task) -> bool:
+    """Whether further replicas of `service` have to come to the copy of `task`."""
+    if sharing.services_sharing(view, service, record.id):
+        return True
+    is_one = sharing.sharing_mode(view, service, record, task.spec) is SharingMode.ONE
+    return is_one and sharing.shares_by_default(view, service, record)
+
+
+def _guests(view: View, service: Service, volume: str, copy: VolumeCopy) -> list[str]:
+    """Return the users of `copy` that keep it from expiring with the stack of `service`."""
+    stack = consumers.service_stack(service.spec)
+    if not any(one.expiry and volume in one.expiry.volumes for one in view.find(Stack, name=stack)):
+        return []
+    return [user for user in copy.users if not user.startswith(f"{stack.lower()}_")]
 
 
 def _new(node: Node) -> VolumeCopy:
@@ -143,6 +169,24 @@ def _leave(
     return _raised(records.with_copy(record, new))
 
 
+def leave_other_copies(tx: Tx, service: Service, record: VolumeRecord, node_id: str) -> None:
+    """Store that all replicas of `service` use the copy on one node from now on."""
+    name = consumers.consumer_name(service)
+    own = [copy for copy in record.copies_in_state(USED) if name in copy.users]
+    others = [copy for copy in own if copy.node_id != node_id]
+    if not others or others == own:
+        return
+    for copy in others:
+        rest = (user for user in copy.users if user != name)
+        stay = tuple(user for user in rest if tx.has(Service, name=user))
+        if copy.is_lost and copy.is_missing and not stay:
+            record = records.without_copy(record, copy.node_id)
+            continue
+        record = records.with_copy(record, replace(copy, state=USED if stay else LEFT, users=stay))
+    is_kept = any(copy.node_id == record.home for copy in record.copies_in_state(USED))
+    records.put(tx, replace(_raised(record), home=record.home if is_kept else node_id))
+
+
 def _raised(record: VolumeRecord) -> VolumeRecord:
     generation = max(record.generation, record.latest) + 1
     return replace(record, generation=generation, latest=0)
@@ -172,6 +216,7 @@ def relocate(
         for service in consumers.services_mounting(tx, volume)
         if sharing.sharing_mode(tx, service, old) is not SharingMode.EACH
         and (not source or (consumers.consumer_name(service) not in elsewhere and is_of_home))
+        and not stack_boundaries.is_kept_out(tx, service, volume)
     ]
     names |= set(map(consumers.consumer_name, services))
     record = _given_up(tx, record, gone, names)

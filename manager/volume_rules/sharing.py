@@ -1,7 +1,7 @@
 """Decides which tasks have to run where the files of a volume are, and whether they wait."""
 
 import enum
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Placement, TaskSpec
 from common.model.volume import CopyState, VolumeRecord
+from manager.queries import nodes
 from manager.specs import constraint, defaults, extensions, local_volumes, update_order
 from manager.specs.local_volumes import ANYWHERE, HOME, SHARED, VolumeScope
 from manager.specs.outdated_tasks import constraints
@@ -23,8 +24,8 @@ class SharingMode(enum.Enum):
     """What the replicas of a service mean by the name of a volume."""
 
     ONE = enum.auto()  # one directory: all tasks run at the home
-    # Nobody has said it. Uploads need one directory, and a Galera cluster one on each node. So slot
-    # 1 runs at the home, and the others anywhere.
+    # Slot 1 runs at the home, and the others anywhere: outside of stacks, as in Swarm; if the file
+    # spreads them, or they have files on several nodes already; and for a database's servers.
     UNSAID = enum.auto()
     EACH = enum.auto()  # a directory on each node
 
@@ -65,6 +66,8 @@ def sharing_mode(
         for c in record.copies_in_state(CopyState.USED)
         if consumers.consumer_name(service) in c.users
     ]
+    if len(own) <= 1 and _stays_together(view, service, record, spec):
+        return SharingMode.ONE
     if record.is_bind_mount:  # only a directory that one replica had to itself has a home
         return SharingMode.UNSAID if own else SharingMode.EACH
     others = services_sharing(view, service, record.id)
@@ -75,6 +78,33 @@ def sharing_mode(
         return SharingMode.ONE
     is_written = others or consumers.writable_mounts(service, record.id, spec=spec)
     return SharingMode.UNSAID if is_written else SharingMode.EACH
+
+
+def shares_by_default(view: View, service: Service, record: VolumeRecord) -> bool:
+    """Whether replicas of `service` mean one directory by the volume, as they do under Compose."""
+    if not consumers.service_stack(service.spec) or record.copies_in_state(CopyState.MOUNTED):
+        return False
+    if consumers.is_server_on_volume(service, record.id):
+        return False
+    others = () if record.is_bind_mount else services_sharing(view, service, record.id)
+    return not colocation_blocker(view, service, others)
+
+
+def _stays_together(
+    view: View, service: Service, record: VolumeRecord, spec: TaskSpec | None
+) -> bool:
+    """Whether `shares_by_default` holds, and the replicas are not spread already."""
+    if not shares_by_default(view, service, record):
+        return False
+    if record.is_bind_mount:  # it may be on a file server, and the record notes only slot 1
+        tasks = filter(nodes.is_placed, consumers.tasks_mounting(view, service, record.id))
+        is_used = any(consumers.consumer_name(service) in copy.users for copy in record.copies)
+        return record.is_shared and is_used and all(t.node_id == record.home for t in tasks)
+    if record.is_shared:
+        return True
+    # Several copies that nobody has claimed are those of replicas, as after a move from Swarm.
+    copies = record.copies_in_state(CopyState.USED, CopyState.FOUND)
+    return len(copies) <= 1 and bool(consumers.writable_mounts(service, record.id, spec=spec))
 
 
 def _is_meant_for_each(service: Service, volume: str, spec: TaskSpec | None) -> bool:
@@ -206,9 +236,22 @@ def shared_during_update(view: View, service: Service, *, rollback: bool = False
 
 
 def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
-    """Store which volumes several of a stack's services mount, before the first one is placed."""
-    services = (Service(id="", spec=spec) for spec in specs)
-    volumes = (volume for service in services for volume in local_volumes.task_volumes(service, 1))
-    counts = Counter(v.name for v in volumes if v.is_plain and v.scope is VolumeScope.SERVICE)
-    for name in sorted(name for name in counts if counts[name] > 1):
-        records.put(tx, replace(records.get(tx, name), is_shared=True))
+    """Store which volumes of a stack are one directory, before its first task is placed.
+
+    These are the volumes of several services, and those that replicas can read only on one node.
+    """
+    users: dict[str, list[Service]] = defaultdict(list)
+    for service in (Service(id="", spec=spec) for spec in specs):
+        for volume in local_volumes.task_volumes(service, 1):
+            if volume.is_plain and volume.scope is VolumeScope.SERVICE:
+                users[volume.name].append(service)
+    for name, services in sorted(users.items()):
+        if len(services) > 1 or _reads_only_copy(tx, services[0], name):
+            records.put(tx, replace(records.get(tx, name), is_shared=True))
+
+
+def _reads_only_copy(view: View, service: Service, volume: str) -> bool:
+    if local_volumes.is_on_each_node(service, volume) or consumers.writable_mounts(service, volume):
+        return False
+    record = records.get(view, volume)
+    return len(records.existing_copies(record)) == 1 and shares_by_default(view, service, record)

@@ -31,8 +31,7 @@ def for_docker(image: str) -> dict[str, Any]:
     """Return the compose file and BACKUP_JOB for `docker stack deploy`, with `image` for the build.
 
     That command has no conditions in `depends_on`, so the migration is a job that is repeated until
-    the database answers. It also creates one service after the other, so the app needs a label:
-    its replicas would spread before the cluster knows that the worker shares their volume.
+    the database answers.
     """
     tree: dict[str, Any] = yaml.safe_load(COMPOSE_FILE.read_text())
     job = yaml.safe_load(BACKUP_JOB.read_text())
@@ -43,7 +42,6 @@ def for_docker(image: str) -> dict[str, Any]:
         service = tree["services"][name]
         del service["build"], service["depends_on"]
         service["image"] = image
-    tree["services"]["app"]["deploy"]["labels"] = {"shoal.volumes": "home"}
     del tree["services"]["migrate"]["restart"]
     again = {"condition": "on-failure", "delay": "1s"}
     tree["services"]["migrate"]["deploy"] = {"mode": "replicated-job", "restart_policy": again}

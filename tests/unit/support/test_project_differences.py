@@ -41,7 +41,7 @@ def test_a_migration_is_left_out_only_if_nothing_differs() -> None:
     assert keys([["value", "web", "2"]], FIRST, without) == ["ended migrate"]
 
 
-@pytest.mark.parametrize(("output", "faults"), [("", ["files web"]), ("shoal.volumes: home", [])])
-def test_split_files_need_their_warning(output: str, faults: list[str]) -> None:
-    split = FIRST | {"files web": ["a", "b"], "output": output}
-    assert keys([["replicas", "web", 2]], FIRST | {"files web": ["a b"] * 2}, split) == faults
+def test_no_warning_excuses_split_files() -> None:
+    split = FIRST | {"files web": ["a", "b"], "output": "shoal.volumes: home"}
+    together = FIRST | {"files web": ["a b"] * 2}
+    assert keys([["replicas", "web", 2]], together, split) == ["files web"]

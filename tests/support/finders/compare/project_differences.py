@@ -12,10 +12,7 @@ from tests.support.finders.compare.compose_files import Project, projects
 Seen = dict[str, Any]
 
 # The pattern for what differs, and that for the note which names it. \1 is the service.
-NAMED = (
-    (r"files \w+", r"shoal\.volumes: home"),
-    (r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),
-)
+NAMED = ((r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),)
 
 
 def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, Seen]) -> list[str]:

@@ -147,9 +147,7 @@ class Ledger:
         )
         if one.service != other.service:
             return one.role != other.role or "shared" in both.labels
-        # Services of a stack that share a volume have one directory, as in Compose.
-        is_meant = both.replicas or bool(both.labels) or len(self.consents) > 1
-        return one.slot != other.slot and is_meant
+        return one.slot != other.slot  # a stack's replicas have one directory, as in Compose
 
     # What the user does
 

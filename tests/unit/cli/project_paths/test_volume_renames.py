@@ -3,21 +3,26 @@
 import json
 import re
 import shlex
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
 
 from cli.client.errors import ApiError
 from common.compose.renamed_volumes import RENAMED_VOLUMES
+from common.errors import Conflict
 from common.model.base import to_builtins
+from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.stack import Stack
-from common.model.volume import CopyState, VolumeCopy
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.deployments import data_losses
 from manager.deployments.contents import snapshot_stack
 from manager.specs import local_volumes
 from manager.volume_rules import consumers, records
+from tests.support import build
 from tests.support.team import running_team
 
 PG = "/var/lib/postgresql/data"
@@ -221,6 +226,121 @@ def test_going_back_is_a_loss_except_in_a_rollback_of_an_application(team):
     for mount in ("d:/x", "d:/other"):
         said = deploy(team, {"db": f"a:{PG}", "web": mount}, fails=True)
         assert "without the data of volume s_c" in said
+
+
+def test_a_rollback_stops_though_another_service_gets_the_database(team):
+    deploy(team, {"db": f"a:{PG}"})
+    deploy(team, {"db": f"a:{PG}", "newdb": f"b:{PG}"})
+    deploy(team, {"db": f"b:{PG}"}, "--accept-losses")
+    assert "without the data of volume s_b" in team.run("stack rollback s", fails=True)
+    assert "shoal stack rollback s" in team.run("service rollback s_db", fails=True)
+    assert places(team) == {"s_b"}
+    team.run("stack rollback s --accept-losses")
+    assert places(team) == {"s_a", "s_b"}
+
+
+def test_two_databases_do_not_swap_their_volumes_unasked(team):
+    deploy(team, {"db": f"a:{PG}", "pg": f"b:{PG}"})
+    assert "s_a" in deploy(team, {"db": f"b:{PG}", "pg": f"a:{PG}"}, fails=True)
+
+
+def deploy_web(team, volume, *flags, fails=False, **settings):
+    web = {"image": "web:1", "volumes": [f"{volume}:/x"], "deploy": settings}
+    tree = {"services": {"web": web}, "volumes": {volume: {}}}
+    team.enter("checkout", {"compose.yaml": json.dumps(tree)})
+    said = team.run("stack deploy s", *flags, fails=fails)
+    team.update(write_data)
+    return said
+
+
+def test_the_label_makes_a_rollback_stop_as_for_a_database(team):
+    for volume in "ab":
+        deploy_web(team, volume, "--accept-losses", labels={"shoal.stateful": "on"})
+    assert "without the data of volume s_b" in team.run("stack rollback s", fails=True)
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_an_automatic_rollback_undoes_only_its_own_change_of_volume(team, has_served):
+    def failed(deployment):
+        if deployment.number == 1:
+            return deployment
+        steps = tuple(replace(step, is_ready=has_served) for step in deployment.steps)
+        return replace(deployment, state=FAILED, steps=steps)
+
+    deploy(team, {"db": f"a:{PG}"})
+    first = snapshot_stack(team.store.view(), "s")
+    deploy(team, {"db": f"b:{PG}", "web": ""}, "--accept-losses")
+    team.change(Deployment, failed)
+    data_losses.check_automatic_rollback(team.store.view(), first)
+    deploy(team, {"db": f"b:{PG}", "app": ""})
+    team.change(Deployment, failed)
+    with pytest.raises(Conflict, match="in volume s_b") if has_served else nullcontext():
+        data_losses.check_automatic_rollback(team.store.view(), first)
+
+
+def test_a_constraint_that_would_start_a_service_empty_needs_confirmation(team):
+    team.change(Cluster, lambda cluster: replace(cluster, waits_for_homes=False))
+    team.update(lambda tx: tx.put(build.node("m2", id="n2")))
+    deploy_web(team, "a")
+    deploy_web(team, "a", placement={"constraints": ["node.id==n2"]})
+    away = {"constraints": ["node.id!=n2"]}
+    assert "without the data of volume s_a" in deploy_web(team, "a", placement=away, fails=True)
+    deploy_web(team, "a", "--accept-losses", placement=away)
+
+
+def test_options_for_a_volume_with_files_need_confirmation(team):
+    deploy(team, {"web": "a:/x"})
+    options = {"driver_opts": {"type": "nfs", "device": ":/a"}}
+    assert "only for a new volume" in deploy(team, {"web": "a:/x"}, fails=True, a=options)
+    deploy(team, {"web": "a:/x"}, "--accept-losses", a=options)
+    assert "Nothing differs" in deploy(team, {"web": "a:/x"}, a=options)
+
+
+FIXED = {"name": "uploads"}
+
+
+@pytest.mark.parametrize("services", [{"web": "a:/x"}, {"db": f"a:{PG}"}])
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_second_stack_from_the_file_gets_only_an_external_volume(team, services, has_started):
+    deploy(team, services, a=FIXED)
+    if not has_started:
+        team.update(lambda tx: tx.delete(VolumeRecord, "uploads"))
+    for command in ("plan", "deploy"):
+        said = team.run(f"stack {command} staging", fails=True)
+        assert "volume uploads belongs to stack s," in said
+    assert "staging" not in team.run("stack ls")
+    deploy(team, services, stack="staging", a=FIXED | {"external": True})
+    deploy(team, services, stack="preview", a={})
+    deploy(team, services, a=FIXED)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "volume"),
+    [
+        ({"web": "a:/x"}, {"archive": "a:/x"}, FIXED),
+        ({"web": "a:/x:ro"}, {"web": "a:/x:ro"}, FIXED),
+        (
+            {"web": "a:/x"},
+            {"web": "a:/x"},
+            FIXED | {"driver_opts": {"type": "nfs", "device": ":/"}},
+        ),
+    ],
+    ids=["another file", "readers", "file server"],
+)
+def test_stacks_that_mean_to_share_a_name_go_on(team, first, second, volume):
+    deploy(team, first, a=volume)
+    deploy(team, second, stack="other", a=volume)
+
+
+def test_a_removed_stack_leaves_its_volume_to_a_new_name_but_to_no_preview(team):
+    services = {"web": "a:/x"}
+    deploy(team, services, a=FIXED)
+    team.run("stack rm s")
+    team.update(lambda tx: [tx.delete(Service, one.id) for one in tx.find(Service)])
+    said = deploy(team, services, "--expires", "7d", stack="pr", fails=True, a=FIXED)
+    assert "volume uploads belongs to stack s," in said
+    deploy(team, services, stack="store", a=FIXED)
+    assert "belongs to stack store," in deploy(team, services, stack="pr", fails=True, a=FIXED)
 
 
 def test_the_volume_of_a_failed_deployment_is_not_one_to_go_back_to(team):

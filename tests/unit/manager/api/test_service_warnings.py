@@ -39,14 +39,14 @@ async def said(world: World, service: Service, running: Service | None = None) -
 @pytest.mark.parametrize(
     ("settings", "is_split"),
     [
-        ({}, True),
+        ({}, False),  # in a stack, they share it
         ({"mount": replace(MEDIA, read_only=True)}, False),  # nobody writes to it
         ({"replicas": 1}, False),
         ({"global_": True}, False),
         ({"labels": {}}, True),
         ({"labels": STACK | {extension_labels.VOLUMES: "home"}}, False),
         ({"labels": STACK | {extension_labels.VOLUMES: "anywhere"}}, False),
-        ({"constraints": ["node.id == n1"]}, True),
+        ({"labels": {}, "constraints": ["node.id == n1"]}, True),
         ({"mount": replace(MEDIA, source="media-{{.Task.Slot}}")}, False),
         ({"mount": replace(MEDIA, volume_options=ON_A_SERVER)}, False),
     ],

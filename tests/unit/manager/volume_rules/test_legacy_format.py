@@ -82,7 +82,7 @@ async def test_a_split_stack_keeps_its_placement_and_is_told(disks: Disks) -> No
     assert "has different files in its volume uploads on n1, n2 and n3" in disks.why(web)
 
 
-async def test_the_label_home_does_not_choose_among_split_files(disks: Disks) -> None:
+async def test_the_label_home_names_the_split_files_that_stay_behind(disks: Disks) -> None:
     async with data_of_release(disks):
         web = await disks.create("web", "uploads", replicas=2)
         worker = await disks.create("worker", "uploads")
@@ -90,8 +90,8 @@ async def test_the_label_home_does_not_choose_among_split_files(disks: Disks) ->
     places = disks.where(web), disks.where(worker)
     await disks.update(web, labels={STACK: "shop", VOLUMES: "home"})
     await disks.update(web)
-    assert (disks.where(web), disks.where(worker)) == places
-    assert "has different files" in disks.world.services.warnings(web.id)[0]
+    assert (disks.where(web), disks.where(worker)) == ([places[0][0]] * 2, places[1])
+    assert f"uploads are on {places[0][1]}" in disks.world.services.warnings(web.id)[0]
     await disks.homes.set("uploads", places[0][1])
     await disks.rest()
     assert (disks.where(web) + disks.where(worker), disks.why(web)) == ([places[0][1]] * 3, "")

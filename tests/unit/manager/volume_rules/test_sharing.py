@@ -145,6 +145,18 @@ async def test_a_waiting_global_task_reserves_nothing(disks: Disks) -> None:
     assert (disks.where(new), disks.where(web)) == ([], ["n2"])
 
 
+async def test_a_second_server_on_nfs_waits_on_any_node(disks: Disks) -> None:
+    nfs = replace(VOLUME, mounts=(replace(VOLUME.mounts[0], volume_options=ON_A_SERVER),))
+    old, _, _ = await start(disks, (SAME, nfs, app()))
+    new = await disks.world.create("second", container_spec=nfs)
+    await disks.rest()
+    await disks.update(old, image="postgres:16.1")
+    assert (disks.where(old), disks.where(new)) == (["n2"], [])
+    assert "waits for service old to stop" in disks.why(new)
+    await disks.remove(old)
+    assert len(disks.where(new)) == 1
+
+
 @pytest.mark.parametrize("is_global", [False, True])
 @pytest.mark.parametrize("end", ["stops", "node is down"])
 async def test_a_renamed_server_on_nfs_starts_after_the_old_one(disks, is_global, end) -> None:

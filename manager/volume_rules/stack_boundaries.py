@@ -1,0 +1,192 @@
+"""Keeps a second stack from the same compose file away from the volumes of the first one.
+
+A volume with a fixed `name:` has that name in staging and in each preview. Managers cannot compare
+the files, but both stacks then have a service of the same name that writes to it. Stacks from
+different files may share a name, and a stack that already uses the volume goes on.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.caller_context import non_admin_caller
+from common.model.deployment import RUNNING, Deployment
+from common.model.extension_labels import STACK
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume import VolumeRecord
+from manager.queries import nodes
+from manager.queries.held_specs import held_specs
+from manager.specs import local_volumes
+from manager.specs.local_volumes import VolumeScope
+from manager.store.view import Tx, View
+from manager.volume_rules import consumers, records
+
+REMEDY = (
+    "remove name: from the volume, so that each stack gets its own; or, to share the files, write "
+    "external: true"
+)
+
+
+class ForeignVolume(NamedTuple):
+    """A volume that a service calls its own, though it is that of the stack `owner`."""
+
+    name: str
+    owner: str
+
+    @property
+    def waiting_reason(self) -> str:
+        return f"waits for a choice: its volume {self.name} belongs to another stack"
+
+
+def claim_volumes(tx: Tx, old: Service | None, new: Service) -> None:
+    """Raise Conflict if `new` begins to mount the volume of another stack from its file.
+
+    If that stack was removed, the stack of `new` is taken for its new name, and becomes the owner.
+    """
+    stack, caller = consumers.service_stack(new.spec), non_admin_caller()
+    known = _defined_volumes(old) if old is not None else []
+    for name in _defined_volumes(new):
+        # The stack that has created it may return, though another one has outlasted it.
+        if name in known or any(copy.stack == stack for copy in records.get(tx, name).copies):
+            continue
+        owner = _earlier_definer(tx, new, name) or _earlier_user(tx, new, name)
+        # The check of its rights refuses such a caller, and does not name the other stack.
+        if not owner or (caller is not None and not caller.can_access_stack(owner)):
+            continue
+        if _exists(tx, owner):
+            raise _refusal(stack, ForeignVolume(name, owner))
+        record = records.get(tx, name)
+        copies = (replace(copy, users=_without(owner, copy.users)) for copy in record.copies)
+        records.put(tx, replace(record, copies=tuple(copies), owner=stack))
+
+
+def check_inherits_nothing(view: View, service: Service) -> None:
+    """Raise Conflict if `service` would get a volume that another stack has used, even earlier."""
+    caller = non_admin_caller()
+    for foreign in foreign_volumes(view, service):
+        if caller is None or caller.can_access_stack(foreign.owner):
+            raise _refusal(consumers.service_stack(service.spec), foreign)
+
+
+def foreign_volumes(
+    view: View, service: Service, task: Task | None = None
+) -> Iterator[ForeignVolume]:
+    """Yield the volumes with which `task` must not start, or else any task of `service`."""
+    if task is not None:
+        service = replace(service, spec=replace(service.spec, task_template=task.spec))
+    for name in _defined_volumes(service, task.slot if task is not None else None):
+        if owner := _earlier_user(view, service, name):
+            yield ForeignVolume(name, owner)
+
+
+def is_kept_out(view: View, service: Service, volume: str) -> bool:
+    """Whether `volume` is one of the `foreign_volumes` of `service`."""
+    slot = local_volumes.first_slot_mounting(service, volume) or 0
+    is_defined = volume in _defined_volumes(service, slot)
+    return is_defined and bool(_earlier_user(view, service, volume))
+
+
+def _refusal(stack: str, foreign: ForeignVolume) -> Conflict:
+    return Conflict(
+        f"volume {foreign.name} belongs to stack {foreign.owner}, and stack {stack} would write to "
+        f"the same files: {REMEDY}"
+    )
+
+
+def _defined_volumes(service: Service, only_slot: int | None = None) -> list[str]:
+    """Return the volumes to which `service` writes, and which its file does not call external."""
+    stack = consumers.service_stack(service.spec)
+    if not stack or consumers.is_helper_job(service.spec):
+        return []
+    spec = service.spec.task_template
+    slots = local_volumes.initial_slots(service) if only_slot is None else [only_slot]
+    if not any("{{" in mount.source for mount in local_volumes.volume_mounts(spec)):
+        slots = slots[:1]
+    found = {}
+    for slot in slots:
+        for volume in local_volumes.task_volumes(service, slot):
+            if volume.scope not in (VolumeScope.SERVICE, VolumeScope.SLOT):
+                continue
+            for mount in consumers.writable_mounts(service, volume.name, slot):
+                options = mount.volume_options
+                if options is None or (options.labels or {}).get(STACK) != stack:
+                    continue
+                # With a device, the files are the same under any name.
+                if options.driver_config is None or "device" not in options.driver_config.options:
+                    found[volume.name] = None
+    return list(found)
+
+
+def _earlier_user(view: View, service: Service, volume: str) -> str:
+    """Return the stack whose namesake of `service` has had `volume` first, or ""."""
+    stack, record = consumers.service_stack(service.spec), records.get(view, volume)
+    labelled = (record.owner, *(copy.stack for copy in record.copies))
+    if stack in labelled:
+        return ""
+    users = {user for copy in record.copies for user in copy.users}
+    for other in filter(None, labelled):
+        namesake = f"{other}_{_short_name(service)}".lower()
+        if namesake in users and not _has_used(view, stack, record, other):
+            return other
+    return ""
+
+
+def _earlier_definer(view: View, service: Service, volume: str) -> str:
+    """Return the stack whose spec gives `volume` to the same service or program, or ""."""
+    stack, record = consumers.service_stack(service.spec), records.get(view, volume)
+    for other in (*consumers.services_mounting(view, volume), *_held_services(view, stack)):
+        other_stack = consumers.service_stack(other.spec)
+        if other_stack == stack or volume not in _defined_volumes(other):
+            continue
+        is_namesake = _short_name(other) == _short_name(service)
+        if not is_namesake and not consumers.duplicate_services(volume, service, [other]):
+            continue
+        if not is_kept_out(view, other, volume) and not _has_used(view, stack, record, other_stack):
+            return other_stack
+    return ""
+
+
+def _held_services(view: View, but: str) -> Iterator[Service]:
+    """Yield the services that running deployments of other stacks than `but` have yet to write."""
+    running = {one.stack for one in view.all(Deployment) if one.state == RUNNING} - {but}
+    for stack in sorted(running):
+        yield from (Service(id=spec.name, spec=spec) for spec in held_specs(view, stack))
+
+
+def _has_used(view: View, stack: str, record: VolumeRecord, other: str) -> bool:
+    """Whether `stack` has had a task with the volume, which it may share with the stack `other`."""
+    users = {user for copy in record.copies for user in copy.users}
+    if _is_named_after(stack, other):  # like shop_staging after shop
+        users = set(_without(other, tuple(users)))
+    if any(_is_named_after(stack, user) for user in users):
+        return True
+    # The record does not note tasks that have a volume on each node.
+    return any(
+        nodes.was_ever_placed(task) and consumers.task_mounts_volume(service, task, record.id)
+        for service in consumers.services_mounting(view, record.id, removed=True)
+        if consumers.service_stack(service.spec) == stack
+        for task in view.find(Task, service_id=service.id)
+    )
+
+
+def _exists(view: View, stack: str) -> bool:
+    if held_specs(view, stack):
+        return True
+    live = (service for service in view.all(Service) if not service.pending_delete)
+    return any(consumers.service_stack(service.spec) == stack for service in live)
+
+
+def _short_name(service: Service) -> str:
+    """Return the name that `service` has in its compose file."""
+    return service.spec.name.removeprefix(f"{consumers.service_stack(service.spec)}_").lower()
+
+
+def _is_named_after(stack: str, name: str) -> bool:
+    return name.lower().startswith(f"{stack.lower()}_")
+
+
+def _without(stack: str, users: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(user for user in users if not _is_named_after(stack, user))

@@ -1,0 +1,74 @@
+"""Tests second stacks that an earlier release has accepted with the first one's volume."""
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.base import Annotations
+from common.model.extension_labels import STACK
+from common.model.mounts import Mount, VolumeOptions
+from common.model.stack import Stack, StackExpiry
+from common.model.task import ContainerSpec
+from common.model.volume import VolumeRecord
+from manager.volume_operations.stack_ownership import owner_stack
+from manager.volume_rules import stack_boundaries
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.unit.manager.volume_operations.disks import Disks, other
+from tests.unit.manager.volume_operations.scenarios import start
+
+
+def mount(stack: str = "") -> Mount:
+    labels = {STACK: stack} if stack else {}
+    return Mount(source="data", target="/data", volume_options=VolumeOptions(labels=labels))
+
+
+async def store_owner(disks: Disks) -> str | None:
+    view = disks.world.store.view()
+    record = view.get(VolumeRecord, "data")
+    owner = owner_stack(view, record)
+    await disks.world.put(replace(record, owner=owner))
+    return owner
+
+
+async def start_both(disks: Disks, first_image: str, second_image: str):
+    first = await start(disks, "shop_app", mount("shop"), first_image, labels={STACK: "shop"})
+    await store_owner(disks)
+    with pytest.MonkeyPatch.context() as earlier:
+        earlier.setattr(stack_boundaries, "_defined_volumes", lambda *_: [])
+        labels = {STACK: "shop_test"}
+        second = await start(
+            disks, "shop_test_app", mount("shop_test"), second_image, labels=labels
+        )
+    return first, second
+
+
+async def test_a_waiting_task_never_gets_the_volume(disks: Disks) -> None:
+    first, second = await start_both(disks, "postgres:17", "postgres:17")
+    await disks.move("data", other(*disks.where(first)))
+    await disks.remove(first)
+    assert await store_owner(disks) == "shop"
+    await disks.update(second, image="postgres:17.1")
+    assert disks.where(second) == []
+    assert "its volume data belongs to another stack | remove name:" in disks.why(second)
+    external = ContainerSpec(image="postgres:17", mounts=(mount(),))
+    await disks.update(second, task={"container_spec": external})
+    assert (len(disks.where(second)), disks.stale) == (1, [])
+
+
+async def test_stacks_that_share_the_volume_go_on(disks: Disks) -> None:
+    first, second = await start_both(disks, "shop:1", "test:1")
+    home = disks.where(first)
+    await disks.update(first, image="shop:2")
+    await disks.update(second, replicas=0)
+    await disks.update(second, replicas=1, image="test:2")
+    assert disks.where(first) == disks.where(second) == home
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_a_volume_that_expires_remembers_its_other_users(disks: Disks, expires) -> None:
+    expiry = StackExpiry(created_at=LoopClock().now(), volumes=("data",)) if expires else None
+    await disks.world.put(Stack(id="s", spec=Annotations(name="pr"), expiry=expiry))
+    preview = await start(disks, "pr_app", mount("pr"), "app:1", labels={STACK: "pr"})
+    await disks.remove(await start(disks, "shop_job", mount(), "job:1", labels={STACK: "shop"}))
+    await disks.update(preview, image="app:2")
+    [copy] = disks.world.store.view().get(VolumeRecord, "data").copies
+    assert ("shop_job" in copy.users) == expires
