@@ -5,12 +5,32 @@
 
 import pytest
 
+from manager.deployments import data_losses
 from manager.scheduler import scheduler
-from manager.volume_rules import data_risks, node_reports
+from manager.volume_rules import (
+    data_risks,
+    node_reports,
+    replica_changes,
+    sharing,
+    stack_boundaries,
+)
 from tests.support.finders.volume_finder.draw import sequence
 from tests.support.finders.volume_finder.runs import run
 
 CASES = {
+    "a second replica": "deploy web; deploy web replicas=2; scale web 3",
+    "a second replica that only reads": "deploy db report; rm db; scale report 2",
+    "a second server": "deploy pg; scale pg 2",
+    "a label brings replicas together": (
+        "deploy web replicas=2 most=1; deploy web most=; deploy web label=home"
+    ),
+    "spread replicas become one": "deploy web replicas=2 most=1; scale web 1",
+    "a second stack": "deploy web; second-stack",
+    "a second stack that would wait": "deploy db; second-stack; stack-rm",
+    "a rollback after an upgrade": (
+        "deploy pg; deploy new; deploy new drop pg mounts=rows2; stack-rollback"
+    ),
+    "a service's rollback to its old volume": "deploy pg; deploy pg mounts=rows2; rollback pg",
     "a replica gets its files back while a node is away": (
         "deploy queue; move part-2 @part-2+2; join-again @part-2; move part-2 @part-1+2; "
         "lose-disk @part-1+2"
@@ -295,11 +315,18 @@ def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
     [
         (node_reports, "is_copy_needed", "a prune on a drained home", "pruned"),
         (scheduler, "has_data_binds", "a renamed service keeps its directory", "empty"),
-        (data_risks, "split_copies", "a writer comes to spread readers", "silent split"),
+        (data_risks, "split_copies", "spread replicas become one", "silent split"),
+        (sharing, "shares_by_default", "a second replica", "empty"),
+        (replica_changes, "check_database_scale", "a second server", "empty"),
+        (replica_changes, "gather_at_home", "a label brings replicas together", "still spread"),
+        (stack_boundaries, "_defined_volumes", "a second stack", "foreign volume"),
+        (stack_boundaries, "_defined_volumes", "a second stack that would wait", "foreign volume"),
+        (data_losses, "find", "a rollback after an upgrade", "database swapped"),
     ],
 )
 def test_the_finder_notices_a_missing_rule(
     monkeypatch: pytest.MonkeyPatch, module: object, rule: str, case: str, kind: str
 ) -> None:
-    monkeypatch.setattr(module, rule, lambda *_: [] if rule == "split_copies" else False)
+    nothing = [] if rule in ("split_copies", "_defined_volumes", "find") else False
+    monkeypatch.setattr(module, rule, lambda *_, **__: nothing)
     assert run(CASES[case].split("; ")).kind == kind

@@ -40,6 +40,7 @@ class Commands:
         self._cluster = cluster
         self._judge = judge
         self._say = say
+        self._confirmed: list[str] = []  # the losses of the last deployment or rollback
         self.undo: list[str] = []  # the last command that a move or restore has offered for that
 
     def why(self) -> list[Problem]:
@@ -72,6 +73,9 @@ class Commands:
             case ["service", "rollback" | "update", name]:
                 old = api.services.get(name)
                 await api.services.update(old.id, old.version.index, old.spec, "previous")
+                # A stack that only Docker's client has deployed keeps Swarm's meaning.
+                if history.list_deployments(self._cluster.store.view(), STACK):
+                    self._judge.rolled_back(self.specs(), confirmed=())
                 self._told(api.services.warnings(old.id))
             case ["service", "rm", name]:
                 await api.services.remove(name)
@@ -116,8 +120,8 @@ class Commands:
             case _:
                 raise Unknown
 
-    async def deploy(self, specs: Sequence[ServiceSpec], *, prune: bool) -> None:
-        stack = StackSpec(name=STACK, services=tuple(specs))
+    async def deploy(self, specs: Sequence[ServiceSpec], *, prune: bool, name: str = STACK) -> None:
+        stack = StackSpec(name=name, services=tuple(specs))
         accepted = self._accept_losses(stack, prune=prune, is_rollback=False)
         request = DeploymentRequest(stack=stack, prune=prune, accepted_losses=accepted)
         deployments = self._cluster.api.deployments
@@ -129,7 +133,9 @@ class Commands:
         stack = contents.rollback_spec(view, target)
         accepted = self._accept_losses(stack, prune=True, is_rollback=True)
         request = RollbackRequest(accepted_losses=accepted)
-        self._told((await self._cluster.api.deployments.roll_back(name, request)).warnings)
+        answer = await self._cluster.api.deployments.roll_back(name, request)
+        self._judge.rolled_back(self.specs(), confirmed=self._confirmed)
+        self._told(answer.warnings)
 
     def _accept_losses(
         self, stack: StackSpec, *, prune: bool, is_rollback: bool
@@ -138,6 +144,7 @@ class Commands:
         spec = self._cluster.api.deployments.prepare(DeploymentRequest(stack=stack)).spec
         view = self._cluster.store.view()
         losses = data_losses.find(view, spec, prune=prune, is_rollback=is_rollback)
+        self._confirmed = [loss.text for loss in losses]
         for loss in losses:
             self._say(f"Accepted: {loss.text}")
         return tuple(loss.id for loss in losses)

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from msgspec.structs import replace
+
 from common.model import extension_labels as labels
 from common.model.mounts import Mount, VolumeOptions
 from common.model.service import (
@@ -12,9 +14,10 @@ from common.model.service import (
     ServiceSpec,
 )
 from common.model.task import ContainerSpec, Placement, TaskSpec
-from tests.support.finders.volume_finder.judge import SLOT
+from tests.support.finders.volume_finder.judge import DATA_DIRECTORY, SLOT
 
 STACK = "shop"
+SECOND_STACK = "staging"
 BACKUPS = ServiceSpec(
     name="backups",
     labels={labels.BACKUP_RESTORE: "restore"},
@@ -62,13 +65,35 @@ class Entry:
         )
 
 
+def in_second_stack(spec: ServiceSpec) -> ServiceSpec | None:
+    """Return `spec` in a second stack if each volume has a `name:`; None if it writes to none."""
+    container = spec.task_template.container_spec
+    if container is None or spec.labels.get(labels.STACK) != STACK or spec.mode.is_job:
+        return None
+    own = {labels.STACK: SECOND_STACK}
+    mounts = tuple(
+        replace(mount, volume_options=VolumeOptions(labels=own))
+        for mount in container.mounts
+        if mount.type == "volume" and not mount.read_only
+    )
+    if not mounts:
+        return None
+    container = replace(container, mounts=mounts, labels=own)
+    return ServiceSpec(
+        name=spec.name.replace(STACK, SECOND_STACK, 1),
+        labels=own,
+        mode=spec.mode,
+        task_template=replace(spec.task_template, container_spec=container),
+    )
+
+
 def volume_name(word: str) -> str:
     return word if word.startswith(("/", f"{STACK}_")) else f"{STACK}_{word}"
 
 
 def _mount(text: str) -> Mount:
     source, _, flag = text.partition(":")
-    target = f"/mnt/{source.strip('/')}"
+    target = DATA_DIRECTORY if source.startswith("rows") else f"/mnt/{source.strip('/')}"
     if source.startswith("/"):
         return Mount(type="bind", source=source, target=target, read_only=bool(flag))
     return Mount(
@@ -82,6 +107,8 @@ def _mount(text: str) -> Mount:
 # What a service is like when a step first names it
 USUAL = {
     "db": Entry("db", "postgres:17", "data", backup="yes"),
+    "pg": Entry("pg", "postgres:17", "rows"),  # at its usual path, where `rows2` can replace it
+    "new": Entry("new", "postgres:17", "rows2"),  # gets a dump of it, as in an upgrade
     "web": Entry("web", "web:1", "uploads"),
     "worker": Entry("worker", "worker:1", "uploads"),
     "report": Entry("report", "report:1", "data:ro"),

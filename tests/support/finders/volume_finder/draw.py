@@ -9,6 +9,7 @@ STACKS = (
     (("db",), ("data",)),
     (("db",), ("data",)),
     (("db", "report"), ("data",)),
+    (("pg",), ("rows", "rows2")),
     (("web",), ("uploads",)),
     (("web", "worker"), ("uploads",)),
     (("db", "worker"), ("data", "uploads")),
@@ -43,7 +44,7 @@ class _Draw:
     def edit(self, service: str) -> str:
         self.edits += 1
         own = {"db": "data", "report": "data:ro", "queue": "part-N", "files": "/srv/files"}
-        first = own.get(service, "uploads")
+        first = self.volume() if service == "pg" else own.get(service, "uploads")
         return self.pick(
             f"env={self.edits}",
             f"replicas={self.pick('1', '1', '2', '2', '3', '0', 'global')}",
@@ -72,6 +73,8 @@ class _Draw:
         return [
             (12, self.deploy),
             (2, lambda: "deploy"),
+            (1, lambda: "second-stack"),
+            (6 * ("pg" in self.services), self.change_volume),
             (5, lambda: f"scale {self.service()} {self.pick('0', '1', '1', '2', '3')}"),
             (2, lambda: f"restart {self.service()}"),
             (2, lambda: self.pick(f"rollback {self.service()}", "stack-rollback")),
@@ -101,6 +104,15 @@ class _Draw:
             (6, lambda: "remedy"),
         ]
 
+    def change_volume(self) -> str:
+        """Give the database another volume, perhaps one that a second server has filled."""
+        volume = self.volume()
+        steps = self.pick(
+            f"deploy pg mounts={volume}",
+            f"deploy new mounts={volume}; deploy new drop pg mounts={volume}",
+        )
+        return steps + self.pick("", "; stack-rollback", "; stack-rollback", "; rollback pg")
+
     def restore(self) -> str:
         if "db" not in self.services:
             return self.deploy()
@@ -119,7 +131,8 @@ def sequence(seed: int) -> list[str]:
     hurry = rng.choice((0, 0.2, 0.5))
     steps = [draw.first(), *["swarm-backup"] * rng.randrange(2)]
     for _, kind in rng.choices(kinds, weights, k=STEPS - len(steps)):
-        step = kind()
+        *first, step = kind().split("; ")
+        steps += first
         if step.startswith("recover") and rng.random() < 0.8:  # or it would hardly ever go ahead
             steps += ["back-up db", f"{draw.pick('away', 'off')} @data"]
         is_hurried = step != "remedy" and rng.random() < hurry

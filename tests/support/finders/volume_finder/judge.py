@@ -3,6 +3,9 @@
     A task starts without acknowledged files, or beside another writer, only if a command said so
     beforehand, or the user chose it. While files are split, stale or lost, `shoal why` says so.
 
+A warning is no excuse in three cases: replicas that the file does not spread have one directory, no
+rollback takes a database from its volume unconfirmed, and no stack writes to another one's volume.
+
 Of the store, it reads only the specs of services, which are what the user has typed.
 
 The writes to a volume are *main* or *side*. Each task has to find all main writes. A task that may
@@ -21,6 +24,7 @@ from common.protocol.problem import Problem
 from tests.support.finders.volume_finder.machines import Container, Copy, Machine, Use
 
 SLOT = "{{.Task.Slot}}"
+DATA_DIRECTORY = "/var/lib/postgresql/data"
 _STARTS_EMPTY = re.compile(r"starts? (without|empty|with an empty)|has lost the files")
 _SPLIT = re.compile(r"has different files in its volume (?:\w+:)?(\S+)")
 
@@ -39,6 +43,8 @@ class Wish:
 
     spec: ServiceSpec
     warnings: list[str] = dataclasses.field(default_factory=list)
+    written: frozenset[str] = frozenset()  # the volumes that a resting single replica had before
+    was_running: bool = False  # with all its replicas, at rest, when the user typed this spec
 
     @property
     def label(self) -> str:
@@ -53,6 +59,23 @@ class Wish:
     def is_spread(self) -> bool:
         placement = self.spec.task_template.placement
         return placement is not None and bool(placement.constraints or placement.max_replicas)
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether one node cannot have all replicas."""
+        placement = self.spec.task_template.placement
+        return placement is not None and 0 < placement.max_replicas < self.replicas
+
+    @property
+    def is_database(self) -> bool:
+        container = self.spec.task_template.container_spec
+        return container is not None and container.image.startswith("postgres")
+
+    @property
+    def data_volume(self) -> str:
+        container = self.spec.task_template.container_spec
+        mounts = container.mounts if container else ()
+        return next((mount.source for mount in mounts if mount.target == DATA_DIRECTORY), "")
 
     def sources(self) -> list[str]:
         container = self.spec.task_template.container_spec
@@ -90,6 +113,8 @@ class Judge:
         self._ever: dict[tuple[str, str], set[Copy]] = collections.defaultdict(set)
         self._aside: set[int] = set()  # main writes of tasks that were allowed files of their own
         self._split: set[str] = set()  # volumes of which the user was told that they are split
+        self._spread: set[str] = set()  # volumes of which tasks were allowed their own copies
+        self._is_resting = False  # nothing has happened since the last rest
         self._numbers = itertools.count(1)
         self._archive: dict[str, set[int]] = {}  # the last backup of each volume
         self._counted: set[Copy] = set()  # copies whose machines can know that they are needed
@@ -107,7 +132,7 @@ class Judge:
             if not spec.mode.is_job:
                 old = before.get(spec.name)
                 is_same = old is not None and _essence(old.spec) == _essence(spec)
-                self.wishes[spec.name] = old if old and is_same else Wish(spec)
+                self.wishes[spec.name] = old if old and is_same else self._wish(spec, old)
         self._earlier += [old for name, old in before.items() if self.wishes.get(name) is not old]
         for text, (name, wish) in itertools.product(warnings, self.wishes.items()):
             if names(text, name) and "backups of" not in text:
@@ -121,6 +146,29 @@ class Judge:
                 self.main[volume], self.side[volume] = set(), set()
             elif any(wish.is_per_node(volume) for wish in users):
                 self._set_apart(volume, users)
+
+    def _wish(self, spec: ServiceSpec, old: Wish | None) -> Wish:
+        if old is None or not self._is_resting or spec.name in self.not_running():
+            return Wish(spec)
+        written = frozenset(old.volumes() if old.replicas == 1 else ())
+        return Wish(spec, written=written, was_running=True)
+
+    def stirred(self) -> None:
+        """A step has ended without a rest, so the cluster may not know all that has happened."""
+        self._is_resting = False
+
+    def rolled_back(self, specs: Iterable[ServiceSpec], confirmed: Iterable[str]) -> None:
+        """Take the specs after a rollback, and the losses that the user has said yes to."""
+        said = "\n".join(confirmed)
+        for new in map(Wish, specs) if self._is_resting else ():
+            old = self.wishes.get(new.spec.name)
+            if old is None or old.label == "anywhere" or not new.data_volume:
+                continue
+            volume, name = old.data_volume, new.spec.name
+            own = [use.volume for one, use in self._in_use() if one.service == name]
+            is_serving = 0 < old.replicas <= own.count(volume)
+            if is_serving and new.data_volume != volume and not names(said, volume):
+                raise Broken("database swapped", f"a rollback takes {name} from {volume} unasked")
 
     def _set_apart(self, volume: str, users: Sequence[Wish]) -> None:
         """Nobody else is owed the files of copies that only services with their own ones have."""
@@ -195,6 +243,7 @@ class Judge:
                 self._job_started(container, use)
             return
         for use in container.uses:
+            self._check_stack(container, use)
             self._check_files(container, use)
             self._check_writers(container, use)
             self._had[container.service, use.volume][container.task.slot] = use.copy
@@ -229,6 +278,11 @@ class Judge:
             self._archive[volume] = set(use.copy.writes)
         elif not (self._is_unknowable(volume, use.copy) or is_own):
             raise Broken("backup", f"{job} saves {volume} without its acknowledged files")
+
+    def _check_stack(self, container: Container, use: Use) -> None:
+        stack = container.task.service_annotations.labels[labels.STACK]
+        if not use.volume.startswith(("/", f"{stack}_")):
+            raise Broken("foreign volume", f"{container} gets {use.volume} of another stack")
 
     def _check_files(self, container: Container, use: Use) -> None:
         volume, lacking = use.volume, self.main[use.volume] - use.copy.writes
@@ -277,6 +331,7 @@ class Judge:
             is_main = main <= use.copy.writes
             use.copy.writes.add(number)
             if any(wish.is_per_node(use.volume) for wish in self._wishes_of(container)):
+                self._spread.add(use.volume)
                 continue
             if is_main and (main or not self._may_be_aside(container, use.volume)):
                 main.add(number)
@@ -287,13 +342,21 @@ class Judge:
 
     def _may_be_aside(self, container: Container, volume: str) -> bool:
         """Whether the task may have files of its own, while the main ones stay where they are."""
+        if is_allowed := self._has_leave(container, volume):
+            self._spread.add(volume)
+        return is_allowed
+
+    def _has_leave(self, container: Container, volume: str) -> bool:
         wishes = self._wishes_of(container)
         if any(wish.is_per_node(volume) for wish in wishes):
             return True
         for wish in wishes:
             if wish.label in ("home", "shared") or not any(names(t, volume) for t in wish.warnings):
                 continue
-            if container.task.slot > 1 and wish.replicas > 1 and volume in wish.sources():
+            is_further = container.task.slot > 1 and wish.replicas > 1 and volume in wish.sources()
+            # New servers of a database may replicate their data, but one that has data does not.
+            are_servers = wish.is_database and volume not in wish.written
+            if is_further and (wish.is_limited or are_servers or volume in self._spread):
                 return True
             if wish.is_spread and any(
                 w.spec.name != container.service for w in self._users(volume)
@@ -348,6 +411,19 @@ class Judge:
             if container.service in self.wishes:
                 self._write(container)
         self._note_what_machines_know()
+        self._check_gathered()
+        self._is_resting = True
+
+    def _check_gathered(self) -> None:
+        for name, wish in self.wishes.items():
+            was_running, wish.was_running = wish.was_running, False
+            if not (was_running and self._is_resting) or wish.label != "home" or wish.is_spread:
+                continue
+            if wish.spec.mode.global_ is not None or any(SLOT in one for one in wish.sources()):
+                continue
+            places = {one.machine.name for one, _ in self._in_use() if one.service == name}
+            if len(places) > 1:
+                raise Broken("still spread", f"{name} has the label home, and runs on {places}")
 
     def _note_what_machines_know(self) -> None:
         for machine in self.machines:

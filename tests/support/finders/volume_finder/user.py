@@ -3,6 +3,7 @@
     deploy [--no-prune|--docker] [SERVICE [FIELD=VALUE…|drop]]…   edits the file, and deploys it
     scale SERVICE N, restart SERVICE, rollback SERVICE, rm SERVICE, rm-renamed
     stack-rollback, stack-rm [--volumes]
+    second-stack                                                  with the first one's volume names
     back-up SERVICE, restore SERVICE [MACHINE], recover MACHINE
     move VOLUME MACHINE, set-home VOLUME MACHINE, forget VOLUME
     volume-rm [--node] VOLUME MACHINE, volume-rm --all-nodes VOLUME
@@ -31,9 +32,11 @@ from tests.support.finders.volume_finder.cluster import Cluster
 from tests.support.finders.volume_finder.commands import Commands, Unknown
 from tests.support.finders.volume_finder.compose_file import (
     BACKUPS,
+    SECOND_STACK,
     STACK,
     USUAL,
     Entry,
+    in_second_stack,
     volume_name,
 )
 from tests.support.finders.volume_finder.judge import Broken, Judge
@@ -72,6 +75,8 @@ class User:
             return
         self._problems = None
         await self._refusable(self._do(text.split()))
+        if pause:
+            self.judge.stirred()
         await (asyncio.sleep(float(pause)) if pause else self._rest())
 
     async def end(self) -> None:
@@ -109,6 +114,9 @@ class User:
         match words:
             case ["deploy", *edits]:
                 await self._deploy(edits)
+            case ["second-stack"]:
+                if specs := list(filter(None, map(in_second_stack, self.commands.specs()))):
+                    await self.commands.deploy(specs, prune=True, name=SECOND_STACK)
             case ["scale", key, count]:
                 await run(["service", "scale", f"{self._name(key)}={count}"])
             case ["restart", key]:
