@@ -314,6 +314,8 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_volumes: tuple[str, ...] = ()
     # See common/volumes/image_settings.py. Managers before 0.6.0 drop it, so it is sent again.
     image_env: tuple[str, ...] = ()
+    # Their names by path. Managers before 0.7.0 drop it, so it is sent again.
+    anonymous_volumes: dict[str, str] = {}
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
     # See common/probes/listening_ports.py. None: not known. Managers before 0.7.0 drop it, so it is
@@ -417,6 +419,7 @@ class Task(Object, frozen=True, kw_only=True):
     health_rule: str = ""  # see common/probes/health_rules.py
     awaited_ports: tuple[int, ...] = ()  # see common/probes/listening_ports.py
     stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
+    keeps_volumes: bool = False  # see common/volumes/anonymous_volumes.py
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property

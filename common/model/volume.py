@@ -239,6 +239,7 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     # the file has since called it external, which changes no label. None: only the labels can say.
     owner: str | None = None
     databases: tuple[DatabaseFiles, ...] = ()  # as the last removal of a stack has left them
+    anonymous_path: str = ""  # where its service has it as an anonymous volume
 
     def find_copy(self, node_id: str) -> VolumeCopy | None:
         return next((copy for copy in self.copies if copy.node_id == node_id), None)

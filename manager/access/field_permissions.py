@@ -144,7 +144,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} spec spec_version previous_spec_version endpoint update_status job_status"
         " pending_delete run_skipped",
         "previous_spec autoscale revision revisions credentials volume_move prepared_run hostname"
-        " image_env",
+        " image_env anonymous_volumes",
     ),
     service.ServiceSpec: WRITTEN[service.ServiceSpec],
     service.Endpoint: FieldPermissions("spec ports virtual_ips"),
@@ -170,12 +170,12 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
-        " awaited_ports is_preview",
+        " awaited_ports keeps_volumes is_preview",
     ),
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",
         "message err reason_code reason_subject image_volumes image_env kept_files ran_s"
-        " listening_ports",
+        " listening_ports anonymous_volumes",
     ),
     task.ContainerStatus: FieldPermissions("container_id pid exit_code"),
     task.PortStatus: FieldPermissions("ports"),

@@ -343,7 +343,7 @@ def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None
 
 
 def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
-    container = service.spec.task_template.container_spec or ContainerSpec()
+    container = local_volumes.effective_template(service).container_spec or ContainerSpec()
     declared = ephemeral_data.image_settings(
         view.find(Task, service_id=service.id), container.image
     )

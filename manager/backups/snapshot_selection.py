@@ -83,6 +83,15 @@ def choose_for_intervals(
     return chosen
 
 
+def names_up_to(
+    plan: BackupPlan, snapshots: Sequence[Snapshot], names: Collection[str], version: str
+) -> set[str]:
+    """Return those of `names` that were backed up at the time of `version`, or earlier."""
+    own = [one for one in snapshots if one.name in names]
+    until = max((one.made_at for one in _fitting(plan, own, version)), default=None)
+    return {one.name for one in own if until is None or one.made_at <= until}
+
+
 def _fitting(plan: BackupPlan, snapshots: Sequence[Snapshot], version: str) -> list[Snapshot]:
     wanted = version.strip().replace(" ", "T")
     if re.fullmatch(r"[0-9a-f]{8,64}", wanted.lower()):

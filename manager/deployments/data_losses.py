@@ -6,7 +6,7 @@ last user counts, if an empty one appears for it.
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -141,6 +141,13 @@ def _serving_specs(view: View, stack: str) -> list[ServiceSpec]:
     return specs
 
 
+def _with_kept_volumes(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+    return tuple(
+        local_volumes.with_kept_volumes(spec, next(iter(view.find(Service, name=spec.name)), None))
+        for spec in specs
+    )
+
+
 class _Comparison:
     """The mounts of a stack before and after a deployment."""
 
@@ -148,7 +155,8 @@ class _Comparison:
         self._view = view
         self._stack = spec.name
         labels = _stored_labels(view, spec.name)
-        deployed = _serving_specs(view, spec.name)
+        deployed = _with_kept_volumes(view, _serving_specs(view, spec.name))
+        spec = replace(spec, services=_with_kept_volumes(view, spec.services))
         self._deployed = {service.name: service for service in deployed}
         self._given = {service.name: service for service in spec.services}
         unpruned = [one for one in deployed if not prune and one.name not in self._given]

@@ -14,7 +14,7 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import STACK
 from common.model.service import Service, ServiceSpec
 from common.model.stack import NEVER, Stack, StackExpiry, StackSpec
-from common.model.volume import is_bind_record_name
+from common.model.volume import VolumeRecord, is_bind_record_name
 from manager.queries.stacks import stack_names
 from manager.specs import local_volumes
 from manager.store.node_version_checks import EXPIRY, check_manager_releases
@@ -68,6 +68,17 @@ def after_deployment(
     defined, external = _mounted_volumes(spec)
     created = {name for name in defined if _is_unknown(view, name)}
     return replace(expiry, volumes=tuple(sorted({*expiry.volumes, *created} - external)))
+
+
+def with_anonymous_volumes(view: View, stack: str, expiry: StackExpiry) -> StackExpiry:
+    """Return `expiry` with the anonymous volumes that the stack's services have got since."""
+    kept = {
+        record.id
+        for record in view.all(VolumeRecord)
+        if record.anonymous_path and record.created_at >= expiry.created_at
+        if consumers.owning_stack(view, record) == stack
+    }
+    return replace(expiry, volumes=tuple(sorted({*expiry.volumes, *kept})))
 
 
 def _parse_lifetime(text: str) -> int:

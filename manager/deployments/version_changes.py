@@ -182,10 +182,14 @@ class _Comparison:
 
     def _changed(self) -> Iterator[ServiceSpec]:
         """Yield the services with files that get another image, or other files."""
-        for spec in filter(_may_have_data, self._stack.services):
+        for spec in filter(_may_have_data, map(self._complete, self._stack.services)):
             service = self._deployed.get(spec.name)
-            if service is None or _image_and_mounts(service.spec) != _image_and_mounts(spec):
+            before = _image_and_mounts(self._complete(service.spec)) if service else None
+            if before != _image_and_mounts(spec):
                 yield spec
+
+    def _complete(self, spec: ServiceSpec) -> ServiceSpec:
+        return local_volumes.with_kept_volumes(spec, self._deployed.get(spec.name))
 
     def _refuses(self, new: _Server, old: DatabaseFiles) -> bool:
         """Say whether `new` cannot read `old`, and nothing shows that the files are others now."""
@@ -244,7 +248,7 @@ class _Comparison:
                 yield from filter(None, map(self._server, specs))
 
     def _server(self, spec: ServiceSpec) -> _Server | None:
-        if not _may_have_data(spec):
+        if not _may_have_data(spec := self._complete(spec)):
             return None
         container = _container(spec)
         settings = self._settings(container.image)
@@ -287,7 +291,7 @@ class _Comparison:
 
     @functools.cached_property
     def _tasks(self) -> list[Task]:
-        services = (s for s in self._deployed.values() if _may_have_data(s.spec))
+        services = (s for s in self._deployed.values() if _may_have_data(self._complete(s.spec)))
         return [
             task for service in services for task in self._view.find(Task, service_id=service.id)
         ]

@@ -40,7 +40,7 @@ from manager.queries import ephemeral_data, group_majority
 from manager.queries.group_majority import GroupState, Presence
 from manager.queries.nodes import hostname_or_id, placement_blocker, unique_name_or_id
 from manager.specs import extensions
-from manager.specs.local_volumes import has_local_data
+from manager.specs.local_volumes import effective_template, has_local_data
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.replication_groups import Member
 from manager.store.view import View
@@ -137,7 +137,7 @@ def _of_service(
         yield from _majority_on_one_node(view, group, service)
         yield from update_advice.group_wait_problems(view, service, tasks)
     explained = 0  # number of tasks that wait for their volumes
-    if has_local_data(service.spec.task_template):
+    if has_local_data(effective_template(service)):
         waiting: dict[Problem, dt.datetime] = {}
         for task in filter(is_waiting_to_run, tasks):
             if problem := volume_problems.check_waiting_task(view, service, task):

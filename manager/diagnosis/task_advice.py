@@ -41,7 +41,7 @@ from manager.orchestrator.restart import has_exhausted_restarts, stop_timeout
 from manager.queries.nodes import hostname_or_id
 from manager.specs import extensions
 from manager.specs.backup_job_names import restore_job_name
-from manager.specs.local_volumes import has_local_data
+from manager.specs.local_volumes import effective_template, has_local_data
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -272,7 +272,7 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
     nodes = (view.get(Node, id) for id in sorted(ids))
     if down := [n for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
         ways = [start_node_remedy(down[0])]
-        if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
+        if service.spec.mode.replicated and not has_local_data(effective_template(service)):
             ways.append(
                 "replace them without waiting: "
                 + service_update_command(service, "--loss-grace", "0s")

@@ -347,7 +347,7 @@ def check_backup_job(view: View, service: Service) -> Problem | None:
             service, "--backup-by", "JOB"
         )
         return Problem.for_service(service, text, remedy, (f"the job {backup.by} does not exist",))
-    if not any(local_volumes.volume_mounts(service.spec.task_template)):
+    if not any(local_volumes.volume_mounts(local_volumes.effective_template(service))):
         remedy = f"keep its files in a named volume, or remove its label {extension_labels.BACKUP}"
         return Problem.for_service(
             service, "gets no backups", remedy, ("a backup job gets only named volumes",)

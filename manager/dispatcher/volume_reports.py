@@ -181,15 +181,16 @@ class VolumeReports:
                 for copy in record.copies:
                     self._check_marks(copy.node_id, (record.id,))
             case Service() as new, Service() as old if (
-                old.spec == new.spec and not new.pending_delete
+                old.spec == new.spec
+                and old.anonymous_volumes == new.anonymous_volumes
+                and not new.pending_delete
             ):
                 moves = filter(None, (old.volume_move, new.volume_move))
                 self._check_names([swap.new_name for move in moves for swap in move.swaps])
             case Service() as new, old:
                 for service in (one for one in (old, new) if isinstance(one, Service)):
-                    sources = [
-                        m.source for m in local_volumes.volume_mounts(service.spec.task_template)
-                    ]
+                    template = local_volumes.effective_template(service)
+                    sources = [mount.source for mount in local_volumes.volume_mounts(template)]
                     self._check_names(sources)
                     if starts := tuple(s.partition("{{")[0] for s in sources if "{{" in s):
                         self._check_all(starts)

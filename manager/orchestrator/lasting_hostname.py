@@ -1,4 +1,4 @@
-"""Chooses the host name that a single replica with a volume keeps. Does no I/O.
+"""Chooses the host name that a single replica with data keeps. Does no I/O.
 
 Programs such as RabbitMQ name their files after the host. The name is `Service.hostname`, and not
 a part of the spec, so that it survives updates and rollbacks, and never makes a task outdated.
@@ -9,11 +9,12 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import by_age
+from manager.queries import kept_files
+from manager.specs.local_volumes import effective_template
 from manager.store.view import View
 
 _LENGTH_MAX = 63
@@ -27,7 +28,7 @@ def with_lasting_hostname(view: View, service: Service, tasks: Sequence[Task]) -
     hostname = _choose_name(service, tasks)
     if hostname == service.hostname:
         return service
-    if not _is_from_compose_file(view, service):
+    if not kept_files.is_from_compose_file(view, service):
         return service
     return replace(service, hostname=hostname)
 
@@ -48,9 +49,11 @@ def name_task(service: Service, task: Task, earlier: Sequence[Task]) -> Task:
 
 
 def _needs_name(service: Service) -> bool:
-    container = service.spec.task_template.container_spec
+    container = effective_template(service).container_spec
     if container is None or not service.spec.mode.is_single or not _takes_name(service):
         return False
+    if kept_files.has_own_files(service):
+        return True
     return any(m.source and m.type != "tmpfs" and not m.read_only for m in container.mounts)
 
 
@@ -64,13 +67,6 @@ def _takes_name(service: Service) -> bool:
         return False
     # Programs with Docker's socket find their own container by their host name, which is its id.
     return not any(mount.target.endswith("/docker.sock") for mount in container.mounts)
-
-
-def _is_from_compose_file(view: View, service: Service) -> bool:
-    # Docker's clients make stacks, too, but no deployments.
-    stack = service.spec.labels.get(STACK)
-    deployments = view.find(Deployment, stack=stack) if stack else []
-    return any(step.name == service.spec.name for each in deployments for step in each.steps)
 
 
 def _choose_name(service: Service, tasks: Sequence[Task]) -> str:

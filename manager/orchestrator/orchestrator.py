@@ -31,6 +31,7 @@ from manager.control.loop import PlaceTasks, skip_placement
 from manager.orchestrator import (
     dependencies,
     graceful_drain,
+    kept_volumes,
     lasting_hostname,
     partitioned_nodes,
     restart,
@@ -107,6 +108,7 @@ class Orchestrator:
         self._nodes: dict[str, bool] = {}
         # True: a node is perhaps ready again, and lacks tasks of global services.
         self._came_back = False
+        self._is_upgraded = False  # True: the cluster has begun to work as a later release
         self._wake: dict[str, dt.datetime] = {}
         # Service id -> `ServiceContext.ran`.
         self._ran: dict[str, dict[str, dt.timedelta]] = {}
@@ -191,10 +193,12 @@ class Orchestrator:
                     self._nodes[node.id] = slight and self._nodes.get(node.id, True)
                 elif known.status.state is not node.status.state:
                     self._came_back = True
+            case Cluster() as cluster if isinstance(event.old, Cluster):
+                self._is_upgraded |= event.old.release != cluster.release
 
     @property
     def is_dirty(self) -> bool:
-        return bool(self._dirty or self._nodes or self._came_back)
+        return bool(self._dirty or self._nodes or self._came_back or self._is_upgraded)
 
     @property
     def wake_at(self) -> dt.datetime | None:
@@ -221,6 +225,9 @@ class Orchestrator:
         node has changed, all global services are marked too.
         """
         self._dirty |= {id: None for id, when in self._wake.items() if when <= now}
+        if self._is_upgraded:  # the new release may store more of their tasks
+            self._dirty |= {service.id: None for service in tx.all(Service)}
+            self._is_upgraded = False
         tasks_on = functools.cache(lambda id: tx.find(Task, node_id=id))
         for task in itertools.chain.from_iterable(map(tasks_on, self._nodes)):
             if task.service_id and should_run(task):
@@ -274,11 +281,14 @@ class Orchestrator:
         self._trackers.pop(id, None)
         tasks = tx.find(Task, service_id=id)
         self._looked_at += len(tasks)
-        service = lasting_hostname.with_lasting_hostname(tx, context.service, tasks)
+        service = kept_volumes.with_anonymous_volumes(tx, context.service, tasks)
+        service = lasting_hostname.with_lasting_hostname(tx, service, tasks)
         service = with_image_data_directory(service, tasks)
         if service is not context.service:
             context = self._context(tx, tx.put(service), context.now)
         task_plan = TaskPlan(tasks)
+        for task in kept_volumes.tasks_to_complete(service, tasks):
+            task_plan.put(task)
         context = context_with_service(
             context, tx.put(plan_service(context, task_plan, tx, tx.put))
         )
@@ -385,7 +395,8 @@ class Orchestrator:
             if is_overdue or has_booted or has_found_node or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
-            if task.status.image_env != old.status.image_env:
+            has_other_volumes = task.status.anonymous_volumes != old.status.anonymous_volumes
+            if task.status.image_env != old.status.image_env or (has_other_volumes and task.stack):
                 self._dirty[task.service_id] = None
             frees = _lets_old_stop(old, task)
             if state is before and task.desired_state is old.desired_state and not frees:

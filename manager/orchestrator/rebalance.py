@@ -19,11 +19,12 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.whole_numbers import is_whole_number
 from manager.orchestrator import update
+from manager.queries import kept_files
 from manager.queries.cluster_volumes import GROUP
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_improve_balance, plan_moves
 from manager.specs import extensions
-from manager.specs.local_volumes import HOME
+from manager.specs.local_volumes import HOME, effective_template
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
@@ -46,7 +47,7 @@ def has_volumes(service: Service) -> bool:
 
     If such a task moved, its data could stay behind.
     """
-    container = service.spec.task_template.container_spec
+    container = effective_template(service).container_spec
     mounts = container.mounts if container is not None else ()
     return any(
         mount.type in ("volume", "bind") or mount.source.startswith(GROUP) for mount in mounts
@@ -57,10 +58,11 @@ def is_movable(service: Service) -> bool:
     """Whether tasks of `service` may be moved automatically.
 
     The service must be replicated, and must not be packed onto few nodes. A label of the service
-    allows or forbids moves. Without this label, tasks are not moved if `has_volumes` is true.
+    allows or forbids moves. Without this label, tasks are not moved if files would stay behind.
     """
     found = extensions.parse_stored(service.spec)
-    is_enabled = not has_volumes(service) if found.rebalance is None else found.rebalance
+    has_files = has_volumes(service) or kept_files.has_own_files(service)
+    is_enabled = not has_files if found.rebalance is None else found.rebalance
     return is_replicated(service) and is_enabled and not found.pack
 
 

@@ -17,11 +17,12 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
 from common.reason_codes import NO_CAUSE, Cause
+from common.volumes import anonymous_volumes
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked_iteration import by_age
 from manager.orchestrator.lasting_hostname import name_task
 from manager.routes.proxy_service import is_proxy
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, local_volumes
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.replication_groups import Group
 
@@ -301,6 +302,10 @@ def add_task(
     if context.service.hostname:
         slot = task_plan.slots().get(key)
         task = name_task(context.service, task, slot.tasks if slot else ())
+    names = local_volumes.anonymous_names(context.service, task.slot)
+    if names and task.spec.container_spec is not None:
+        container = anonymous_volumes.with_names(task.spec.container_spec, names)
+        task = replace(task, spec=replace(task.spec, container_spec=container))
     task_plan.put(task)
     return task
 

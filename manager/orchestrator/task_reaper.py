@@ -17,9 +17,11 @@ from common.model.network import Network
 from common.model.node import Node
 from common.model.service import Service, ServiceSize
 from common.model.task import Task, TaskState
+from common.volumes.service_kind import classify_task
 from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
 from manager.orchestrator.reconcile_state import Slot, SlotKey, is_unassigned, should_run, slot_key
 from manager.orchestrator.update import is_in_progress
+from manager.queries import kept_files
 from manager.scheduler.room_need import was_killed_by_full_node
 from manager.specs import defaults
 from manager.store.store import Event, Tx, View
@@ -28,6 +30,8 @@ from manager.volume_rules.move_placeholder import preserve_move_state
 DELETIONS_PER_PASS = 500
 SERVICES_PER_PASS = 50
 SLOTS_PER_PASS = 500
+_RELEASES_KEPT = 3  # beyond the limit of the history, for the files of a stateful task
+_PROVEN_S = 600  # a release that has run for so long is not a failed one
 # Stored in globals, because a lookup in the enum for each event takes longer.
 _RUNNING, _REMOVE = TaskState.RUNNING, TaskState.REMOVE
 
@@ -53,7 +57,28 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
     if not slot.active:
         # Keep the last task, which shows that the restart policy gave up on this slot.
         keep = max(keep, 1)
-    return history[: max(len(history) - keep, 0)]
+    expired = history[: max(len(history) - keep, 0)]
+    holders = _file_holders(slot, history) if expired else ()
+    return [task for task in expired if task.id not in holders]
+
+
+def _file_holders(slot: Slot, history: list[Task]) -> set[str]:
+    """Return the ids of the stateful tasks whose own files a restart or a rollback would get.
+
+    That is the last task of each release, back to the last one that has run for a while.
+    """
+    if not slot.latest_task.stack or slot.latest_task.job_iteration is not None:
+        return set()
+    known = [kept_files.program(t) for t in slot.active if t.status.state is TaskState.RUNNING]
+    holders = set()
+    for task in reversed(history):
+        has_run = task.status.ran_s or task.status.state is TaskState.FAILED
+        if has_run and kept_files.program(task) not in known and classify_task(task).is_stateful:
+            known.append(kept_files.program(task))
+            holders.add(task.id)
+        if task.status.ran_s >= _PROVEN_S or len(holders) == _RELEASES_KEPT:
+            break
+    return holders
 
 
 class Reaper:

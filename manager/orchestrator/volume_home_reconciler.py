@@ -62,11 +62,11 @@ class VolumeHomeReconciler:
                 names = dict.fromkeys(local_volumes.volume_record_names(service))
                 self._names |= names
                 self._shared |= names
-            case Service() as service, Service() as old if old.spec == service.spec:
+            case Service() as service, Service() as old if _has_same_mounts(old, service):
                 pass
             case Service() as service, old:
                 for one in (service, old) if isinstance(old, Service) else (service,):
-                    if local_volumes.has_local_data(one.spec.task_template):
+                    if local_volumes.has_local_data(local_volumes.effective_template(one)):
                         self._shared |= dict.fromkeys(local_volumes.volume_record_names(one))
             case VolumeRecord() as record, VolumeRecord():
                 if all(copy.is_missing for copy in record.copies):
@@ -91,7 +91,9 @@ class VolumeHomeReconciler:
             self._is_new = False
             self._migrates = True
             found = (
-                s for s in tx.find(Service) if local_volumes.has_local_data(s.spec.task_template)
+                s
+                for s in tx.find(Service)
+                if local_volumes.has_local_data(local_volumes.effective_template(s))
             )
             self._services |= {service.id: None for service in found}
             self._names |= dict.fromkeys(sorted(legacy_format.volume_names(tx)))
@@ -118,6 +120,10 @@ class VolumeHomeReconciler:
                 record_updates.record_running_task(tx, service, task)
         if self._migrates and not self._names:
             self._migrates = _empty_inventories(tx)
+
+
+def _has_same_mounts(old: Service, new: Service) -> bool:
+    return old.spec == new.spec and old.anonymous_volumes == new.anonymous_volumes
 
 
 def _some(tx: Tx, due: dict[str, None]) -> Iterator[str]:

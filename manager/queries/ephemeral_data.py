@@ -1,11 +1,10 @@
 """Finds the paths whose files a service of a stack loses with each task. Does no I/O.
 
-Anonymous volumes, also those for an image's VOLUME, are removed with their task, as in Swarm.
-Compose gives them to the next container instead, so people who bring its files do not expect that.
+A single replica from a compose file keeps its anonymous volumes (`kept_files.py`). Those of other
+tasks are new each time, as in Swarm, which people who know Compose do not expect.
 """
 
 import itertools
-import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
@@ -16,11 +15,13 @@ from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.protocol.problem import Problem
+from common.volumes import anonymous_volumes
+from common.volumes.anonymous_volumes import clean
 from common.volumes.database_table import REDIS
 from common.volumes.image_settings import ImageSettings, reported_settings
 from common.volumes.service_kind import ServiceKind, classify, classify_task
 from manager.specs import extensions
-from manager.specs.local_volumes import ANYWHERE
+from manager.specs.local_volumes import ANYWHERE, anonymous_names
 from manager.store.view import View
 
 _PERSISTENCE = re.compile(
@@ -32,20 +33,22 @@ def warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each path, as far as the tasks of `service` have shown its image."""
     tasks = view.find(Task, service_id=service.id)
     declared = image_settings(tasks, spec_image(service.spec.task_template))
-    return deployment_warnings(service, declared)
+    return deployment_warnings(service, declared, keeps_volumes=_keeps_volumes(tasks))
 
 
-def deployment_warnings(service: Service, declared: ImageSettings | None) -> list[str]:
+def deployment_warnings(
+    service: Service, declared: ImageSettings | None, *, keeps_volumes: bool
+) -> list[str]:
     """Return `data_loss_risks` for a command's output. Those of a cache are left to `shoal why`."""
-    if _is_cache(service.spec):
+    if is_cache(service.spec):
         return []
     return [
         f"{risk.name} {risk.text}: {risk.reasons[0]}; {risk.remedy!s}"
-        for risk in data_loss_risks(service, declared)
+        for risk in data_loss_risks(service, declared, keeps_volumes=keeps_volumes)
     ]
 
 
-def _is_cache(spec: ServiceSpec) -> bool:
+def is_cache(spec: ServiceSpec) -> bool:
     """Whether `spec` runs Redis or a relative, and nothing shows that its data should last."""
     container = spec.task_template.container_spec or ContainerSpec()
     if classify({}, container).database is not REDIS or extensions.parse_stored(spec).stateful:
@@ -57,7 +60,13 @@ def _is_cache(spec: ServiceSpec) -> bool:
 
 
 def task_data_loss_risks(service: Service, tasks: Sequence[Task]) -> list[Problem]:
-    return data_loss_risks(service, image_settings(tasks, spec_image(service.spec.task_template)))
+    declared = image_settings(tasks, spec_image(service.spec.task_template))
+    return data_loss_risks(service, declared, keeps_volumes=_keeps_volumes(tasks))
+
+
+def _keeps_volumes(tasks: Sequence[Task]) -> bool:
+    placed = [task for task in tasks if task.status.state.has_node]
+    return bool(placed) and placed[-1].keeps_volumes
 
 
 def image_settings(tasks: Sequence[Task], image: str = "") -> ImageSettings | None:
@@ -87,25 +96,32 @@ def may_hold_data(spec: ServiceSpec) -> bool:
     )
 
 
-def data_loss_risks(service: Service, declared: ImageSettings | None) -> list[Problem]:
+def data_loss_risks(
+    service: Service, declared: ImageSettings | None, *, keeps_volumes: bool
+) -> list[Problem]:
     """Return what the tasks of `service` lose, if their image has the settings `declared`."""
     if not may_hold_data(spec := service.spec):
         return []
     container = spec.task_template.container_spec or ContainerSpec()
+    kept = set(anonymous_names(service)) if spec.mode.is_single else set()
+    if keeps_volumes and spec.mode.is_single:
+        kept |= {*anonymous_volumes.lasting_paths(container, declared.volumes if declared else ())}
+    kept |= anonymous_volumes.given_names(container).keys()
     text, mounts = "loses the files in {} whenever its task is replaced", _mounts(container)
     return [
         Problem.for_service(
             service, text.format(path), _remedy(spec, path, mounts), [reason], "warning"
         )
         for path, reason in ephemeral_paths(spec.labels, container, declared).items()
+        if path not in kept
     ]
 
 
 def _mounts(container: ContainerSpec) -> dict[str, Mount]:
-    mounts = {_clean(mount.target): mount for mount in container.mounts}
+    mounts = {clean(mount.target): mount for mount in container.mounts}
     for own in project_mounts.from_spec(container):  # in the compose file, these are bind mounts
-        if own.kind == "copy" or _clean(own.target) in mounts:
-            mounts[_clean(own.target)] = Mount(
+        if own.kind == "copy" or clean(own.target) in mounts:
+            mounts[clean(own.target)] = Mount(
                 type="bind", source=own.source or ".", target=own.target, read_only=own.read_only
             )
     return mounts
@@ -116,7 +132,7 @@ def ephemeral_paths(
 ) -> dict[str, str]:
     """Return each path whose files end with a task, and why. `declared` is None if unknown."""
     found, mounts = {}, _mounts(container)
-    paths = set(map(_clean, filter(None, (declared or ImageSettings()).volumes)))
+    paths = set(map(clean, filter(None, (declared or ImageSettings()).volumes)))
     kind = classify(labels, container, declared)
     if declared is not None and kind.database is not None:
         if path := _unmounted_data(container, kind, paths):
@@ -190,7 +206,7 @@ def _reason(path: str, own: Mount | None, above: Mount | None) -> str:
 def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> Words:
     service = spec.name.removeprefix(f"{spec.labels[extension_labels.STACK]}_")
     # With the whole path, the name is unlikely to be that of another volume.
-    name = "-".join([service, *re.findall(r"[A-Za-z0-9_.]+", path)])
+    name = anonymous_volumes.volume_name(service, path)
     written, instead = path.replace("$", "$$"), " in place of that one" if path in mounts else ""
     label = f"{extension_labels.VOLUMES}: {ANYWHERE}"
     scratch = f'if all files of the service are scratch, write "{label}" under deploy: labels:'
@@ -208,7 +224,3 @@ def _is_anonymous(mount: Mount) -> bool:
     """With options, the files are elsewhere, as with NFS, or in memory on purpose."""
     driver = mount.volume_options.driver_config if mount.volume_options else None
     return mount.type == "volume" and not mount.source and not (driver and driver.options)
-
-
-def _clean(path: str) -> str:
-    return posixpath.normpath(f"/{path.lstrip('/')}")

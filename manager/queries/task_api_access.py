@@ -9,7 +9,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task
 from manager.specs.api_socket_labels import granted_identity
-from manager.specs.outdated_tasks import without_lasting_hostname
+from manager.specs.outdated_tasks import as_written
 from manager.store.view import View
 
 
@@ -33,7 +33,7 @@ def task_identity(view: View, node_id: str, task_id: str) -> tuple[Caller, str]:
         caller = granted_identity(service.spec)
     except Invalid as error:
         raise Forbidden(str(error)) from error
-    container = without_lasting_hostname(task.spec, service).container_spec
+    container = as_written(task.spec, service).container_spec
     if caller is None or container is None or not container.api_socket:
         raise Forbidden(f"task {task_id} has no label {API} from service {service.spec.name}")
     if container != service.spec.task_template.container_spec and not _began_with(task, caller):

@@ -3,19 +3,26 @@
 import datetime as dt
 from collections.abc import Iterable, Iterator
 
+from common.model.extension_labels import VOLUMES
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.reason_codes import NO_CAUSE, Cause, Reason
-from manager.queries import group_majority
+from manager.queries import group_majority, kept_files
 from manager.queries.held_specs import held_specs
-from manager.queries.nodes import constraints_allow, is_placed, placement_blocker, was_ever_placed
+from manager.queries.nodes import (
+    constraints_allow,
+    hostname_or_id,
+    is_placed,
+    placement_blocker,
+    was_ever_placed,
+)
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_replacement_unplaceable, place_tasks, room_for_task
 from manager.specs import local_volumes, update_order
-from manager.specs.local_volumes import HOME, VolumeScope
+from manager.specs.local_volumes import ANYWHERE, HOME, VolumeScope
 from manager.store.view import Tx, View
 from manager.volume_rules import (
     colocation,
@@ -44,6 +51,8 @@ def choose_node_with_data(
     writers = homes.writer_conflicts(tx, service, task)
     # Tasks that any node will do for are placed later and together, so twins would miss each other.
     if not (found or tracked or writers or homes.has_duplicate_service(tx, service, task)):
+        if (result := _place_with_own_files(tx, nodes, service, task, now)) is not None:
+            return result
         last = _last_node(tx, nodes, task, now)
         return _place_as_before(tx, nodes, service, task, last, now)
     cause, node_id = _waits_for_home(tx, found, task.spec), ""
@@ -264,6 +273,29 @@ def _last_node(view: View, nodes: NodeSet, task: Task, now: dt.datetime) -> list
     last = _before(view, task)
     found = _infos(nodes, {last.node_id}) if last is not None and not last.leaving else []
     return [info for info in found if not info.recent_failure_count(service_version_key(task), now)]
+
+
+def _place_with_own_files(
+    view: View, nodes: NodeSet, service: Service, task: Task, now: dt.datetime
+) -> tuple[str, Cause] | None:
+    """Place a restarted stateful task on its node, or let it wait. Return None if it may leave."""
+    if not kept_files.stays_with_files(service.spec) or _is_rebalanced(view, task):
+        return None
+    last = kept_files.find_restarted_task(view, task)
+    if last is None or sharing.service_policy(view, service) != HOME:
+        return None
+    node = view.get(Node, last.node_id)
+    if node is None or not constraints_allow(view, node.id, task.spec):
+        return None
+    name = hostname_or_id(node)
+    way_out = f"to start without them, give the service the label {VOLUMES}={ANYWHERE}"
+    if why := placement_blocker(view, node.id, task.spec):
+        text = f"waits for {name}, which {why} and has the files of its last task; {way_out}"
+        return "", Cause(Reason.VOLUME_HOME, text)
+    placed, cause = _place(view, nodes, task, now, _infos(nodes, {node.id}))
+    if placed:
+        return placed[task.id], NO_CAUSE
+    return "", _add_note(cause, [Cause(text=f"{name} has the files of its last task")])
 
 
 def _place_as_before(

@@ -18,12 +18,14 @@ from msgspec.structs import replace
 
 from common.model.base import ZERO_TIME, Object
 from common.model.cluster import Cluster
+from common.model.extension_labels import VOLUMES
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from common.reason_codes import NO_CAUSE, WAITS_FOR_ROOM, Cause, Reason
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
+from manager.queries import kept_files
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
@@ -153,7 +155,9 @@ class Scheduler:
                 self._nodes.forget_service(service.id)
                 self._retry()  # it may have stored a move, or shared a volume
             case Service() as service:
-                has_data = has_local_data(service.spec.task_template)
+                has_data = (
+                    has_local_data(service.spec.task_template) or VOLUMES in service.spec.labels
+                )
                 if self._nodes.put_service(service) or has_data:
                     self._retry()
             case ClusterVolume() as volume:
@@ -291,7 +295,7 @@ class Scheduler:
                 self._short_of_room.add(task.id)
             elif task.node_id:
                 self._check(tx, task, now)
-            elif has_local_data(task.spec) and self._place_with_data(tx, task, now):
+            elif _follows_files(tx, task) and self._place_with_data(tx, task, now):
                 continue
             else:
                 groups.setdefault(_group(task), []).append(task)
@@ -377,13 +381,15 @@ class Scheduler:
                 continue
             claimed = self._nodes.claim_generic_resources(task.id) if claims else ()
             self._placed.add(task.id)
+            health_rule = choose_health_rule(tx, task)
             found[task.id] = replace(
                 task,
                 node_id=id,
                 status=status,
                 assigned_generic_resources=claimed,
                 new_directories=missing_bind_sources.directories_to_create(tx, task, id),
-                health_rule=choose_health_rule(tx, task),
+                health_rule=health_rule,
+                keeps_volumes=bool(health_rule) and kept_files.task_keeps_volumes(tx, task, id),
                 awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
@@ -482,7 +488,7 @@ class Scheduler:
         for task in tasks:
             if (node_id := placed.get(task.id)) is None:
                 self._retry_later(tx, task, reason, now)
-            elif takes:
+            elif takes or task.stack:
                 self._assign(tx, task, node_id, status)
             else:
                 self._placed.add(task.id)
@@ -495,6 +501,7 @@ class Scheduler:
         if cluster_mounts(task.spec) and (node := self._node(node_id)) is not None:
             volumes = self._nodes.volumes.reserve_volumes(task, node)
         self._placed.add(task.id)
+        health_rule = choose_health_rule(tx, task)
         tx.change(
             task,
             node_id=node_id,
@@ -502,7 +509,8 @@ class Scheduler:
             assigned_generic_resources=claimed,
             volumes=volumes,
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
-            health_rule=choose_health_rule(tx, task),
+            health_rule=health_rule,
+            keeps_volumes=bool(health_rule) and kept_files.task_keeps_volumes(tx, task, node_id),
             awaited_ports=choose_awaited_ports(tx, task),
         )
 
@@ -564,11 +572,15 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
 
 
+def _follows_files(view: View, task: Task) -> bool:
+    return has_local_data(task.spec) or kept_files.find_restarted_task(view, task) is not None
+
+
 def _may_have_data(view: View, task: Task) -> bool:
     """Whether files on some node may decide where `task` goes."""
     if task.node_id:  # it may be a second writer, also of a task that is not stored yet
         return any(volume_mounts(task.spec)) or has_data_binds(task.spec)
-    if not has_local_data(task.spec):
+    if not _follows_files(view, task):
         return False
     has_records = any(volume_mounts(task.spec)) or has_data_binds(task.spec)
     return has_records or view.has(Task, slot=(task.service_id, task.slot))

@@ -17,6 +17,7 @@ from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
 from common.model.task_template import build_template_context, expand_mount_source
 from common.model.volume import bind_record_name as path_name
 from common.model.volume import is_bind_record_name
+from common.volumes import anonymous_volumes
 from manager.specs import defaults, extensions
 from manager.specs.outdated_tasks import constraints
 
@@ -54,6 +55,33 @@ def volume_mounts(spec: TaskSpec) -> Iterator[Mount]:
             yield mount
 
 
+def anonymous_names(service: Service, slot: int | None = None) -> dict[str, str]:
+    """Return path -> name for the anonymous volumes that `service` keeps for `slot`, or for any."""
+    is_any = slot is None or service.spec.mode.is_single
+    return {v.target: v.name for v in service.anonymous_volumes if is_any or v.slot == slot}
+
+
+def effective_template(
+    service: Service, slot: int | None = None, spec: TaskSpec | None = None
+) -> TaskSpec:
+    """Return the service's template, or `spec`, with the kept anonymous volumes that it mounts."""
+    spec = spec or service.spec.task_template
+    if not service.anonymous_volumes or spec.container_spec is None:
+        return spec
+    mounted = {volume.target for volume in service.anonymous_volumes if volume.is_mounted}
+    names = {path: name for path, name in anonymous_names(service, slot).items() if path in mounted}
+    return replace(spec, container_spec=anonymous_volumes.with_names(spec.container_spec, names))
+
+
+def with_kept_volumes(spec: ServiceSpec, deployed: Service | None) -> ServiceSpec:
+    """Return `spec` with the anonymous volumes that it gets from the `deployed` service."""
+    if deployed is None or not deployed.anonymous_volumes:
+        return spec
+    if spec.labels.get(extension_labels.VOLUMES) == ANYWHERE:
+        return spec
+    return replace(spec, task_template=effective_template(deployed, spec=spec.task_template))
+
+
 def has_local_data(spec: TaskSpec) -> bool:
     """Whether tasks of `spec` may leave files on their node that their successors need."""
     mounts = spec.container_spec.mounts if spec.container_spec is not None else ()
@@ -72,8 +100,10 @@ def task_volumes(
     or the task stay templates, unless the former can be filled in for `node`.
     """
     found: dict[str, NamedVolume] = {}
-    for mount in volume_mounts(spec or service.spec.task_template):
+    for mount in volume_mounts(effective_template(service, slot, spec)):
         name, scope = _name(mount.source, service, slot, node)
+        if anonymous_volumes.is_kept(mount) and not service.spec.mode.is_single:
+            scope = VolumeScope.SLOT
         driver = mount.volume_options.driver_config if mount.volume_options else None
         is_plain = driver is None or (driver.name in ("", "local") and not driver.options)
         found.setdefault(name, NamedVolume(name, scope, is_plain))
@@ -129,7 +159,8 @@ def volume_record_names(service: Service) -> list[str]:
     slots = initial_slots(service)
     if not any("{{" in mount.source for mount in volume_mounts(service.spec.task_template)):
         slots = slots[:1]
-    found = (volume for slot in slots for volume in task_volumes(service, slot))
+    kept = {volume.slot for volume in service.anonymous_volumes}
+    found = (volume for slot in (*slots, *kept) for volume in task_volumes(service, slot))
     names = (
         v.name for v in found if v.is_plain and v.scope in (VolumeScope.SERVICE, VolumeScope.SLOT)
     )
@@ -140,7 +171,7 @@ def mounts_of_volume(
     service: Service, name: str, slot: int, spec: TaskSpec | None = None
 ) -> list[Mount]:
     """Return the mounts by which the task in `slot` has the volume or directory `name`."""
-    spec = spec or service.spec.task_template
+    spec = effective_template(service, slot, spec)
     if is_bind_record_name(name):
         return [mount for mount in _paths(spec) if _path_name(service, mount) == name]
     return [m for m in volume_mounts(spec) if _name(m.source, service, slot, None)[0] == name]
@@ -148,7 +179,8 @@ def mounts_of_volume(
 
 def sources_by_mount_path(service: Service) -> dict[str, str]:
     """Return path in the container -> volume or directory, for the first slot."""
-    spec, slot = service.spec.task_template, initial_slots(service)[0]
+    slot = initial_slots(service)[0]
+    spec = effective_template(service, slot)
     found = {m.target: _name(m.source, service, slot, None)[0] for m in volume_mounts(spec)}
     return found | {mount.target: _path_name(service, mount) for mount in _paths(spec)}
 
@@ -193,8 +225,11 @@ def first_slot_mounting(service: Service, volume: str, node: Node | None = None)
 
     The slot may be empty now: `data-7` belongs to slot 7, also while there are three replicas.
     """
-    sources = [mount.source for mount in volume_mounts(service.spec.task_template)]
+    sources = [mount.source for mount in volume_mounts(effective_template(service))]
     slots = initial_slots(service)
+    for kept in service.anonymous_volumes:
+        if kept.name == volume and volume in sources:
+            return slots[0] if service.spec.mode.is_single else kept.slot
     if not any("{{" in source for source in sources):
         return slots[0] if volume in sources else None
     named = map(int, re.findall(r"[1-9]\d{0,8}", volume)) if slots[0] else ()

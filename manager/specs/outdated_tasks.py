@@ -17,6 +17,7 @@ from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig, Task, TaskSpec, TaskState
+from common.volumes import anonymous_volumes
 from manager.specs import constraint, defaults, revisions
 
 M = TypeVar("M", bound=Model)
@@ -41,7 +42,7 @@ def is_task_outdated(service: Service, task: Task, node: Node | None) -> bool:
     wanted = service.spec.task_template
     if _image(task.spec) != _image(wanted):  # fast path: most updates change the image
         return True
-    actual = without_lasting_hostname(without_default_log_driver(task, service), service)
+    actual = as_written(without_default_log_driver(task, service), service)
     if actual == wanted:
         return False
     actual, wanted = _full(actual), _full(wanted)
@@ -96,9 +97,12 @@ def _awaits_other_port(service: Service, task: Task) -> bool:
     )
 
 
-def without_lasting_hostname(spec: TaskSpec, service: Service) -> TaskSpec:
-    """Return the `spec` of a task without the host name that the leader has added."""
+def as_written(spec: TaskSpec, service: Service) -> TaskSpec:
+    """Return the `spec` of a task without the host name and volumes that the leader has added."""
     container = spec.container_spec
+    if container is not None and container.mounts:
+        container = anonymous_volumes.without_names(container)
+        spec = replace(spec, container_spec=container)
     wanted = service.spec.task_template.container_spec
     if container is None or wanted is None or not service.hostname:
         return spec

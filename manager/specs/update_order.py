@@ -6,8 +6,10 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 
 from collections.abc import Iterator
 
+from common.model.extension_labels import STACK
 from common.model.service import Service, ServiceSpec
-from common.volumes import service_kind
+from common.volumes import anonymous_volumes, service_kind
+from common.volumes.service_kind import classify_service
 from manager.specs import defaults, extensions, local_volumes
 
 
@@ -19,7 +21,32 @@ def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
 
 def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     """Whether an update, or a rollback, stops an old task only after the new one runs."""
-    return requests_start_first(service.spec, rollback=rollback) and not database_volume(service)
+    if not requests_start_first(service.spec, rollback=rollback):
+        return False
+    return not (database_volume(service) or kept_volume(service) or _restarts_with_files(service))
+
+
+def kept_volume(service: Service) -> str:
+    """Return an anonymous volume that the next task gets, and may not share, or ""."""
+    if not service.anonymous_volumes or _allows_two_writers(service):
+        return ""
+    mounts = local_volumes.volume_mounts(local_volumes.effective_template(service))
+    return next((mount.source for mount in mounts if anonymous_volumes.is_kept(mount)), "")
+
+
+def _restarts_with_files(service: Service) -> bool:
+    """Say whether the next task gets the container's own files, which needs that stopped."""
+    spec, before = service.spec, service.previous_spec
+    if STACK not in spec.labels or before is None or _allows_two_writers(service):
+        return False
+    if before.task_template.container_spec != spec.task_template.container_spec:
+        return False
+    return classify_service(service).is_stateful
+
+
+def _allows_two_writers(service: Service) -> bool:
+    policy = extensions.parse_stored(service.spec).volumes
+    return policy in (local_volumes.SHARED, local_volumes.ANYWHERE)
 
 
 def database_volume(service: Service) -> str:

@@ -17,7 +17,9 @@ from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
+from common.model.service import Service
 from common.model.stack import Stack
+from common.model.task import Task
 from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from common.version import VERSION
@@ -54,7 +56,10 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     VolumeRecord: (
         NewField("databases.distribution", "0.7.0", "the distributions of databases' files"),
         NewField("copies.measured_at", "0.7.0", "the times of volumes' sizes"),
+        NewField("anonymous_path", "0.7.0", "kept anonymous volumes"),
     ),
+    Service: (NewField("anonymous_volumes", "0.7.0", "kept anonymous volumes"),),
+    Task: (NewField("keeps_volumes", "0.7.0", "kept anonymous volumes"),),
 }
 
 

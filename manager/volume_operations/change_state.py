@@ -10,7 +10,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.queries import group_majority
-from manager.specs.local_volumes import volume_mounts
+from manager.specs.local_volumes import effective_template, volume_mounts
 from manager.specs.replication_groups import GroupKey
 from manager.store.view import Tx, View
 from manager.volume_operations.change_types import COPYING, PLACING, Change, Move
@@ -57,7 +57,7 @@ def suspend_services(
 
 
 def _sources(service: Service) -> set[str]:
-    return {mount.source for mount in volume_mounts(service.spec.task_template)}
+    return {mount.source for mount in volume_mounts(effective_template(service))}
 
 
 def stop_tasks(tx: Tx, service: Service, change: Change) -> None:

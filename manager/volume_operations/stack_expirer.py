@@ -107,9 +107,10 @@ class StackExpirer:
         if stack is None or stack.expiry is None or not rules.is_due(tx, stack, self._clock.now()):
             return
         name = stack.spec.name
+        expiry = rules.with_anonymous_volumes(tx, name, stack.expiry)
         self._stacks.remove_objects(tx, name)
         left = tx.get(Stack, id) or Stack(id=id, spec=Annotations(name=name))
-        tx.put(replace(left, expiry=replace(stack.expiry, is_over=True)))
+        tx.put(replace(left, expiry=replace(expiry, is_over=True)))
         _record(tx, name, "stack", name)
 
     async def _remove_volumes(self, stack: str, volumes: tuple[str, ...]) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.volume import VolumeRecord, original_volume_name
+from common.volumes import anonymous_volumes
 from manager.control.chunked_iteration import for_each_in_chunks
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
@@ -30,7 +31,8 @@ def owner_stack(view: View, record: VolumeRecord) -> str | None:
             slot = local_volumes.first_slot_mounting(service, record.id) or 0
             for mount in local_volumes.mounts_of_volume(service, record.id, slot, None):
                 labels = mount.volume_options.labels if mount.volume_options else {}
-                (defining if (labels or {}).get(STACK) == stack else borrowing).add(stack)
+                is_own = (labels or {}).get(STACK) == stack or anonymous_volumes.is_kept(mount)
+                (defining if is_own else borrowing).add(stack)
     before = record.owner
     if borrowing & ({before} if before else {copy.stack for copy in record.copies}):
         return ""

@@ -9,7 +9,9 @@ from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.volumes import anonymous_volumes
 from manager.queries import nodes
+from manager.specs import local_volumes
 from manager.specs.local_volumes import HOME
 from manager.store.view import Tx, View
 from manager.volume_rules import (
@@ -103,6 +105,7 @@ def _used(
         record,
         home=node.id if may_be_home and is_free else record.home,
         key=record.key or task.id,
+        anonymous_path=_anonymous_path(service, task, record.id),
         # So it is higher than that of any earlier volume with this name.
         generation=record.generation or max(view.version, 1),
         is_shared=is_shared,
@@ -123,6 +126,12 @@ def _guests(view: View, service: Service, volume: str, copy: VolumeCopy) -> list
     if not any(one.expiry and volume in one.expiry.volumes for one in view.find(Stack, name=stack)):
         return []
     return [user for user in copy.users if not user.startswith(f"{stack.lower()}_")]
+
+
+def _anonymous_path(service: Service, task: Task, volume: str) -> str:
+    mounts = local_volumes.mounts_of_volume(service, volume, task.slot, task.spec)
+    kept = filter(anonymous_volumes.is_kept, mounts if service.anonymous_volumes else ())
+    return next((anonymous_volumes.clean(mount.target) for mount in kept), "")
 
 
 def _new(node: Node) -> VolumeCopy:

@@ -33,7 +33,7 @@ from common.protocol.exec import BackupDownload, ExecRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
-from worker.agent import container_config, routed_port_check
+from worker.agent import container_config, inherited_files, routed_port_check
 from worker.agent.connection_draining import drain_connections
 from worker.agent.copy_and_port_forward import start_copy_or_forward
 from worker.agent.exec_runner import ExecStartFailed, Process
@@ -150,6 +150,10 @@ class Executor(Protocol):
         Before the signal, requests from proxies get up to one grace period, too. Returns when the
         container has ended.
         """
+        ...
+
+    async def keep_volumes(self, task: Task) -> None:
+        """Let the anonymous volumes that the task's spec names outlive it. Failures are logged."""
         ...
 
     async def keep_journals(self, task: Task) -> None:
@@ -321,7 +325,9 @@ class EngineExecutor:
             await self._proxy.wait_ready()
 
     async def create(self, task: Task) -> None:
-        image_env = self._images.environment(container_config.container_spec(task).image)
+        image = container_config.container_spec(task).image
+        image_env = self._images.environment(image)
+        task = inherited_files.with_volume_names(self._engine, task, self._images.volumes(image))
         given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
         plan = await run_cpu_bound(
             estimate_render_cost(task.spec), lambda: container_config.container_create_args(*given)
@@ -372,10 +378,11 @@ class EngineExecutor:
             self._prove(task)
 
     async def start(self, task: Task) -> tuple[str, ...]:
-        container = await self._filled(task)
-        start = functools.partial(self._runs.start_container, task, container)
-        created = self._engine.find(container)
+        created = self._engine.find(self._must_find(task.id))
         await task_journals.keep_from_predecessors(self._engine, task, created)
+        await inherited_files.take_over(self._engine, task, created)
+        await self.keep_volumes(task)
+        start = functools.partial(self._runs.start_container, task, await self._filled(task))
         async with (
             self._projects.populate_volumes(created) as kept,
             task_journals.hand_over(self._engine, task, created),
@@ -472,6 +479,10 @@ class EngineExecutor:
         except Exception as error:
             self._failed_stops.record_failure(f"cannot stop task {task.id}", error, task.id)
             raise
+
+    async def keep_volumes(self, task: Task) -> None:
+        if (container := self._find(task.id)) is not None:
+            await inherited_files.keep_volumes(self._engine, task, container)
 
     async def keep_journals(self, task: Task) -> None:
         container = self._find(task.id)
@@ -675,6 +686,7 @@ def _seen(container: "Container") -> ObservedContainer:
             path[:_PATH_MAX] for path in sorted(container.record.config.volumes or ())[:_PATHS_MAX]
         ),
         image_env=telling_variables(config.env or (), config.entrypoint, config.cmd),
+        anonymous_volumes=inherited_files.reported_volumes(container),
     )
 
 

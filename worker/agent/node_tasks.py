@@ -300,6 +300,8 @@ def _is_outdated(known: TaskStatus, own: TaskStatus) -> bool:
         return True
     if own.image_env != known.image_env or own.listening_ports != known.listening_ports:
         return True
+    if own.anonymous_volumes != known.anonymous_volumes:
+        return True
     if own.is_up and known.state is TaskState.RUNNING and not known.is_up:
         return True
     # A task stays RUNNING through a reboot, but no request reaches it with its status from before.

@@ -104,6 +104,13 @@ class TaskImages:
             return ()
         return telling_variables(config.env or (), config.entrypoint, config.cmd)
 
+    def volumes(self, name: str) -> tuple[str, ...]:
+        """Return the paths that an image declares as VOLUME; none if this node lacks the image."""
+        try:
+            return tuple(self._images.get(name).config.volumes or ())
+        except NotFound:
+            return ()
+
     async def ensure_present(self, name: str, find_peers: FindPeers) -> None:
         """Like `ensure_pulled`, but no registry is asked. Raises NotFound, Unavailable."""
         with contextlib.suppress(NotFound):

@@ -26,6 +26,7 @@ from common.probes import boot_watch, health_rules, listening_ports
 from common.probes.boot_watch import BootWatch
 from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
+from common.volumes import anonymous_volumes
 from common.waiting import at_most, wait_for_event
 from worker.agent import http_error_grace
 from worker.agent.executor import Executor
@@ -124,6 +125,7 @@ class TaskManager:
         self._removed = False
         self._is_released = False
         self._kept_files = status.kept_files
+        self._kept_volumes: dict[str, str] = {}
         self._listen_since: float | None = None  # when the wait for the routed ports has begun
         self._check_since: float | None = None  # the same for a good response
         self._boot: BootWatch | None = None
@@ -179,6 +181,7 @@ class TaskManager:
     async def run(self) -> None:
         while not self._removed:
             self._news.clear()
+            await self._keep_volumes()
             seen = self._executor.container_state(self.task.id)
             step = self._next_step(seen)
             # After a reboot, a container that has run before is still to be started.
@@ -196,6 +199,14 @@ class TaskManager:
             except Exception as error:  # noqa: BLE001 - an error in one task must not end the others
                 await self._failed(step, error)
         await self._remove_container()
+
+    async def _keep_volumes(self) -> None:
+        """The leader may name the anonymous volumes of a task that already has its container."""
+        container = self.task.spec.container_spec
+        names = anonymous_volumes.given_names(container) if container else {}
+        if names != self._kept_volumes:
+            self._kept_volumes = names
+            await self._executor.keep_volumes(self.task)
 
     def _next_step(self, seen: ObservedContainer | None) -> TaskStep:
         if seen is not None and ignores_check(self.task, self.status, seen):
@@ -627,6 +638,7 @@ class TaskManager:
             boot_id=before.boot_id if self._revive else self._boot_id,
             image_volumes=(before if seen is None else seen).image_volumes,
             image_env=(before if seen is None else seen).image_env,
+            anonymous_volumes=(before if seen is None else seen).anonymous_volumes,
             kept_files=self._kept_files,
             listening_ports=self._listening_ports,
         )

@@ -38,6 +38,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
     ports: PortStatus = PortStatus()
     image_volumes: tuple[str, ...] = ()
     image_env: tuple[str, ...] = ()
+    anonymous_volumes: dict[str, str] = {}
 
     @property
     def is_live(self) -> bool:
@@ -199,6 +200,8 @@ def has_container_changed(
         return seen.health in ("", "healthy")
     if said.image_volumes != seen.image_volumes or said.image_env != seen.image_env:
         return True  # the status is from an earlier release
+    if said.anonymous_volumes != seen.anonymous_volumes:
+        return True
     known = said.container_status
     return known is None or (known.pid, said.node_address) != (seen.pid, seen.node_address)
 

@@ -39,6 +39,7 @@ from worker.engine.container_removal import ContainerRemover
 from worker.engine.container_table import ContainerTable
 from worker.engine.events import EventBus
 from worker.engine.exec import ExecManager
+from worker.engine.file_handover import FileHandover
 from worker.engine.filesystem.container_files import ContainerFiles
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
 from worker.engine.health import HealthCheckCounts, HealthMonitors
@@ -203,6 +204,7 @@ class Engine:
             hierarchy=self._hierarchy,
             bundles=self._bundles,
         )
+        self.handover = FileHandover(self._disk, self.volumes, self.find)
         self.files = ContainerFiles(
             find=self.find,
             list_all=lambda: self.list(all=True),

@@ -78,6 +78,19 @@ async def hand_over(engine: "Engine", task: Task, container: Container) -> Async
         await _drop(point, JOURNALS)
 
 
+async def drop_inherited(engine: "Engine", container: Container) -> None:
+    """Delete the journals that came with another container's files. Raises OSError, ShoalError.
+
+    The database may have changed since, as by a restore. If not, `hand_over` brings their copies.
+    """
+    mounts = container.record.mounts
+    for point in await _writable_files(mounts):
+        # Within another mount, the journal is not in the container's own files.
+        if not any(point.destination.startswith(f"{other.destination}/") for other in mounts):
+            drop = partial(mounted_journals.drop_journals, point=point)
+            await engine.files.with_root(container, drop)
+
+
 async def place_kept(engine: "Engine", container: Container) -> list[MountPoint]:
     """Copy the kept journals into a new `container`, and return their mounts. Raises ShoalError."""
     placed = []

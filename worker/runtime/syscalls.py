@@ -72,6 +72,8 @@ PR_CAP_AMBIENT_CLEAR_ALL = 4
 # From 424 on, system calls have the same number on x86-64 and Arm.
 _OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT = 428, 429, 430, 431, 432
 _PIDFD_OPEN, _CLONE3, _CLOSE_RANGE, _OPENAT2, _MOUNT_SETATTR = 434, 435, 436, 437, 442
+_RENAMEAT2 = {"x86_64": 316, "aarch64": 276}.get(os.uname().machine, -1)
+_RENAME_EXCHANGE = 2
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}.get(os.uname().machine, -1)
 
 _CLOSE_RANGE_CLOEXEC = 4
@@ -302,6 +304,12 @@ def fsmount(context: int, attributes: int) -> int:
 
 def pivot_root(new: str, old: str) -> None:
     _call("pivot_root", _PIVOT_ROOT, os.fsencode(new), os.fsencode(old))
+
+
+def exchange_paths(one: str, other: str) -> None:
+    """Give each of two files or directories the path of the other, in one step."""
+    paths = AT_FDCWD, os.fsencode(one), AT_FDCWD, os.fsencode(other)
+    _call("renameat2", _RENAMEAT2, *paths, _RENAME_EXCHANGE)
 
 
 def make_private(path: str) -> None:

@@ -188,6 +188,10 @@ class VolumeDirectories:
         except FileNotFoundError:
             return ""
 
+    def save_record(self, volume: Volume) -> None:
+        """Replace the record of an existing volume."""
+        state_files.replace(self.root / volume.name / RECORD, state_files.encode(volume))
+
     def rename(self, volume: Volume, name: str) -> Volume:
         """Rename `volume`, and write its record. After an OSError, it still has its old name."""
         old, new = self.root / volume.name, self.root / name

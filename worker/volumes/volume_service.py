@@ -274,6 +274,20 @@ class VolumeService:
             if name in self._volumes:
                 await self._marks.protect_from_prune(name)
 
+    async def keep_anonymous(self, name: str, labels: dict[str, str]) -> None:
+        """Turn an anonymous plain volume into a named one with `labels`. Raises OSError."""
+        volume = self._volumes.get(name)
+        if volume is None or ANONYMOUS not in volume.labels or not volume.is_plain_directory:
+            return
+        async with self._locked(name):
+            if name not in self._volumes:
+                return
+            await self._marks.protect_from_prune(name)
+            own = {key: value for key, value in volume.labels.items() if key != ANONYMOUS}
+            volume = msgspec.structs.replace(volume, labels=own | labels)
+            await run_in_thread_shielded(self._directories.save_record, volume)
+            self._volumes[name] = volume
+
     async def protect_legacy_volumes(self, stamp: Path, in_cluster: bool) -> None:
         """At the first start after an upgrade, keep the named plain volumes of a cluster node.
 

@@ -117,7 +117,16 @@ class RepositorySource:
         snapshots = await self._repository.snapshots(reader)
         names = {volume: member_volumes.backup_name(view, volume) for volume in volumes}
         source = request.source and member_volumes.backup_name(view, request.source)
-        sources = _sources(view, source, [*dict.fromkeys(names.values())], snapshots)
+        wanted = [*dict.fromkeys(names.values())]
+        anonymous = _anonymous(view, wanted)
+        if any(one.name == source for one in snapshots):
+            wanted = [name for name in wanted if name not in anonymous] or wanted
+        sources = _sources(view, source, wanted, snapshots)
+        # The backup may be from before an image has brought its volume.
+        plan = self._repository.plan
+        known = snapshot_selection.names_up_to(plan, snapshots, sources.values(), request.version)
+        present = {k: one for k, one in sources.items() if one in known or k not in anonymous}
+        sources = present or sources
         if may_lack:
             saved = {one.name for one in snapshots}
             saved |= {one.id for one in view.all(BackupStatus) if one.made_at or one.error}
@@ -150,7 +159,11 @@ class RepositorySource:
             await empty_volume_guard.measure_sizes(self._disks, old[name].id, name, one.size)
             for name, one in chosen.items()
         ]
-        if empty := empty_volume_guard.unexpected_empty_volumes(sizes, request.may_be_empty):
+        allowed = {*request.may_be_empty}
+        if any(one.restored for one in sizes):  # many images declare a volume that they never use
+            unknown = [one.volume for one in sizes if one.before < 0]
+            allowed |= _anonymous(self._view, unknown)
+        if empty := empty_volume_guard.unexpected_empty_volumes(sizes, allowed):
             again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).cli_command
             raise Conflict(
                 f"version {backup_version(chosen[empty[0]].made_at)} of {', '.join(empty)} is "
@@ -171,6 +184,10 @@ def _describe_for_audit(view: View, chosen: Mapping[str, Snapshot]) -> None:
         stacks |= owners or {consumers.service_stack(service.spec) for service in services}
     if len(stacks) == 1:
         trail.stack = stacks.pop()
+
+
+def _anonymous(view: View, volumes: Sequence[str]) -> set[str]:
+    return {name for name in volumes if records.get(view, name).anonymous_path}
 
 
 def _sources(

@@ -6,6 +6,7 @@ The rules are in `manager/queries/ephemeral_data.py` and `manager/deployments/fi
 import asyncio
 from collections.abc import Iterable
 
+from common.model.node import Node
 from common.model.service import Service
 from common.model.stack import StackSpec
 from common.model.task import Task
@@ -14,12 +15,16 @@ from node.api.cluster.services import leading_manager
 from node.api.server.daemon_interface import Backend
 
 
-async def warnings_before_start(daemon: Backend, stack: StackSpec) -> list[str]:
+async def warnings_before_start(
+    daemon: Backend, stack: StackSpec, *, is_deployment: bool
+) -> list[str]:
     """Return the warnings for the prepared specs in `stack`."""
-    from manager.queries import ephemeral_data  # only managers need it
+    from manager.queries import ephemeral_data, kept_files  # only managers need them
+    from manager.specs import local_volumes
 
     view = leading_manager(daemon).store.view()
     specs = list(filter(ephemeral_data.may_hold_data, stack.services))
+    is_capable = is_deployment and all(map(kept_files.is_capable, view.all(Node)))
     exact = {}
     earlier = {}
     for spec in specs:
@@ -36,7 +41,10 @@ async def warnings_before_start(daemon: Backend, stack: StackSpec) -> list[str]:
         image = ephemeral_data.spec_image(spec.task_template)
         # The next version of an image mostly has the same settings.
         settings = exact[spec.name] or images.get(image) or earlier[spec.name]
-        warnings += ephemeral_data.deployment_warnings(Service(id="", spec=spec), settings)
+        deployed = next(iter(view.find(Service, name=spec.name)), None)
+        service = Service(id="", spec=local_volumes.with_kept_volumes(spec, deployed))
+        is_kept = is_capable and kept_files.keeps_volumes(view, spec)
+        warnings += ephemeral_data.deployment_warnings(service, settings, keeps_volumes=is_kept)
     return warnings
 
 

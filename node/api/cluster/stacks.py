@@ -90,7 +90,7 @@ class StackRoutes:
             for id in ids:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
-            warnings = await self._with_data_warnings(warnings, prepared)
+            warnings = await self._with_data_warnings(warnings, prepared, is_deployment=False)
             return json_response({"Parts": done, "Warnings": warnings or None})
         return json_response(
             await self._plan(
@@ -100,8 +100,12 @@ class StackRoutes:
             )
         )
 
-    async def _with_data_warnings(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
-        more = await data_loss_warnings.warnings_before_start(self._daemon, spec)
+    async def _with_data_warnings(
+        self, warnings: Sequence[str], spec: StackSpec, *, is_deployment: bool = True
+    ) -> list[str]:
+        more = await data_loss_warnings.warnings_before_start(
+            self._daemon, spec, is_deployment=is_deployment
+        )
         return list(dict.fromkeys([*warnings, *more]))
 
     async def _plan(
@@ -117,7 +121,9 @@ class StackRoutes:
         planner = leading_manager(self._daemon).api.planner
         warn = service_warnings.for_deployment(spec) if lists_losses else None
         plan = await planner.plan(lambda tx: parts.extend(change(tx)), warn)
-        warnings = await self._with_data_warnings(plan.warnings, spec) if spec else plan.warnings
+        warnings: Sequence[str] = plan.warnings
+        if spec:
+            warnings = await self._with_data_warnings(warnings, spec, is_deployment=lists_losses)
         shown = to_builtins(replace(plan, warnings=()))
         return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 

@@ -151,6 +151,9 @@ class FakeEngine:
         )
         return ()
 
+    async def keep_volumes(self, task: Task) -> None:
+        """Do nothing: these containers have no anonymous volumes."""
+
     async def keep_journals(self, task: Task) -> None:
         """Do nothing: these containers have no files of their own."""
 

@@ -179,6 +179,7 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
 WRITTEN_AGAIN = {
     ("task", "IsPreview"),  # only the copy of a task that its node gets has it
+    ("task", "Status.AnonymousVolumes"),
     ("task", "Status.ListeningPorts"),
     ("task", "AwaitedPorts"),  # without it, a task starts as in the release before
 }

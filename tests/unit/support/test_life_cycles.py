@@ -15,7 +15,7 @@ from tests.support.finders.compare.life_cycles.differences import (
     compare,
 )
 
-GENERATED = [cases.generate(seed) for seed in range(200)]
+GENERATED = [cases.generate(seed) for seed in range(500)]
 FIRST = Seen(rows={"db": ["schema", "step-0"]}, runs={"db": "1/0"}, began=["db"])
 SECOND = Seen(rows={"db": ["schema", "step-0", "step-1"]}, runs={"db": "1/0"})
 

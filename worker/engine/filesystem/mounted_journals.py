@@ -91,6 +91,14 @@ def place_journals(root: int, point: MountPoint) -> None:
                 log.info("restored the journal %s%s", point.destination, ending)
 
 
+def drop_journals(root: int, point: MountPoint) -> None:
+    """Delete the journals of the file `point` in a container that has not run yet."""
+    with contextlib.suppress(FileNotFoundError), _open_target(root, point) as target:
+        for ending in JOURNALS:
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+                os.unlink(target.name + ending, dir_fd=target.directory)
+
+
 def drop_kept_journals(point: MountPoint, endings: Iterable[str] = JOURNALS) -> None:
     """Delete the copies of journals that a running container has, and may change at any time."""
     with _open_source(point) as source:

@@ -62,7 +62,7 @@ class RecordCorruption(msgspec.Struct, frozen=True, kw_only=True):
 class ContainerRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of a container (`container.json`).
 
-    Only the name, limits, restart policy, networks and owner can change.
+    Only the name, limits, restart policy, networks, anonymous volumes and owner can change.
     """
 
     id: str
@@ -183,6 +183,10 @@ class Container:
     def task_id(self) -> str:
         """The id of the task that the container belongs to; "" for other containers."""
         return "" if self.owner == BUILD else self.owner
+
+    @property
+    def has_run(self) -> bool:
+        return self.current.started_at != ZERO_TIME
 
     @property
     def is_corrupt(self) -> bool:

@@ -6,6 +6,7 @@ containers/ID/config.json      the OCI configuration of the last start
 containers/ID/{upper,work,rootfs}, hosts, hostname, resolv.conf, keeper.json, container.log
 containers/ID/forwarded.json   how much of the log was sent to a log server (logs/forwarder.py)
 containers/ID/{diff,mount-id}  see overlay2_compat.py
+containers/ID/inherited        the inode of another container's `upper` (file_handover.py)
 containers/.ID.removing        a container that is being removed
 
 A container with corrupt files is kept: `record_recovery.py` rebuilds its record.
@@ -28,6 +29,7 @@ from worker.engine.model.container import ContainerRecord, ContainerState, Recor
 from worker.images.tar import implicit_parent_dirs
 
 RECORD, STATE, CONFIG = "container.json", "state.json", "config.json"
+INHERITED = "inherited"
 COPY = f"{RECORD}{state_files.COPY}"
 MOUNTS = "/proc/mounts"
 _PARTS = ("upper", "work", "rootfs")
@@ -70,12 +72,15 @@ class ContainerStore:
             )
             overlay2_compat.add_overlay2_files(directory)
 
-    def save_record(self, record: ContainerRecord) -> None:
-        """Replace the record of a container, unless the old record could not be read from disk."""
+    def save_record(self, record: ContainerRecord, sync: bool = False) -> None:
+        """Replace the record of a container, unless the old record could not be read from disk.
+
+        Without `sync`, that of a task or build is not synced to the disk.
+        """
         if record.damage is None or not record.damage.unread:
             path = self.directory(record.id) / RECORD
             with self._named_errors():
-                state_files.replace(path, state_files.encode(record), sync=not record.owner)
+                state_files.replace(path, state_files.encode(record), sync=sync or not record.owner)
 
     def save_state(self, container_id: str, state: ContainerState) -> None:
         """Save the state without syncing it. After a power cut, no container runs anyway."""

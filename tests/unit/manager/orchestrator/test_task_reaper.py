@@ -1,11 +1,19 @@
 """Checks that old tasks are removed in small steps, so that other work does not have to wait."""
 
+import pytest
 from msgspec.structs import replace
 
 from common.model.cluster import Cluster, OrchestrationConfig
+from common.model.extension_labels import STACK, STATEFUL
 from common.model.service import UpdateStatus
-from common.model.task import NetworkAttachment, Task, TaskState
-from manager.orchestrator.task_reaper import DELETIONS_PER_PASS, Reaper, is_network_in_use
+from common.model.task import NetworkAttachment, Task, TaskState, TaskStatus
+from manager.orchestrator.reconcile_state import Slot
+from manager.orchestrator.task_reaper import (
+    DELETIONS_PER_PASS,
+    Reaper,
+    expired_tasks,
+    is_network_in_use,
+)
 from manager.store.store import Tx
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
@@ -63,3 +71,28 @@ async def test_a_lower_limit_of_ended_tasks_also_removes_existing_tasks() -> Non
         await loops.settle()
         left.append(sorted(task.id for task in store.view().find(Task)))
     assert left == [["runs", "t4", "t5", "t6", "t7"], ["runs", "t7"], ["runs"]]
+
+
+def slot_of(service, *tasks) -> Slot:
+    return Slot(1, tuple(replace(task, service_annotations=service.spec) for task in tasks))
+
+
+@pytest.mark.parametrize(("stateful", "expired"), [("on", ["t1"]), ("off", ["t0", "t1"])])
+def test_the_task_with_the_files_stays_until_another_one_runs(stateful, expired) -> None:
+    db = build.service("db", labels={STACK: "s", STATEFUL: stateful})
+    ended = TaskState.SHUTDOWN
+    tasks = [build.task(db, id=f"t{n}", state=TaskState.REJECTED, desired=ended) for n in range(3)]
+    tasks[0] = replace(tasks[0], status=TaskStatus(state=ended, ran_s=60))
+    slot = slot_of(db, *tasks, build.task(db, id="next"))
+    assert [task.id for task in expired_tasks(slot, 1, 0)] == expired
+
+
+def test_a_release_that_keeps_crashing_leaves_the_files_of_the_one_before() -> None:
+    labels, ended = {STACK: "s", STATEFUL: "on"}, TaskState.SHUTDOWN
+    good, broken = (build.service("db", labels=labels, image=f"db:{n}") for n in (1, 2))
+    first = replace(build.task(good, desired=ended), status=TaskStatus(state=ended, ran_s=600))
+    crashed = [
+        build.task(broken, id=f"t{n}", state=TaskState.FAILED, desired=ended) for n in range(9)
+    ]
+    slot = slot_of(good, first, *crashed, build.task(broken, id="next", state=TaskState.RUNNING))
+    assert expired_tasks(slot, 5, 0) == list(slot.tasks[1:6])

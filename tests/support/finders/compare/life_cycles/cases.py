@@ -5,6 +5,7 @@ The times of health checks are those of public compose files: an interval of 1 t
 costs nothing in a batch, whereas more frequent checks take most of its CPU time.
 """
 
+import posixpath
 import random
 from typing import Any, Literal
 
@@ -25,7 +26,10 @@ DIRECTORIES = {
     "rabbitmq": "/var/lib/rabbitmq",
     "ledger": "/srv/ledger",
 }
-STORAGES = ("named", "named", "anonymous", "relative")
+# Where the database has its files. The last three are in no mount of the compose file: the image's
+# VOLUME, also with a named volume around it, and the container's own files.
+STORAGES = ("named", "named", "anonymous", "relative", "image", "parent", "own")
+OWN_DIRECTORY = "/tmp/rows"  # as with Kafka, nothing shows that the data is there
 Action = Literal["start", "crash", "restart", "variable", "moved tag", "reboot"]
 
 
@@ -83,6 +87,10 @@ class Case(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.image != "ledger" or self.has_label
 
     @property
+    def data_directory(self) -> str:
+        return OWN_DIRECTORY if self.storage == "own" else DIRECTORIES[self.image]
+
+    @property
     def keeps_image(self) -> bool:
         """Whether Shoal promises that `db` stays on its image if the tag moves."""
         return self.pull_policy == "missing" or (self.is_stateful and not self.pull_policy)
@@ -106,11 +114,13 @@ def generate(seed: int) -> Case:
     if db_check:
         conditions += ["service_healthy"] * 3
     policies = ["", "", "always", "unless-stopped", "unless-stopped", "on-failure", "no"]
-    return Case(
+    storage = dice.choice(STORAGES)
+    case = Case(
         steps=steps,
         image=image,
-        has_label=image == "ledger" and dice.random() < 0.5,
-        storage=dice.choice(STORAGES),
+        # Only a stateful service keeps its own files.
+        has_label=image == "ledger" and (storage == "own" or dice.random() < 0.5),
+        storage=storage,
         names_files_after_host=image == "rabbitmq" or dice.random() < 0.15,
         hostname=dice.choice(["", "", "", "node1"]),
         pull_policy=dice.choice(["", "", "", "missing", "always"]),
@@ -126,6 +136,16 @@ def generate(seed: int) -> Case:
         has_worker=dice.random() < 0.15,
         is_power_cut=dice.random() < 0.5,
     )
+    if storage == "own" and any(_replaces_database(case, step) for step in steps):
+        # Both lose the files then, but only Compose runs an unchanged one-time service again.
+        return msgspec.structs.replace(case, has_migration=False, has_setup=False)
+    return case
+
+
+def _replaces_database(case: Case, step: Step) -> bool:
+    if step.action == "moved tag":
+        return not case.keeps_image
+    return step.action == "variable" and step.service == "db"
 
 
 def _steps(dice: random.Random) -> tuple[Step, ...]:
@@ -175,16 +195,22 @@ def compose_file(case: Case, repository: str, witness: str, done: list[Step]) ->
     if case.has_worker:
         services["worker"] = code | {"command": ["worker"], "restart": case.app_restart}
     file: dict[str, Any] = {"services": {name: _filled(keys) for name, keys in services.items()}}
-    if case.storage == "named":
+    if case.storage in ("named", "parent"):
         file["volumes"] = {"data": {}}
     return file
 
 
 def _database(case: Case, repository: str, mount: str, setting: int) -> dict[str, Any]:
-    source = {"named": "data:", "anonymous": "", "relative": "./data:"}[case.storage]
+    directory = DIRECTORIES[case.image]
+    data = {
+        "named": f"data:{directory}",
+        "anonymous": directory,
+        "relative": f"./data:{directory}",
+        "parent": f"data:{posixpath.dirname(directory)}",
+    }
     service: dict[str, Any] = {
         "image": f"{repository}/{case.image}:stable",
-        "volumes": [mount, source + DIRECTORIES[case.image]],
+        "volumes": [mount, data[case.storage]] if case.storage in data else [mount],
         "environment": {"SETTING": str(setting)},
         "restart": case.db_restart,
         "hostname": case.hostname,

@@ -22,7 +22,7 @@ def database(case: Case, build: int) -> TestImage:
     directory = DIRECTORIES[case.image]
     major = 16 + build if case.keeps_image else 17
     variables = {
-        "DATA": directory,
+        "DATA": case.data_directory,
         "BUILD": build,
         "MAJOR": major,
         "BY_HOST": "yes" if case.names_files_after_host else "",
@@ -35,7 +35,8 @@ def database(case: Case, build: int) -> TestImage:
         [_busybox()],
         variables,
         Cmd=[_SERVERS.get(case.image, case.image)],
-        Volumes={directory: {}},
+        # Some images, such as that of Elasticsearch, declare no volume.
+        Volumes={} if case.storage == "own" and case.image == "rabbitmq" else {directory: {}},
         ExposedPorts={"5432/tcp": {}},
     )
 

@@ -21,7 +21,7 @@ age() {
 database() {
     if [ "$(id -u)" = 0 ]; then
         say began
-        chown -R nobody "$DATA" && chmod 700 "$DATA" || exit
+        mkdir -p "$DATA" && chown -R nobody "$DATA" && chmod 700 "$DATA" || exit
         exec su -s /bin/sh nobody -c 'exec sh /witness/program database'
     fi
     trap 'say interrupted; exit 143' TERM

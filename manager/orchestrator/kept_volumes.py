@@ -1,0 +1,104 @@
+"""Remembers the anonymous volumes of a single replica, for its next tasks. Does no I/O.
+
+Only a node sees which paths an image declares, so the names come from the reports of tasks. They
+are not part of the service's spec: they outlive rollbacks, and never make a task outdated.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from common.model.service import AnonymousVolume, Service
+from common.model.task import ContainerSpec, Task
+from common.model.volume import VolumeRecord
+from common.volumes import anonymous_volumes
+from manager.control.chunked_iteration import by_age
+from manager.queries import kept_files
+from manager.specs import local_volumes
+from manager.store.view import View
+from manager.volume_rules import consumers, records
+
+
+def with_anonymous_volumes(view: View, service: Service, tasks: Sequence[Task]) -> Service:
+    """Return `service` with the volumes that its `tasks`, or an earlier service, have used."""
+    volumes = service.anonymous_volumes
+    if kept_files.is_scratch(service.spec):
+        volumes = ()
+    elif not tasks and not volumes:
+        volumes = tuple(_left_by_removed_service(view, service))
+    elif volumes or any(task.status.anonymous_volumes for task in tasks):
+        volumes = _as_reported(view, service, tasks)
+    if volumes == service.anonymous_volumes:
+        return service
+    return replace(service, anonymous_volumes=volumes)
+
+
+def tasks_to_complete(service: Service, tasks: Sequence[Task]) -> Iterator[Task]:
+    """Yield the tasks whose specs lack a volume that they use, or will use, with that volume."""
+    for task in tasks if service.anonymous_volumes else ():
+        container = task.spec.container_spec
+        if container is None or not task.desired_state.to_run:
+            continue
+        names = local_volumes.anonymous_names(service, task.slot)
+        if task.status.state.has_node:
+            used = task.status.anonymous_volumes
+            names = {path: name for path, name in names.items() if used.get(path) == name}
+        given = anonymous_volumes.given_names(container)
+        if names.keys() - given.keys():
+            complete = anonymous_volumes.with_names(container, names | given)
+            if complete != container:
+                yield replace(task, spec=replace(task.spec, container_spec=complete))
+
+
+def _as_reported(
+    view: View, service: Service, tasks: Sequence[Task]
+) -> tuple[AnonymousVolume, ...]:
+    wanted = [task for task in tasks if task.desired_state.to_run]
+    created = sorted((task for task in wanted if task.status.container_status), key=by_age)
+    slots = {task.slot for task in wanted}
+    if not created or len(slots) > 1 or not _keeps_volumes(view, service):
+        return service.anonymous_volumes
+    [slot] = slots
+    names = {volume.target: volume.name for volume in service.anonymous_volumes}
+    mounted = set()
+    for task in created:
+        container = task.spec.container_spec or ContainerSpec()
+        for path in anonymous_volumes.lasting_paths(container, task.status.image_volumes):
+            mounted.add(path)
+            name = task.status.anonymous_volumes.get(path, "")
+            has_room = len(names) < anonymous_volumes.COUNT_MAX
+            if path not in names and has_room and _may_own(view, service, name):
+                names[path] = name
+    return tuple(
+        AnonymousVolume(target=path, name=name, slot=slot, is_mounted=path in mounted)
+        for path, name in sorted(names.items())
+    )
+
+
+def _left_by_removed_service(view: View, service: Service) -> Iterator[AnonymousVolume]:
+    """Yield the volumes that a service with the same name had, as before `stack rm`."""
+    left = view.find(VolumeRecord, anonymous_of=consumers.consumer_name(service))
+    if not left or not _keeps_volumes(view, service):
+        return
+    names = {
+        record.anonymous_path: record.id
+        for record in sorted(left, key=lambda record: record.created_at)
+        if records.existing_copies(record) and _may_own(view, service, record.id)
+    }
+    for path, name in sorted(names.items()):
+        yield AnonymousVolume(target=path, name=name, slot=1, is_mounted=True)
+
+
+def _keeps_volumes(view: View, service: Service) -> bool:
+    is_possible = kept_files.keeps_volumes(view, service.spec)
+    return is_possible and kept_files.is_from_compose_file(view, service)
+
+
+def _may_own(view: View, service: Service, name: str) -> bool:
+    """Say whether the volume `name`, which a node has reported, is nobody else's."""
+    if not anonymous_volumes.is_usable_name(name):
+        return False
+    if any(other.id != service.id for other in consumers.services_mounting(view, name)):
+        return False
+    owner = consumers.owning_stack(view, records.get(view, name))
+    return owner in ("", consumers.service_stack(service.spec))

@@ -1,0 +1,185 @@
+"""Tests that the leader keeps a stack's tasks with the files that are in no named volume."""
+
+import json
+
+import pytest
+import yaml
+from aiohttp.test_utils import TestServer
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster as ClusterObject
+from common.model.node import EngineDescription
+from common.model.service import Service
+from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
+from common.release_versions import FLOOR
+from common.version import VERSION
+from common.volumes import anonymous_volumes
+from manager.specs import update_order
+from node.api.app import make_app
+from tests.support.api_daemon import api_daemon
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.unit.manager.diagnosis.cluster import Cluster
+
+pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+
+DATA = "/var/lib/postgresql/data"
+DECLARED = {
+    "postgres:16": (DATA,),
+    "postgres:17": (DATA,),
+    "ledger:1": ("/store", "/tmp"),
+    "ledger:2": (),
+    "redis:7": ("/data",),
+    "kafka:4": (),
+}
+
+
+def runs(task):
+    """Report what a node would, which names new volumes after their task."""
+    container = task.spec.container_spec
+    paths = DECLARED[container.image]
+    given = anonymous_volumes.given_names(container)
+    return TaskStatus(
+        state=TaskState.RUNNING,
+        container_status=ContainerStatus(),
+        image_volumes=paths,
+        anonymous_volumes={path: given.get(path, f"of-{task.id}") for path in paths},
+    )
+
+
+class Stacks(Cluster):
+    async def deploy(self, text, *, flags=""):
+        """Deploy the service `db`, and return the command's result."""
+        self.file.write_text(json.dumps({"services": {"db": yaml.safe_load(text)}}))
+        result = await self.attempt(
+            f"stack deploy -d --resolve-image never {flags} -f {self.file} s"
+        )
+        await self.wait(40)
+        return result
+
+    def task(self):
+        [task] = (one for one in self.store.view().find(Task) if one.desired_state.to_run)
+        return task
+
+    def volumes(self):
+        return anonymous_volumes.given_names(self.task().spec.container_spec)
+
+    def service(self):
+        [service] = self.store.view().find(Service)
+        return service
+
+    async def install(self, release):
+        for name in ("m1", "m2", "m3"):
+            await self.describe(name, engine=EngineDescription(engine_version=release))
+
+
+@pytest.fixture
+async def cluster(tmp_path, monkeypatch):
+    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
+        cluster = Stacks(daemon, f"tcp://127.0.0.1:{server.port}")
+        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
+        await cluster.begin()
+        await cluster.install(VERSION)
+        cluster.outcome, cluster.file = runs, tmp_path / "compose.yaml"
+        yield cluster
+
+
+async def test_an_images_volume_outlasts_a_release_without_it_and_a_lost_node(cluster):
+    await cluster.deploy("image: 'ledger:1'")
+    first = cluster.task()
+    assert cluster.volumes() == {"/store": f"of-{first.id}"}
+    assert "/store" not in (await cluster.deploy("image: 'ledger:1'")).stderr
+    assert cluster.task().id == first.id
+
+    await cluster.deploy("image: 'ledger:2'")
+    assert not update_order.kept_volume(cluster.service())
+    await cluster.run("service rollback s_db")
+    assert cluster.volumes() == {"/store": f"of-{first.id}"}
+
+    await cluster.power(first.node_id, on=False)
+    assert not cluster.task().node_id
+    assert f"of-{first.id}" in str(await cluster.problems("s"))
+    await cluster.power(first.node_id, on=True)
+    assert cluster.task().node_id == first.node_id
+
+
+async def test_the_volume_of_a_running_task_is_kept_once_the_upgrade_is_finalized(cluster):
+    async def work_as(release):
+        [stored] = cluster.store.view().find(ClusterObject)
+        await cluster.put(replace(stored, release=release))
+
+    await work_as(FLOOR)
+    await cluster.deploy("image: 'postgres:17'")
+    first = cluster.task()
+    assert not cluster.volumes()
+    assert "loses the files" in str(await cluster.problems("s"))
+
+    await work_as(VERSION)
+    assert cluster.volumes() == {DATA: f"of-{first.id}"}
+    assert "loses the files" not in str(await cluster.problems("s"))
+    await cluster.deploy("{image: 'postgres:17', environment: {A: b}}")
+    assert cluster.task().id != first.id
+    assert cluster.volumes() == {DATA: f"of-{first.id}"}
+
+
+async def test_only_one_replica_has_the_volume_after_scaling_up(cluster):
+    await cluster.deploy("image: 'ledger:1'")
+    volumes = cluster.volumes()
+    await cluster.run("service scale -d s_db=3", "service update --force s_db")
+    tasks = [task for task in cluster.store.view().find(Task) if task.desired_state.to_run]
+    given = {task.slot: anonymous_volumes.given_names(task.spec.container_spec) for task in tasks}
+    assert given == {1: volumes, 2: {}, 3: {}}
+    await cluster.run("service scale -d s_db=0", "service scale -d s_db=1")
+    assert cluster.volumes() == volumes
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("image: 'postgres:17'", "cannot read"),
+        (f"{{image: 'postgres:16', volumes: ['/srv/new:{DATA}']}}", "--accept-losses"),
+    ],
+)
+async def test_a_database_is_guarded_as_on_a_named_volume(cluster, text, said):
+    await cluster.deploy("image: 'postgres:16'")
+    first = cluster.task()
+    result = await cluster.deploy(text)
+    assert result.exit_code != 0
+    assert said in str(result.exception)
+    assert cluster.task().id == first.id
+
+
+@pytest.mark.parametrize(
+    ("text", "waits"),
+    [
+        ("image: 'kafka:4'", True),
+        ("{image: 'kafka:4', deploy: {labels: {shoal.volumes: anywhere}}}", False),
+        ("{image: 'ledger:1', deploy: {labels: {shoal.volumes: anywhere}}}", False),
+        ("image: 'ledger:2'", False),
+        ("image: 'redis:7'", False),
+        ("{image: 'redis:7', command: '--appendonly yes'}", True),
+    ],
+)
+async def test_only_a_task_with_data_waits_for_its_node(cluster, text, waits):
+    await cluster.deploy(text)
+    node = cluster.task().node_id
+    await cluster.power(node, on=False)
+    assert bool(cluster.task().node_id) is not waits
+    assert (f"waits for {node}" in str(await cluster.problems("s"))) is waits
+    await cluster.power(node, on=True)
+    assert (cluster.task().node_id == node) is waits
+
+
+async def test_the_label_ends_the_wait_for_a_containers_own_files(cluster):
+    await cluster.deploy("image: 'kafka:4'")
+    await cluster.power(cluster.task().node_id, on=False)
+    assert "shoal.volumes=anywhere" in cluster.task().status.err
+    await cluster.run("service update --label-add shoal.volumes=anywhere s_db")
+    assert cluster.task().status.state is TaskState.RUNNING
+
+
+async def test_services_of_other_clients_keep_nothing(cluster):
+    stack = "--label com.docker.stack.namespace=s"
+    await cluster.run(f"service create --name s_db {stack} postgres:17")
+    assert not cluster.volumes()
+    await cluster.power(cluster.task().node_id, on=False)
+    assert cluster.task().status.state is TaskState.RUNNING
