@@ -1,14 +1,18 @@
-"""Asks git about the files of a project. Without git or a repository, it knows of none.
+"""Asks git about the files of a project. Without a repository, it knows of none.
 
 A repository that git refuses is an error: its ignored files would look like those of the project.
+Without a git program, the index and the .gitignore files are read, but not the history.
 """
 
 import os
+import shutil
 import subprocess
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from cli.project_paths.git_directory import GitDirectory
+from cli.project_paths.git_ignore import IgnoredPaths
 from common.errors import Invalid
 
 _GIT_S = 30
@@ -22,8 +26,9 @@ class GitFiles(NamedTuple):
 
     top: Path
     tracked: set[Path]  # with their directories
-    ignored: set[Path]
+    ignored: Container[Path]
     hidden_edits: Collection[Path] = ()  # tracked and changed, but `git status` does not show them
+    has_history: bool = False  # git tracks files here, and can say which ones it has had
 
     def without_links(self, path: Path) -> Path:
         """Return git's name for what `path` leads to."""
@@ -32,27 +37,47 @@ class GitFiles(NamedTuple):
 
 def list_files(top: Path) -> GitFiles:
     """Return the files in `top` that git tracks or ignores. Raises Invalid."""
-    _check_repository(top)
-    tracked = set(_paths(top, "ls-files", "-z", "--recurse-submodules"))
-    directories = {path.parent for path in tracked}
-    tracked |= directories | {above for path in directories for above in path.parents}
+    if (root := _repository_root(top)) is not None:
+        if shutil.which("git") is None:
+            return _read_without_program(GitDirectory(root), top)
+        _check_repository(root)
+    tracked = _with_directories(_paths(top, "ls-files", "-z", "--recurse-submodules"))
     ignored = _paths(
         top, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"
     )
-    return GitFiles(top, tracked, set(ignored), _hidden_edits(top))
+    return GitFiles(top, tracked, set(ignored), _hidden_edits(top), has_history=bool(tracked))
 
 
-def _check_repository(top: Path) -> None:
-    """Raise Invalid if `top` is in a repository that git cannot read, such as another user's."""
+def _read_without_program(git: GitDirectory, top: Path) -> GitFiles:
+    prefix = "".join(f"{name}/" for name in top.resolve().relative_to(git.root).parts)
+    entries = {
+        top / entry.name.removeprefix(prefix): entry
+        for entry in git.entries()
+        if entry.name.startswith(prefix)
+    }
+    tracked = _with_directories(entries)
+    may_be_edited = {path for path, entry in entries.items() if entry.hides_edits}
+    return GitFiles(top, tracked, IgnoredPaths(git, top, tracked), may_be_edited)
+
+
+def _with_directories(files: Iterable[Path]) -> set[Path]:
+    paths = set(files)
+    directories = {path.parent for path in paths}
+    return paths | directories | {above for path in directories for above in path.parents}
+
+
+def _repository_root(top: Path) -> Path | None:
     real = top.resolve()
-    markers = (directory / ".git" for directory in (real, *real.parents))
-    marker = next(filter(_is_repository_marker, markers), None)
-    if marker is None:
-        return
-    done = _call(marker.parent, "ls-files", "--", ".git")  # reads the index, and lists nothing
+    above = (real, *real.parents)
+    return next((path for path in above if _is_repository_marker(path / ".git")), None)
+
+
+def _check_repository(root: Path) -> None:
+    """Raise Invalid for a repository that git cannot read, such as another user's."""
+    done = _call(root, "ls-files", "--", ".git")  # reads the index, and lists nothing
     if done is not None and done.returncode != 0:
         words = done.stderr.decode(errors="replace").strip()
-        raise Invalid(f"git cannot say which files of {marker.parent} it ignores:\n{words}")
+        raise Invalid(f"git cannot say which files of {root} it ignores:\n{words}")
 
 
 def _is_repository_marker(path: Path) -> bool:

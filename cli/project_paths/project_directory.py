@@ -131,7 +131,7 @@ class ProjectDirectory:
         if has_local_run and not request.decision.choice:
             # The keys and uploads beside a database are the program's own. But without git, the
             # settings look the same, and only the leader can tell, by the deployed files.
-            left_out = logs if request.is_compared and not git.tracked else untracked
+            left_out = logs if request.is_compared and not git.has_history else untracked
             walk.leftovers += [entry for entry in left_out if not walk.is_directory(entry)]
             entries = sorted(set(entries) - set(left_out))
         if not is_personal:
@@ -139,7 +139,7 @@ class ProjectDirectory:
         sent = walk.load(entries)
         deleted: list[str] = []
         absent: list[str] = []
-        if request.is_compared and git.tracked:
+        if request.is_compared and git.has_history:
             absent = git_files.list_not_checked_out(git, source)
             deleted = _without(git_files.list_removed(git, source)[:FILES_MAX], absent)
         return UploadSelection(
@@ -150,7 +150,7 @@ class ProjectDirectory:
             tracked=[file.path for file in sent if walk.has_in_git(source / file.path)],
             unsent=_relative_names([*walk.databases, *walk.leftovers, *walk.placeholders], source),
             deleted=deleted,
-            is_in_git=bool(git.tracked),
+            is_in_git=git.has_history,
             has_local_run=has_local_run,
             not_checked_out=absent,
         )
@@ -163,14 +163,14 @@ class ProjectDirectory:
     def is_outside_of_git(self, source: Path) -> bool:
         """Return whether a path is in a repository that has never had it."""
         git = self._git_files(source, Path(os.path.commonpath([self._root, source])))
-        if not git.tracked or source in git.tracked:
+        if not git.has_history or source in git.tracked:
             return False
         return not git_files.list_removed(git, source)
 
     def read_missing_directory(self, source: Path) -> UploadSelection | None:
         """Return what has left git, if git has removed a directory with its last file."""
         git = self._git_files(source, Path(os.path.commonpath([self._root, source])))
-        if not git.tracked or source in git.tracked:
+        if not git.has_history or source in git.tracked:
             return None
         deleted = git_files.list_removed(git, source)
         if not deleted:
@@ -186,7 +186,7 @@ class ProjectDirectory:
         self, request: ReadRequest, walk: "_Walk", git: GitFiles, *, is_withheld: bool
     ) -> UploadSelection:
         source = request.source
-        nothing = UploadSelection([], [], [], is_in_git=bool(git.tracked))
+        nothing = UploadSelection([], [], [], is_in_git=git.has_history)
         if walk.is_database(source):
             blank = ProjectFile("", b"", 0o666)
             return nothing._replace(sent=[blank], databases=[source.name], unsent=[""])
@@ -332,7 +332,7 @@ class _Walk:
         )
 
     def _is_ignored(self, entry: Path) -> bool:
-        return not self._git.ignored.isdisjoint((entry, *entry.parents))
+        return any(path in self._git.ignored for path in (entry, *entry.parents))
 
     def _must_be_empty(self, directory: Path, names: set[str]) -> bool:
         """Whether a database may be created here. PostgreSQL refuses even a placeholder."""

@@ -542,6 +542,30 @@ def test_a_repository_that_git_refuses_stops_the_command(team, monkeypatch, proj
     assert not team.store.view().find(Stack)
 
 
+@pytest.mark.parametrize("project", ["", "deploy/"])
+def test_without_a_git_program_ignored_files_stay_out_of_a_volume(team, monkeypatch, project):
+    tracked = {project + name: text for name, text in (compose("./d:/d") | {"d/a": "a"}).items()}
+    commit(team, "ann", tracked | {".gitignore": "**/d/*\n"})
+    team.enter(f"ann/{project}", {"d/local.txt": "key"})
+    monkeypatch.setenv("PATH", "/nowhere")
+    assert "not sent (d/local.txt)" in team.run(DEPLOY, fails=True)
+    assert not team.store.view().find(Stack)
+    team.run(f"{DEPLOY} --path ./d=volume")
+    assert files(team) == {"/d/a": "a"}
+
+
+def test_without_a_git_program_a_clone_deploys_what_it_generates(team, monkeypatch):
+    tracked = {"d/a": "a", "d/b": "b", ".gitignore": "dist\n*.local\n"}
+    commit(team, "ci", compose("./d:/d", "./dist:/dist:ro") | tracked)
+    monkeypatch.setenv("PATH", "/nowhere")
+    for text in "12":
+        team.enter("ci", {"d/version": text, "dist/index.html": text})
+        team.run(DEPLOY)
+    team.enter("ci", {"d/key.local": "key"})
+    assert "not sent (d/key.local)" in team.run(DEPLOY)
+    assert files(team) == {"/d/a": "a", "/d/b": "b", "/d/version": "2", "/dist/index.html": "2"}
+
+
 def test_a_strict_umask_makes_no_directory_private(team):
     team.enter("ann", compose("./d:/d", "./.ssh:/s") | {"d/in/a": "a", ".ssh/config": "c"})
     subprocess.run(["chmod", "-R", "go=", "."], check=True)
