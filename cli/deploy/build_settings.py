@@ -5,18 +5,19 @@ A stack stores no value of an argument that comes from a variable, as that may b
 
 import contextlib
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
 
 from common.compose.build_config import BuildConfig, parse_build
 from common.compose.error_collector import ComposeProblems, Keys
-from common.compose.interpolation import substitute
+from common.compose.interpolation import substitute, variable_names
 from common.compose.merging import Tree
 from common.compose.project import Project
 from common.compose.section_reader import Section
 from common.compose.yaml_document import InterpolatedString, map_strings
 from common.errors import Invalid
 
-RELEASE = "0.7.0"  # since which stacks store `StackInputs.build_digests`
+RELEASE = "0.7.0"  # since which stacks store `build_digests` and `build_variables`
 Digests = dict[str, dict[str, str]]  # service's key -> setting -> digest of its value
 
 
@@ -55,6 +56,43 @@ def differences(wanted: Digests, built: Digests) -> list[str]:
     """Return the settings that differ for a service, such as "build argument API_URL"."""
     pairs = (wanted[key].items() ^ built[key].items() for key in wanted.keys() & built.keys())
     return sorted({name for differing in pairs for name, _ in differing})
+
+
+def given_variables(project: Project, built: Collection[str]) -> tuple[str, ...]:
+    """Return the variables that give a value to an argument of the services `built`."""
+    uses = _argument_variables(project, built)
+    return tuple(sorted({use.name for use in uses if use.has_value}))
+
+
+def missing_variables(project: Project, built: Collection[str]) -> set[str]:
+    """Return the variables that such an argument lacks, and for which no default fills in."""
+    uses = _argument_variables(project, built)
+    return {use.name for use in uses if not use.has_value and not use.has_default}
+
+
+class _Use(NamedTuple):
+    name: str
+    has_value: bool
+    has_default: bool
+
+
+def _argument_variables(project: Project, built: Collection[str]) -> Iterator[_Use]:
+    for key, service in _built_services(project.tree):
+        if f"{project.name}_{key}" not in built:
+            continue
+        values = project.included.get(("services", key), project.environment)
+        arguments = service.section("build").get_nullable_mapping("args")
+        written = service.section("build").get_raw("args")
+        if isinstance(written, list):
+            written = {str(item).partition("=")[0]: item for item in written}
+        for argument, value in arguments.items():
+            text = written.get(argument) if isinstance(written, dict) else None
+            if value is None:
+                yield _Use(argument, bool(values.get(argument)), has_default=False)
+            elif isinstance(text, InterpolatedString):
+                for name in variable_names(text.template):
+                    has_default = bool(value) and name not in text.unset
+                    yield _Use(name, bool(values.get(name)), has_default)
 
 
 def _built_services(tree: Tree) -> Iterator[tuple[str, Section]]:

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from cli.deploy import build_settings
 from cli.deploy.checkout import Checkout
 from cli.deploy.remembered_options import GivenOptions
 from common.compose import env_files
@@ -25,23 +26,31 @@ _CODE_KEYS = {"image", "build", "platform"}
 _PROGRAM_KEYS = {"command", "entrypoint", "working_dir", "volumes"}
 
 
-def find_losses(checkout: Checkout, spec: Spec) -> list[Loss]:
-    """Return what also stops a script: keys and code that nobody may have chosen."""
+def find_losses(checkout: Checkout, spec: Spec, built: Collection[str]) -> list[Loss]:
+    """Return what also stops a script: keys and code that nobody may have chosen.
+
+    `built` has the full names of the services that this deployment builds.
+    """
+    of_builds = _emptied_in_builds(checkout, built)
     emptied = (
         _emptied_loss(name)
-        for name in _emptied(checkout, spec)
+        for name in _emptied(checkout, spec, built)
         if not _is_written(checkout, name)
-        if _chooses_code(checkout, name) or not _is_setting(checkout, name)
+        if name in of_builds or _chooses_code(checkout, name) or not _is_setting(checkout, name)
     )
     mixed = (loss for loss in _mixed_env_files(checkout) if not _is_setting(checkout, loss.subject))
     return [*emptied, *mixed]
 
 
 def find_doubts(
-    checkout: Checkout, given: GivenOptions, spec: Spec, losses: Collection[Loss]
+    checkout: Checkout,
+    given: GivenOptions,
+    spec: Spec,
+    built: Collection[str],
+    losses: Collection[Loss],
 ) -> list[Loss]:
     """Return what a script may do, but a person is asked about, besides the `losses`."""
-    changes = (*map(_emptied_loss, _emptied(checkout, spec)), *_mixed_env_files(checkout))
+    changes = (*map(_emptied_loss, _emptied(checkout, spec, built)), *_mixed_env_files(checkout))
     return [
         *_shell_overrides(checkout),
         *_shell_options(checkout),
@@ -86,8 +95,16 @@ def _chooses_code(checkout: Checkout, name: str) -> bool:
     )
 
 
-def _emptied(checkout: Checkout, spec: Spec) -> list[str]:
-    return newly_unset_variables(checkout.project, spec, checkout.deployed)
+def _emptied(checkout: Checkout, spec: Spec, built: Collection[str]) -> list[str]:
+    in_specs = newly_unset_variables(checkout.project, spec, checkout.deployed)
+    return sorted({*in_specs, *_emptied_in_builds(checkout, built)})
+
+
+def _emptied_in_builds(checkout: Checkout, built: Collection[str]) -> set[str]:
+    """The stored compose file has no values of build arguments, so their names are recorded."""
+    before = (checkout.deployed.inputs or StackInputs()).build_variables
+    missing = build_settings.missing_variables(checkout.project, built)
+    return missing.intersection(before) - checkout.project.shell.keys()
 
 
 def _is_written(checkout: Checkout, name: str) -> bool:

@@ -133,7 +133,11 @@ def _inputs(
         project, profiles, builds, choices.content, with_origins=deployed.checks_losses
     )
     if project.is_on_disk and not is_older(deployed.release or FIRST, build_settings.RELEASE):
-        inputs = replace(inputs, build_digests=build_settings.digests(project.name, builds))
+        inputs = replace(
+            inputs,
+            build_digests=build_settings.digests(project.name, builds),
+            build_variables=build_settings.given_variables(project, builds),
+        )
     return dict(to_builtins(inputs))
 
 

@@ -70,6 +70,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
     approvals: tuple[Approval, ...] | None = None  # only in the store; None: not noted
     options: ContentOptions | None = None  # None: not known; in a request: as before
     build_digests: dict[str, dict[str, str]] = {}  # see cli/deploy/build_settings.py
+    build_variables: tuple[str, ...] = ()  # those that have given a build argument a value
 
     def __repr__(self) -> str:
         return f"StackInputs({len(self.files)} files)"

@@ -109,7 +109,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     SentForms: FieldPermissions("sender forms"),
     StackInputs: FieldPermissions(
         "files project_files template directory shell scopes fixed limited_to untrusted options"
-        " build_digests untrusted_paths",
+        " build_digests build_variables untrusted_paths",
         "approvals",
     ),
     EnvFile: FieldPermissions("path variables sources"),

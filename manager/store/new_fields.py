@@ -52,6 +52,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("inputs.untrusted_paths", "0.7.0", "approvals of paths"),
         NewField("leftover", "0.7.0", "the variables of removed stacks"),
         NewField("inputs.build_digests", "0.7.0", "records of build arguments"),
+        NewField("inputs.build_variables", "0.7.0", "records of the variables of builds"),
     ),
     VolumeRecord: (
         NewField("databases.distribution", "0.7.0", "the distributions of databases' files"),

@@ -131,8 +131,11 @@ def load_stack(
             digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
         for variable in options.reset_env:
             check_reset_variable(checkout, variable)
-        losses = [] if options.overwrite_env else checkout_losses.find_losses(checkout, stack.spec)
-        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, losses)
+        built = stack.builds if source is None else {}
+        losses = []
+        if not options.overwrite_env:
+            losses = checkout_losses.find_losses(checkout, stack.spec, built)
+        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
         fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
         for note in checkout_losses.shell_notes(checkout):
             _note(note)

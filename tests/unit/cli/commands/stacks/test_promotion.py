@@ -180,3 +180,43 @@ def test_a_terminal_waits_for_a_running_deployment(team, monkeypatch):
     assert "deployment 1 of s by root" in team.run(PROMOTE, input="\n")
     assert waits == [1]
     assert images(team)["web"].endswith(NEW)
+
+
+def write_arguments(team, arguments):
+    web = {"build": {"context": ".", "args": arguments}, "image": "app"}
+    write(team, "s", {}, web=web)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["EDITION"],
+        {"EDITION": None},
+        ["KIND=${EDITION}"],
+        ["KIND=${EDITION:-}"],
+        {"KIND": "${EDITION:-}"},
+        {"KIND": "shop-${EDITION}-${API}"},
+    ],
+)
+def test_a_forgotten_variable_empties_no_build_argument(team, arguments):
+    write_arguments(team, arguments)
+    team.run("stack deploy s", env={"EDITION": "pro"})
+    team.run("stack env set s TAG=3")
+    assert "value of EDITION is lost" in team.run("stack deploy s", fails=True)
+    team.run("stack deploy s", env={"EDITION": ""})
+    team.run("stack deploy s")
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"KIND": "${EDITION:-free}"}, {"KIND": "free"}, ["NEVER", "A=${COMMIT}${NEVER}"]]
+)
+def test_a_build_argument_that_loses_no_value_stops_nothing(team, arguments):
+    write_arguments(team, arguments)
+    team.run("stack deploy s", env={"EDITION": "pro", "COMMIT": "1"})
+    assert "is lost" not in team.run("stack deploy s", env={"COMMIT": "2"})
+
+
+def test_a_promotion_needs_no_variable_of_an_earlier_build(team):
+    write_arguments(team, ["API", "EDITION"])
+    team.run("stack deploy s", env={"EDITION": "pro"})
+    team.run(PROMOTE)
