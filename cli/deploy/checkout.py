@@ -21,9 +21,9 @@ from common.compose import stack_spec
 from common.compose.decode_text import FILE_BYTES_MAX, ReadFile
 from common.compose.project import LoadOptions, Project, find_project_name, load_project
 from common.compose.swarm_ignored_keys import DeployedStack
-from common.compose.variable_usage import service_env_files
+from common.compose.variable_usage import referenced_variables, service_env_files
 from common.errors import Invalid
-from common.model.stack_inputs import ContentOptions, StackInputs, variables_by_place
+from common.model.stack_inputs import PROJECT, ContentOptions, StackInputs, variables_by_place
 
 _NO_NAME = "name the STACK, or write name: into the compose file"
 
@@ -163,7 +163,10 @@ def check_reset_variable(checkout: Checkout, name: str) -> None:
         for (key, _), line in variables_by_place(stored).items()
         if line.name == name and line.is_pinned and line.text is not None
     }
-    lacking = (pinned & service_env_files(project)) - written
+    readers = service_env_files(project)
+    if name in referenced_variables(project) and name not in project.environment:
+        readers.add(PROJECT)
+    lacking = {key or ".env" for key in (pinned & readers) - written}
     if lacking or not written:
         where = " and ".join(sorted(lacking)) or "an env file"
         raise Invalid(f"--reset-env {name}: this checkout has no value for it; add one to {where}")

@@ -11,6 +11,7 @@ from cli.output import format as fmt
 from common.model.deployment import Loss
 
 _LISTED_MAX = 10  # of the losses that have the same remedy
+_ACCEPT = "--accept-losses"
 _TITLE = "This needs a yes:"
 
 
@@ -33,18 +34,24 @@ def acceptance(losses: Sequence[Loss]) -> dict[str, list[str]]:
     return {"AcceptedLosses": [loss.id for loss in losses]} if losses else {}
 
 
-def show_losses(losses: Sequence[Loss]) -> None:
-    """Print all losses of a plan."""
-    if not _avoid(losses):
+def show_losses(losses: Sequence[Loss], *, keeps_env: bool = False) -> None:
+    """Print all losses of a plan. `keeps_env`: it was made with --keep-env."""
+    flags = _accepting_flags(keeps_env=keeps_env)
+    if not _avoid(losses, flags):
         click.echo(_format(_TITLE, losses, most=len(losses)))
-        click.echo("A terminal asks for it. Elsewhere, add: --accept-losses")
+        click.echo(f"A terminal asks for it. Elsewhere, add: {flags}")
 
 
 def confirm(
-    losses: Sequence[Loss], doubts: Sequence[Loss] = (), *, is_accepted: bool
+    losses: Sequence[Loss],
+    doubts: Sequence[Loss] = (),
+    *,
+    is_accepted: bool,
+    keeps_env: bool = False,
 ) -> Sequence[Loss]:
     """Return the accepted `losses`, or raise CliError. Only a terminal asks about `doubts`."""
-    if not is_accepted and _avoid(losses):
+    flags = _accepting_flags(keeps_env=keeps_env)
+    if not is_accepted and _avoid(losses, flags):
         losses = ()
     if has_terminal() and not is_accepted and (losses or doubts):
         click.echo(_format(_TITLE, [*losses, *doubts]), err=True)
@@ -56,19 +63,24 @@ def confirm(
         return ()
     if not is_accepted:
         listed = _format(f"the stack was not changed. {_TITLE}", losses)
-        raise CliError(f"{listed}\nTo go on anyway, add: --accept-losses")
+        raise CliError(f"{listed}\nTo go on anyway, add: {flags}")
     click.echo(_format("Accepted:", losses, with_remedies=False), err=True)
     return losses
 
 
-def _avoid(losses: Sequence[Loss]) -> bool:
+def _accepting_flags(*, keeps_env: bool) -> str:
+    """A yes ends a remembered --keep-env, and would also cover variables that were not listed."""
+    return f"{_ACCEPT} --keep-env" if keeps_env else _ACCEPT
+
+
+def _avoid(losses: Sequence[Loss], flags: str) -> bool:
     """If none of `losses` needs a yes, print what happens instead, and return True.
 
     Beside one that does, all are listed, because --accept-losses accepts them all.
     """
     if not all(loss.otherwise for loss in losses):
         return False
-    texts = [loss.otherwise for loss in losses[:_LISTED_MAX]]
+    texts = [loss.otherwise.replace(_ACCEPT, flags) for loss in losses[:_LISTED_MAX]]
     if len(losses) > _LISTED_MAX:
         texts.append(f"the same holds for {len(losses) - _LISTED_MAX} more")
     fmt.show_warnings({"Warnings": texts})

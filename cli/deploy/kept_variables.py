@@ -28,8 +28,10 @@ def remember(checkout: Checkout) -> None:
 
 def is_remembered(checkout: Checkout) -> bool:
     """Whether `remember` has seen these env files. A later edit may be meant for the stack."""
-    if "-" in checkout.options.files:  # standard input cannot be read again
-        return False
+    bases = (checkout.project.root, checkout.project.directory)
+    for file in checkout.options.files:
+        if not any(os.path.isfile(base / file) for base in bases):
+            return False  # standard input and pipes cannot be read again
     try:
         return _note_path(checkout).read_bytes() == _digest(checkout)
     except OSError:

@@ -136,7 +136,12 @@ def deploy(
     if expires is not None:
         loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
     losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
-    accepted = consent.confirm([*losses, *loaded.losses], loaded.doubts, is_accepted=accept_losses)
+    accepted = consent.confirm(
+        [*losses, *loaded.losses],
+        loaded.doubts,
+        is_accepted=accept_losses,
+        keeps_env=loaded.keeps_env,
+    )
     if loaded.stack.builds:
         _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)
     if loaded.source is not None:
@@ -245,7 +250,7 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
         for name, reason in stateful.items():
             click.echo(fmt.replace_control_chars(f"{name} is stateful, by {reason}"))
         show_plan(answer["Plan"], "table")
-        consent.show_losses(losses)
+        consent.show_losses(losses, keeps_env=loaded.keeps_env)
     preflight.raise_for_problems(answer)
 
 

@@ -71,6 +71,11 @@ class LoadedStack(NamedTuple):
     note_digests: list[str]
     source: promotion.SourceStack | None  # that of --images-from
 
+    @property
+    def keeps_env(self) -> bool:
+        """Whether --keep-env counts, given or remembered."""
+        return self.checkout.project.env_store.keeps_stored
+
 
 def load_stack(
     client: Client,

@@ -11,8 +11,9 @@ from cli.project_paths import git_files
 from cli.project_paths.git_directory import parse_index
 
 NAMES = ["a", "b", "ab", "A", "a.key", "b.key", "1", "é", "a b", "a ", "#a", "!a", "[a", "x" * 150]
+# Not "a**": unlike its manual says, git can let that match slashes.
 GLOBS = [
-    "a", "b", "A", "*", "**", "?", "??", "*.key", "a*", "*b", "a**", "[ab]", "[!a]", "[^a-b]*",
+    "a", "b", "A", "*", "**", "?", "??", "*.key", "a*", "*b", "**a", "[ab]", "[!a]", "[^a-b]*",
     "[b-a]", "[]a]", "[a-]", "[[:digit:]]", "[[:odd:]a]", "[a", "\\[a", "\\#a", "#a", "\\!a",
     "a\\ ", "a ", "a b", "a\\", "é",
 ]  # fmt: skip
@@ -49,7 +50,6 @@ def random_files(rng, top, depth=0):
 def random_rules(rng):
     def line():
         glob = "/".join(rng.choices(GLOBS, k=rng.choice([1, 1, 1, 2, 3])))
-        glob = glob.replace("a**/", "a*/")  # versions of git differ in this
         return rng.choice(["", "", "!", "/", "!/", "**/"]) + glob + rng.choice(["", "", "/", " "])
 
     return rng.choice(["", "\ufeff"]) + rng.choice(["\n", "\r\n"]).join(line() for _ in range(5))

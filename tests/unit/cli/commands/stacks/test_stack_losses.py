@@ -1,7 +1,9 @@
 """What a second person, checkout or command may do to a stack's variables and options."""
 
 import json
+import os
 import subprocess
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -713,3 +715,42 @@ def test_keep_env_is_remembered_beside_a_file_that_stays_deployed(team):
     said = team.run("stack deploy")
     assert "using --keep-env" in said
     assert "d/local" in said
+    team.run("stack deploy --accept-losses", *advised_flags(said))
+    assert team.env["KEY"] == "live"
+
+
+def advised_flags(said):
+    return said.rpartition("add: --accept-losses")[2].partition("\n")[0].split()
+
+
+def test_the_advice_beside_a_remembered_keep_env_keeps_the_variables(team):
+    compose = PLAIN.replace("web:1", "web:1${TAG}")
+    team.enter("ann", {"compose.yaml": compose, ".env": "KEY=live"})
+    team.run("stack deploy", env={"TAG": "1"})
+    team.enter("bob", {"compose.yaml": compose, ".env": "KEY=dev"})
+    team.run("stack deploy --keep-env", env={"TAG": "1"})
+    team.run("stack deploy --accept-losses", *advised_flags(team.run("stack deploy", fails=True)))
+    assert team.env["KEY"] == "live"
+
+
+def test_a_remembered_keep_env_reads_a_pipe_only_once(team):
+    def deploy(flags):
+        reading, writing = os.pipe()
+        with open(reading), open(writing, "w") as pipe:
+            pipe.write(PLAIN)
+            pipe.close()
+            team.run(f"stack deploy -f /dev/fd/{reading} {flags}")
+
+    for flags in ("", "--keep-env", ""):
+        deploy(flags)
+
+
+def test_reset_env_empties_no_variable_of_the_compose_file(team):
+    compose = COMPOSE.replace("env_file: .env", "env_file: app.env")
+    team.enter("ann", {"compose.yaml": compose, "app.env": LIVE})
+    team.run("stack deploy")
+    team.run("stack env set s PASSWORD=rotated")
+    Path(".env").unlink()
+    said = team.run("stack deploy --reset-env PASSWORD", fails=True)
+    assert "has no value for it" in said
+    assert team.env["URL"] == "db://rotated"
