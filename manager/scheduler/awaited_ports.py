@@ -1,7 +1,9 @@
 """Chooses the ports that a new task has to open (`common/probes/listening_ports.py`)."""
 
+from common.model.service import Service
 from common.model.task import Task
 from common.probes import boot_watch
+from common.probes.listening_ports import DEBUGGER_PORTS
 from manager.control.chunked_iteration import by_age
 from manager.store.view import View
 
@@ -10,6 +12,23 @@ def choose_awaited_ports(view: View, task: Task) -> tuple[int, ...]:
     """Return the value of `Task.awaited_ports` for a task that gets its node."""
     if not boot_watch.is_watched(task):
         return ()
+    ports = _earlier_ports(view, task)
+    service = view.get(Service, task.service_id)
+    return _only_published(service, ports) if service and ports else ports
+
+
+def _only_published(service: Service, ports: tuple[int, ...]) -> tuple[int, ...]:
+    """The ingress leads to no task that waits, so a dropped port would lock its visitors out."""
+    wanted = service.spec.endpoint_spec.ports if service.spec.endpoint_spec else ()
+    published = {
+        (port.protocol or "tcp", port.target_port)
+        for port in wanted
+        if port.publish_mode != "host" and port.target_port not in DEBUGGER_PORTS
+    }
+    return tuple(port for port in ports if ("tcp", port) in published) if published else ports
+
+
+def _earlier_ports(view: View, task: Task) -> tuple[int, ...]:
     slot = view.find(Task, slot=(task.service_id, task.slot or task.node_id))
     earlier = sorted((old for old in slot if old.node_id and old.id != task.id), key=by_age)
     if not earlier:

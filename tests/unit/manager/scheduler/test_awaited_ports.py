@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model.task import ContainerSpec, TaskState
+from common.model.task import ContainerSpec, PortConfig, TaskState
 from common.probes.listening_ports import lasting
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.verdicts.task_waits import closed_port_warnings
@@ -29,9 +29,9 @@ def task(image, listening=None, *, awaited=(), slot=1):
     )
 
 
-async def view_with(tasks):
+async def view_with(tasks, service=WEB):
     store = memory_store()
-    await store.update(lambda tx: tx.put(WEB))
+    await store.update(lambda tx: tx.put(service))
     for number, one in enumerate(tasks, 1):
         created_at = one.created_at + dt.timedelta(seconds=number)
         stored = replace(one, id=f"old{number}", created_at=created_at)
@@ -61,6 +61,21 @@ async def view_with(tasks):
 )
 async def test_a_task_awaits_what_its_slot_has_listened_at(earlier, expected):
     assert choose_awaited_ports(await view_with(earlier), task("new")) == expected
+
+
+@pytest.mark.parametrize(
+    ("port", "expected"),
+    [
+        pytest.param(PortConfig(target_port=80), (80,), id="one of two"),
+        pytest.param(PortConfig(target_port=8080), (), id="a new port"),
+        pytest.param(PortConfig(target_port=80, protocol="udp"), (), id="UDP"),
+        pytest.param(PortConfig(target_port=5005), (80, 9100), id="only a debugger"),
+        pytest.param(PortConfig(target_port=80, publish_mode="host"), (80, 9100), id="mode host"),
+    ],
+)
+async def test_visitors_of_a_published_port_wait_for_no_other_port(port, expected):
+    view = await view_with([task("old", (80, 9100))], build.service("web", ports=[port]))
+    assert choose_awaited_ports(view, task("new")) == expected
 
 
 async def test_a_port_that_was_not_opened_again_is_named():
