@@ -61,8 +61,10 @@ def pin_stack_images(
         before = deployed.services.get(spec["Name"], {})
         policy = policies.get(spec["Name"])
         if action is _Action.TAKE:
-            is_required = when == "require" or _must_pull(spec, before, policy, now)
-            warnings += _take(spec, before, answers[_image(spec)], is_required=is_required)
+            answer = answers[_image(spec)]
+            if isinstance(answer, CliError):
+                _check_lookup_is_optional(spec, before, when, policy, now, answer)
+            warnings += _take(spec, before, answer)
         if action is _Action.KEEP_AND_COMPARE:
             notes += _newer_image_notes(spec, before, answers[_image(spec)])
         if action in (_Action.KEEP, _Action.KEEP_AND_COMPARE):
@@ -108,6 +110,21 @@ def _is_latest(image: str) -> bool:
     return not _digest(image) and resolve_image.familiar_name(image).endswith(":latest")
 
 
+def _check_lookup_is_optional(
+    spec: Spec, before: Spec, when: str, policy: Policy | None, now: dt.datetime, error: CliError
+) -> None:
+    """Raise CliError unless the deployment may go on after a lookup has failed with `error`."""
+    refusal = resolve_image.lookup_refusal(_image(spec), error)
+    is_held = policy is PullPolicy.MISSING and names_same_image(spec, before)
+    if when == "require" and not is_held:
+        raise refusal
+    if when != "changed" and _must_pull(spec, before, policy, now):
+        raise CliError(
+            f"{refusal}\nThe pull_policy of {spec['Name']} demands a pull. To deploy without the "
+            "registry, add: --resolve-image changed"
+        )
+
+
 def _must_pull(spec: Spec, before: Spec, policy: Policy | None, now: dt.datetime) -> bool:
     """Whether `policy` accepts only the image that the registry has now."""
     if _digest(_image(spec)):
@@ -117,14 +134,12 @@ def _must_pull(spec: Spec, before: Spec, policy: Policy | None, now: dt.datetime
     return policy is PullPolicy.ALWAYS
 
 
-def _take(spec: Spec, before: Spec, answer: Pinned | CliError, *, is_required: bool) -> list[str]:
+def _take(spec: Spec, before: Spec, answer: Pinned | CliError) -> list[str]:
     """Give `spec` the image of `answer`, and return the warnings."""
     image = _image(spec)
     if not isinstance(answer, CliError):
         resolve_image.set_image(spec["TaskTemplate"], *answer)
         return []
-    if is_required:
-        raise resolve_image.lookup_refusal(image, answer)
     if not names_same_image(spec, before) or "@" not in _image(before):
         return [resolve_image.lookup_warning(image, answer)]
     keep_image(spec, before)  # otherwise, all tasks would be replaced

@@ -223,6 +223,21 @@ def test_a_policy_that_demands_a_pull_fails_without_it(name: str, policy: Policy
         assert image(made) == f"{name}@{OLD}"
 
 
+@pytest.mark.parametrize("before", [{}, {"s_web": spec("gone:1")}])
+def test_the_refusal_of_a_policy_names_a_flag_that_works(before: dict[str, Any]) -> None:
+    policies = {"s_web": PullPolicy.ALWAYS}
+    with pytest.raises(CliError, match=r"pull_policy of s_web .* --resolve-image changed"):
+        pin(Daemon(), [spec("gone:1")], before, "auto", policies)
+    pin(Daemon(), [made := spec("gone:1")], before, "changed", policies)
+    assert image(made) == "gone:1"
+
+
+def test_the_policy_missing_needs_no_registry_with_require() -> None:
+    made, deployed = spec("gone:latest"), {"s_web": spec(f"gone:latest@{OLD}")}
+    pin(Daemon(), [made], deployed, "require", {"s_web": PullPolicy.MISSING})
+    assert image(made) == f"gone:latest@{OLD}"
+
+
 def test_the_policy_never_asks_no_registry_for_a_new_service() -> None:
     daemon = Daemon()
     made = spec("web:1")
