@@ -5,6 +5,7 @@ A stack stores no value of an argument that comes from a variable, as that may b
 
 import contextlib
 import hashlib
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -19,6 +20,14 @@ from common.errors import Invalid
 
 RELEASE = "0.7.0"  # since which stacks store `build_digests` and `build_variables`
 Digests = dict[str, dict[str, str]]  # service's key -> setting -> digest of its value
+# These arguments name a release, or serve only the build. They are no settings of a stack, and the
+# job that promotes has other values, or none.
+_OF_THE_BUILD = re.compile(
+    r"(\w+_)?(COMMIT(_ID|_HASH)?|SHA|GIT_HASH|REVISION|VCS_REF|APP_VERSION|SENTRY_RELEASE)"
+    r"|(\w+_)?BUILD_(DATE|TIME|TIMESTAMP|NUMBER|ID|VERSION)|VERSION|SOURCE_DATE_EPOCH|CACHE_?BUST"
+    r"|(NPM|GITHUB|CI_JOB|SENTRY_AUTH)_TOKEN|(HTTPS?|NO)_PROXY",
+    re.IGNORECASE,
+)
 
 
 def digests(stack: str, builds: Mapping[str, BuildConfig]) -> Digests:
@@ -55,7 +64,12 @@ def inferred_digests(project: Project, stored: Project) -> Digests:
 def differences(wanted: Digests, built: Digests) -> list[str]:
     """Return the settings that differ for a service, such as "build argument API_URL"."""
     pairs = (wanted[key].items() ^ built[key].items() for key in wanted.keys() & built.keys())
-    return sorted({name for differing in pairs for name, _ in differing})
+    names = {name for differing in pairs for name, _ in differing}
+    return sorted(name for name in names if not _is_of_the_build(name))
+
+
+def _is_of_the_build(setting: str) -> bool:
+    return bool(_OF_THE_BUILD.fullmatch(setting.removeprefix(_argument(""))))
 
 
 def given_variables(project: Project, built: Collection[str]) -> tuple[str, ...]:

@@ -155,6 +155,25 @@ def test_a_promotion_stops_only_if_the_build_would_differ(
     assert images(team)["web"].startswith("shoal.invalid/staging_web")
 
 
+def test_a_promotion_needs_neither_the_commit_nor_the_tokens_of_the_build(team, monkeypatch):
+    free = ["GIT_SHA", "NEXT_PUBLIC_COMMIT_HASH", "BUILD_DATE", "VERSION", "NPM_TOKEN"]
+    compared = ["API_VERSION", "MAPBOX_TOKEN", "SHARD", "STAGE"]
+    web = {"build": {"context": ".", "secrets": ["token"], "args": free + compared}, "image": "app"}
+    for name in free + compared:
+        monkeypatch.setenv(name, "of-the-build")
+    write(team, "staging", {}, web=web)
+    team.run("stack deploy staging")
+    write(team, "ci", {}, web=web)
+    for name in free:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("BUILD_DATE", "later")
+    team.run(PROMOTE)
+    for name in compared:
+        monkeypatch.delenv(name)
+    said = team.run(PROMOTE, fails=True)
+    assert [name for name in free + compared if f"argument {name} of" in said] == compared
+
+
 def test_an_argument_from_the_shell_is_compared_through_two_promotions(team, monkeypatch):
     monkeypatch.setenv("API", "of-staging")
     write(team, "staging", {})
