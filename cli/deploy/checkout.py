@@ -152,7 +152,7 @@ def check_reset_variable(checkout: Checkout, name: str) -> None:
     Call this after the stack was made, which reads the env files of the services.
     """
     project = checkout.project
-    stored = checkout.deployed.inputs or StackInputs()
+    stored = checkout.deployed.inputs or checkout.deployed.leftover or StackInputs()
     written = {
         key
         for key, lines in project.env_store.chosen.items()

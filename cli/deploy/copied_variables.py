@@ -21,7 +21,7 @@ from common.compose.env_templates import has_escape
 from common.compose.project import LoadOptions, Project
 from common.compose.variable_usage import referenced_variables
 from common.errors import Invalid
-from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
+from common.model.stack_inputs import COPIED_FROM, PROJECT, EnvFile, EnvVariable, StackInputs
 
 Load = Callable[[LoadOptions, ReadFile], Project]
 
@@ -65,7 +65,7 @@ def load_with_copies(
     store = project.env_store
     for key in store.chosen:
         if key == PROJECT or key not in store.sources:
-            store.sources.setdefault(key, []).append(f"stack {source}")
+            store.sources.setdefault(key, []).append(COPIED_FROM + source)
     return project
 
 

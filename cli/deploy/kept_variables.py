@@ -1,7 +1,8 @@
 """Remembers, on this computer, the checkouts that have deployed a stack with `--keep-env`.
 
 The stack cannot remember it like other options: the env files of other checkouts still count. It
-only takes the place of a refusal, so a deployment that the leader accepts is made as it is.
+only takes the place of a refusal, so a deployment that the leader accepts is made as it is. The
+exception is a removed stack, whose variables the leader lets any file replace.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ from cli.deploy.checkout import Checkout
 from common.compose.variable_usage import service_env_files
 from common.errors import Invalid
 from common.model.deployment import VARIABLE
+from common.model.stack_inputs import StackInputs, variables_by_place
 
 
 def remember(checkout: Checkout) -> None:
@@ -47,11 +49,20 @@ def refused_names(client: Client, checkout: Checkout, choices: pipeline.Choices)
         stack = pipeline.prepare_stack(client, checkout.project, checkout.deployed, choices)
     except Invalid:  # the deployment itself reports it
         return []
+    if checkout.deployed.leftover is not None:
+        return _replaced_names(checkout.deployed.leftover, checkout)
     request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
     losses = [loss for loss in preflight.fetch_losses(client, request) if not loss.otherwise]
     if any(loss.kind != VARIABLE for loss in losses):
         return []
     return [loss.subject for loss in losses]
+
+
+def _replaced_names(leftover: StackInputs, checkout: Checkout) -> list[str]:
+    chosen = checkout.project.env_store.chosen
+    texts = {(key, line.name): line.text for key, lines in chosen.items() for line in lines}
+    stored = variables_by_place(leftover).items()
+    return sorted({line.name for place, line in stored if texts.get(place) != line.text})
 
 
 def _note_path(checkout: Checkout) -> Path:

@@ -19,6 +19,7 @@ from common.compose.variable_usage import (
     published_variables,
 )
 from common.errors import Invalid
+from common.model.stack_inputs import PROJECT
 
 # Keys of a service that name no file of the checkout, and whose effect the leader can authorize
 _PLAIN_KEYS = (
@@ -67,8 +68,11 @@ def unsafe_uses(project: Project, *, is_admin: bool) -> dict[str, str]:
         names = _deciding_names(project, keys, text, is_admin=is_admin)
         uses |= dict.fromkeys(names, format_key_path(keys))
     found = {sources[name]: f"is part of {uses[name]}" for name in sorted(sources) if name in uses}
+    # Among the project's variables, a name without a value does nothing: the shell wins anyway.
+    in_files = {line for key, lines in store.chosen.items() if key != PROJECT for line in lines}
+    reading = (line for line in store.untrusted if line.text is not None or line in in_files)
     # What the compose file takes from the shell, every holder of the stack can read anyway.
-    return found | shell_reads(store.untrusted, project.shell.keys() - published_variables(project))
+    return found | shell_reads(reading, project.shell.keys() - published_variables(project))
 
 
 def _deciding_names(project: Project, keys: Keys, text: str, *, is_admin: bool) -> set[str]:

@@ -87,9 +87,11 @@ def _has_variables(value: Any) -> bool:
 
 
 def published_variables(project: Project) -> set[str]:
-    """Return the names whose values from the shell the compose files make the stack store."""
+    """Return the names whose values from the shell the compose files make the stack show."""
     built = [f"{project.name}_{key}" for key in _services(project)]
-    return _unfilled(project, built)[1] | passed_names(project, "environment")
+    images = (text for keys, text in project.origins if keys[::2] == ("services", "image"))
+    names = _unfilled(project, built)[1] | passed_names(project, "environment")
+    return names.union(*map(variable_names, images))
 
 
 def referenced_variables(project: Project) -> set[str]:

@@ -3,6 +3,7 @@
 from common.model.base import Model
 
 PROJECT = ""  # stands for the path of .env or --env-file, whose variables the compose files use
+COPIED_FROM = "stack "  # begins the source of a copy from another stack, before its name
 Scope = tuple[tuple[str, ...], ...]  # the env files of each `include`, from the outermost
 
 

@@ -18,11 +18,12 @@ from common.model.caller_context import acting_as, current_caller, non_admin_cal
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.stack import Stack, StackObjectChange, StackSpec
-from common.model.stack_inputs import StackInputs, changed_variable_names
+from common.model.stack_inputs import COPIED_FROM, StackInputs, changed_variable_names
 from common.release_versions import is_older
 from manager.access import approvals, earlier_approvals
 from manager.access.authorization import authorize_changes
 from manager.deployments import contents, history, variable_origins
+from manager.orchestrator import removed_stacks
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
@@ -44,7 +45,8 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
     elif role is not None:  # a stored compose file keeps the limits of its author
         limits = common_stacks(role.stacks, sent.limited_to or role.stacks)
         sent = replace(sent, limited_to=limits or (spec.name,))
-    before = earlier_approvals.completed(view, spec.name, stored or StackInputs())
+    earlier = stored or removed_stacks.readable_leftover(view, spec.name)
+    before = earlier_approvals.completed(view, spec.name, earlier or StackInputs())
     old_values = approvals.item_values(before, old.spec.labels if old is not None else {})
     values = approvals.item_values(sent, spec.labels)
     changed = {item for item, value in values.items() if old_values.get(item) != value}
@@ -89,8 +91,7 @@ def inputs_for_caller(whole: View, name: str, inputs: StackInputs | None) -> Sta
 
 def variables_to_copy(whole: View, name: str) -> StackInputs | None:
     """Return what `--env-from` takes from a stack: not its compose file, nor any shell's values."""
-    stored = next((stack.inputs for stack in whole.find(Stack, name=name)), None)
-    if (inputs := inputs_for_caller(whole, name, stored)) is None:
+    if (inputs := inputs_for_caller(whole, name, _stored_inputs(whole, name))) is None:
         return None
     return StackInputs(
         files=variable_origins.without_origins(inputs).files,
@@ -167,20 +168,38 @@ def check_authors_limits(before: View, after: Tx, stack: str, sent: StackInputs 
 def _other_authors(
     view: View, stack: str, sent: StackInputs, role: Caller
 ) -> Iterator[tuple[list[str], tuple[str, ...]]]:
-    """Yield the variables that `role` passes on for other holders of `stack`, and their stacks."""
-    stored = next((one.inputs for one in view.find(Stack, name=stack)), None)
-    if stored is None or not sent.untrusted:
+    """Yield the variables that `role` passes on for other holders, and their stacks."""
+    if not sent.untrusted:
         return
-    stored = earlier_approvals.completed(view, stack, stored)
-    untrusted = approvals.untrusted_items(stored, role)
-    for approval in stored.approvals or ():
-        items = untrusted.intersection(approval.items)
-        if names := [name for name in sent.untrusted if approvals.variable_item(name) in items]:
-            yield names, approval.stacks
+    stored = _stored_inputs(view, stack)
+    origins = {name: _stored_inputs(view, name) for name in _copied_stacks(sent, role)}
+    origins[stack] = stored or removed_stacks.readable_leftover(view, stack)
+    for origin, inputs in origins.items():
+        inputs = earlier_approvals.completed(view, origin, inputs or StackInputs())
+        untrusted = approvals.untrusted_items(inputs, role)
+        for approval in inputs.approvals or ():
+            items = untrusted.intersection(approval.items)
+            if names := [name for name in sent.untrusted if approvals.variable_item(name) in items]:
+                yield names, approval.stacks
+    if stored is None:
+        return
     # The console marks these, as its user has not seen them.
     from_shell = [name for name in sent.untrusted if name in stored.shell]
     if from_shell and stored.limited_to and not covers_stacks(stored.limited_to, role.stacks):
         yield from_shell, stored.limited_to
+
+
+def _stored_inputs(view: View, stack: str) -> StackInputs | None:
+    return next((one.inputs for one in view.find(Stack, name=stack)), None)
+
+
+def _copied_stacks(sent: StackInputs, role: Caller) -> list[str]:
+    """Return the stacks that --env-from has named."""
+    sources = {source for file in sent.files for source in file.sources}
+    names = (one.removeprefix(COPIED_FROM) for one in sources if one.startswith(COPIED_FROM))
+    return sorted(
+        name for name in names if role.can_access_stack(name) or role.can_copy_variables(name)
+    )
 
 
 def _check_variables(

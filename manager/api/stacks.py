@@ -348,6 +348,8 @@ class Stacks:
             expiry=None if expiry is None or expiry.is_over else expiry,
             leftover=removed_stacks.leftover_beside(tx, spec.name, spec.inputs),
         )
+        if stack.is_removed:  # it has neither a compose file nor inputs
+            stack = replace(stack, inputs=StackInputs())
         if old is None or (old.spec, old.source, old.inputs, old.file_origins, old.expiry) != (
             stored,
             stack.source,

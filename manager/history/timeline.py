@@ -152,7 +152,7 @@ class Timeline:
         if old is None or old.is_removed:
             self._add(new, "stack", new.spec.name, "info", "created")
         # One deployment can write its stack twice, as for its expiry.
-        elif old.version != new.version and not _is_count_of_expiry(old, new):
+        elif old.version != new.version and not _is_by_leader(old, new):
             self._add(new, "stack", new.spec.name, "info", "deployed again")
 
     def _deployment(self, new: Deployment, old: Deployment | None) -> None:
@@ -268,8 +268,10 @@ def _update_state(service: Service) -> str:
     return service.update_status.state if service.update_status is not None else ""
 
 
-def _is_count_of_expiry(old: Stack, new: Stack) -> bool:
-    """Whether the leader has only counted the time of a stack."""
+def _is_by_leader(old: Stack, new: Stack) -> bool:
+    """Whether the leader has only counted a stack's time, or dropped its namesake's variables."""
+    if old.leftover != new.leftover and (old.source, old.inputs) == (new.source, new.inputs):
+        return True
     if old.expiry is None or new.expiry is None:
         return False
     return new.expiry.at == old.expiry.at and new.expiry != old.expiry

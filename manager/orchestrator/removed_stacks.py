@@ -34,11 +34,13 @@ def retire(tx: Tx, stack: Stack) -> None:
 
 def delete_without_volumes(tx: Tx) -> None:
     """Delete what is left of the removed stacks whose last volume has gone."""
-    removed = [stack for stack in tx.all(Stack) if stack.is_removed and stack.expiry is None]
-    owners = _stacks_with_volumes(tx) if removed else set()
-    for stack in removed:
-        if stack.spec.name not in owners:
+    keepers = [stack for stack in tx.all(Stack) if stack.leftover is not None]
+    owners = _stacks_with_volumes(tx) if keepers else set()
+    for stack in (stack for stack in keepers if stack.spec.name not in owners):
+        if stack.is_removed and stack.expiry is None:
             tx.delete(Stack, stack.id)
+        else:  # a namesake, or an expiry that has not ended
+            tx.put(replace(stack, leftover=None))
 
 
 def leftover_beside(view: View, name: str, inputs: StackInputs | None) -> LeftoverVariables | None:

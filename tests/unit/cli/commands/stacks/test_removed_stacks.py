@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
@@ -190,3 +191,38 @@ def test_only_a_terminal_asks_before_volumes_go(
     assert ("with its volumes?" in said) == bool(answer)
     assert removed == ["s_data"] * is_removed
     assert team.run("stack ls -q").split() == ["s"] * (not is_removed)
+
+
+def test_a_namesake_without_a_compose_file_is_no_removed_stack(team):
+    remove(team)
+    web = {"Name": "s_web", "TaskTemplate": {"ContainerSpec": {"Image": "web:1"}}}
+    stack = {"Name": "s", "Labels": {"team": "a"}, "Services": [web]}
+    team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
+    delete_objects(team)
+    assert not team.store.view().find(Deployment)
+    assert team.run("stack env get s HOOK") == "only-copy\n"
+    team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
+    team.change(VolumeRecord, lambda record: replace(record, copies=()))
+    collect(team)
+    [stored] = team.store.view().find(Stack)
+    assert (stored.spec.labels, stored.leftover) == ({"team": "a"}, None)
+
+
+def test_a_checkout_that_has_kept_the_stored_variables_does_not_replace_them(team):
+    team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=development"})
+    team.run("stack deploy --keep-env s")
+    remove(team)
+    assert "using --keep-env" in team.run("stack deploy s")
+    assert team.env == STORED
+    remove(team)
+    team.enter("bob", {".env": "PASSWORD=meant"})
+    team.run("stack deploy s")
+    assert team.env["PASSWORD"] == "meant"
+
+
+def test_a_reset_needs_a_value_also_after_a_removal(team):
+    team.enter("ann", {"compose.yaml": COMPOSE.replace(".env", "app.env"), "app.env": "HOOK="})
+    team.run("stack deploy --accept-losses s")
+    remove(team)
+    team.enter("bob", {"compose.yaml": COMPOSE.replace(".env", "app.env"), ".env": "HOOK=new"})
+    assert "add one to app.env" in team.run("stack deploy --reset-env HOOK s", fails=True)

@@ -7,10 +7,12 @@ from msgspec.structs import replace
 
 from common.model.access_control import common_stacks
 from common.model.cluster import Cluster
+from common.model.network import Network
 from common.model.node import Node, VolumeInventory
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.stack import Stack
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from tests.support.team import running_team
 
 STACKS = {"ci": ["s", "shop"], "ci-2": ["shop", "s"], "pr": ["s", "pr-*"], "dev": ["s"]}
@@ -225,3 +227,69 @@ def test_the_compose_file_of_another_role_reaches_no_further_stack(team):
 )
 def test_common_stacks(first, second, both):
     assert {*common_stacks(first, second)} == {*common_stacks(second, first)} == both
+
+
+def remove_keeping_a_volume(team):
+    copy = VolumeCopy(node_id="n9", hostname="m9", state=CopyState.USED, stack="s")
+    team.update(lambda tx: tx.put(VolumeRecord(id="s_old", copies=(copy,), owner="s")))
+    assert "variables stay" in team.run("stack rm s")
+    for kind in (Service, Network):
+        for part in team.store.view().find(kind):
+            if part.spec.name.startswith("s_"):
+                team.update(lambda tx, part=part: tx.delete(type(part), part.id))
+
+
+@pytest.mark.parametrize("way", ["removal", "removal and deployment", "copy"])
+def test_a_left_or_copied_value_of_another_role_reaches_no_further_stack(team, way):
+    store(team, "ci", "A=2")
+    be(team, "pr")
+    team.run("stack env set s VOLUME=shop_data")
+    be(team, "ci")
+    if way != "copy":
+        remove_keeping_a_volume(team)
+    if way == "removal and deployment":
+        team.run("stack deploy s")
+    be(team, "ci", {"compose.yaml": MOUNTS.replace("}'}}", "}', external: true}}")})
+    team.stacks = ["s", "shop", "pr-*"]
+    inventory = VolumeInventory(plain=("shop_data",), stacks={"shop_data": "shop"})
+    team.change(Node, lambda node: replace(node, volumes=inventory))
+    line = "stack deploy --env-from s pr-1" if way == "copy" else "stack deploy s"
+    assert "has stored VOLUME, so its limits apply" in team.run(line, fails=True)
+    team.run(line, "--trust-env")
+
+
+def test_left_values_keep_their_authors(team):
+    store(team, "ci", "NOTE=${COMMIT}")
+    be(team, "ann")
+    team.enter("clone", {"compose.yaml": PLAIN})
+    team.run("stack deploy s")
+    team.run("stack env set s OWN=1")
+    remove_keeping_a_volume(team)
+    team.run("stack deploy s")
+    be(team, "ci-2")
+    team.run("stack deploy s", env={"COMMIT": "abc"})
+    assert team.env == {"NOTE": "abc", "OWN": "1"}
+    be(team, "ci")
+    remove_keeping_a_volume(team)
+    team.enter("clone", {})
+    team.run("stack deploy s")
+    assert team.store.view().find(Stack)[0].inputs.untrusted == ("NOTE",)
+
+
+@pytest.mark.parametrize(
+    ("web", "is_refused"),
+    [
+        ("image: 'web:${TAG}'", False),
+        ("image: 'web:${TAG}', env_file: .env", False),
+        ("image: web, secrets: [k]", False),
+        ("image: web, secrets: [k], env_file: .env", True),
+    ],
+)
+def test_the_shell_overrides_a_copy_unless_that_shows_its_value(team, web, is_refused):
+    compose = f"services: {{web: {{{web}}}}}\n"
+    compose += "secrets: {k: {environment: TAG}}" if "secrets" in web else ""
+    store(team, "ci", "TAG=main", compose)
+    be(team, "pr", {"compose.yaml": compose})
+    for _ in range(2):
+        said = team.run("stack deploy --env-from s pr-1", env={"TAG": "17"}, fails=is_refused)
+        assert ("reads $TAG of your shell" in said) == is_refused
