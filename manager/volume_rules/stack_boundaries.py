@@ -105,7 +105,7 @@ def _defined_volumes(service: Service, only_slot: int | None = None) -> list[str
     slots = local_volumes.initial_slots(service) if only_slot is None else [only_slot]
     if not any("{{" in mount.source for mount in local_volumes.volume_mounts(spec)):
         slots = slots[:1]
-    found = {}
+    found: dict[str, None] = {}
     for slot in slots:
         for volume in local_volumes.task_volumes(service, slot):
             if volume.scope not in (VolumeScope.SERVICE, VolumeScope.SLOT):
