@@ -32,7 +32,7 @@ def compose_file(directory: Path) -> Path:
         ]
     for name in ("app", "worker"):  # Docker Swarm would give each node uploads of its own
         del services[name]["volumes"]
-    del services["app"]["deploy"]["labels"], tree["volumes"]["uploads"]
+    del tree["volumes"]["uploads"]
     for service in services.values():
         if check := service.get("healthcheck"):  # Docker 20.10 has no start_interval
             del check["start_interval"]
