@@ -25,6 +25,10 @@ CASES = {
         "deploy web replicas=2 most=1; deploy web most=; deploy web label=home"
     ),
     "spread replicas become one": "deploy web replicas=2 most=1; scale web 1",
+    "a spread service with backups is scaled to 0": (
+        "deploy db name=db2 mounts=logs replicas=2 report mounts=logs; "
+        "deploy --no-prune db name=db most=1; deploy --no-prune db replicas=0"
+    ),
     "a second stack": "deploy web; second-stack",
     "a second stack that would wait": "deploy db; second-stack; stack-rm",
     "a rollback after an upgrade": (

@@ -74,6 +74,7 @@ class BackupJobs:
                 old = event.old
                 if task.service_id in self._names and (
                     not isinstance(old, Task)
+                    or event.action == "remove"  # of split files, a slot has those of its last task
                     or old.node_id != task.node_id
                     or old.desired_state.to_run != task.desired_state.to_run
                 ):
