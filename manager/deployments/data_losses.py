@@ -72,9 +72,11 @@ def check_automatic_rollback(view: View, spec: StackSpec) -> None:
 
     The sender has asked to undo the failed deployment, but not an earlier one that it skips.
     """
-    earlier = history.list_deployments(view, spec.name)[1:]
+    deployments = history.list_deployments(view, spec.name)
+    target = history.rollback_target(deployments, spec.name, 0)
+    skipped = [one for one in deployments[1:] if one.number > target.number]
     for old in _Comparison(view, spec, prune=True).state_left_by_rollback():
-        if any(_has_served_with(deployment, old) for deployment in earlier):
+        if any(_has_served_with(deployment, old) for deployment in skipped):
             raise Conflict(
                 f"{old.service} would go on without its data in volume {old.record}; to go back "
                 f"anyway: shoal stack rollback {spec.name}"

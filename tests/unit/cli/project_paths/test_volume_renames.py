@@ -278,6 +278,21 @@ def test_an_automatic_rollback_undoes_only_its_own_change_of_volume(team, has_se
         data_losses.check_automatic_rollback(team.store.view(), first)
 
 
+def test_an_automatic_rollback_ignores_deployments_before_its_target(team):
+    deploy(team, {"db": f"b:{PG}"})
+    deploy(team, {"db": f"a:{PG}"}, "--accept-losses")
+    second = snapshot_stack(team.store.view(), "s")
+    deploy(team, {"db": f"b:{PG}"}, "--accept-losses")
+
+    def ended(deployment):
+        steps = tuple(replace(step, is_ready=True) for step in deployment.steps)
+        state = FAILED if deployment.number == 3 else deployment.state
+        return replace(deployment, state=state, steps=steps)
+
+    team.change(Deployment, ended)
+    data_losses.check_automatic_rollback(team.store.view(), second)
+
+
 def test_a_constraint_that_would_start_a_service_empty_needs_confirmation(team):
     team.change(Cluster, lambda cluster: replace(cluster, waits_for_homes=False))
     team.update(lambda tx: tx.put(build.node("m2", id="n2")))
