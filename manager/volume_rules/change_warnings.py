@@ -89,6 +89,7 @@ def _check_change(view: View, service: Service, *, lists_losses: bool) -> Iterat
     yield from _check_renamed_volumes(view, service, lists_losses=lists_losses)
     yield from _check_paths_outside(view, service)
     yield from _check_bind_mounts(view, service)
+    yield from _check_scaled_bind_mounts(view, service)
     yield from _check_other_owners(view, service)
 
 
@@ -199,6 +200,22 @@ def _check_bind_mounts(view: View, service: Service) -> Iterator[Problem]:
                 "each node may have its own files: " + set_policy_remedy(service, PER_NODE),
             )
             return
+
+
+def _check_scaled_bind_mounts(view: View, service: Service) -> Iterator[Problem]:
+    """Yield a problem if new replicas join the first one, as Shoal cannot see a file server."""
+    before = Service(id="", spec=service.previous_spec or service.spec)
+    if local_volumes.max_concurrent_tasks(before) > 1 or sharing.policy_label(service):
+        return
+    is_scaled = local_volumes.max_concurrent_tasks(service) > 1
+    bound = sharing.pinned_volumes(view, service, 2) if is_scaled else []
+    if bound and all(map(is_bind_record_name, bound)):
+        yield Problem.for_service(
+            service,
+            f"runs all replicas on one node, where it writes to {bound[0].partition(':')[2]}",
+            "if all nodes have these files, as from a file server: "
+            + set_policy_remedy(service, PER_NODE),
+        )
 
 
 def _check_sharing(

@@ -11,7 +11,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_bind_record_name
-from common.volumes import database_table, service_kind
+from common.volumes import service_kind
 from common.volumes.service_kind import ServiceKind
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
@@ -19,13 +19,6 @@ from manager.store.view import View
 
 _FOR_DATA = re.compile(r"data|db\b|^/var/lib/|^/bitnami/")  # usual targets for a server's data
 _FOR_SETTINGS = re.compile(r"^/(etc|run|var/run)/|/(certs|certificates|ssl|tls|secrets)(/|$)")
-# Equal replicas of the other known databases can find each other, and copy their data.
-_LONE = (
-    database_table.POSTGRESQL,
-    database_table.MYSQL,
-    database_table.MONGODB,
-    database_table.REDIS,
-)
 
 
 def consumer_name(service: Service) -> str:
@@ -259,11 +252,15 @@ def is_server_on_volume(service: Service, volume: str) -> bool:
     return any(mount in data_mounts for mount in writable_mounts(service, volume))
 
 
-def is_lone_server(service: Service, volume: str) -> bool:
-    """Whether `is_server_on_volume` holds, and further replicas would not join that server."""
-    kind = service_kind.classify_service(service)
-    is_lone = kind.database in _LONE if kind.database is not None else kind.is_database_server
-    return is_lone and is_server_on_volume(service, volume)
+def mounts_only_settings(service: Service, volume: str) -> bool:
+    """Whether `service` has `volume` at usual paths of settings, where mounts often lack `:ro`."""
+    return all(map(_holds_settings, writable_mounts(service, volume)))
+
+
+def is_in_memory(service: Service, volume: str) -> bool:
+    given = (mount.volume_options for mount in writable_mounts(service, volume))
+    drivers = (options.driver_config for options in given if options is not None)
+    return any(driver is not None and driver.options.get("type") == "tmpfs" for driver in drivers)
 
 
 def _source(mount: Mount) -> str:

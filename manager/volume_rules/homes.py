@@ -308,7 +308,9 @@ def remote_writer(view: View, service: Service, task: Task) -> tuple[Service, st
         is_local = volume.is_plain and not records.is_remote_storage(records.get(view, name))
         if is_local or volume.scope in (VolumeScope.NODE, VolumeScope.TASK):
             continue
-        if not consumers.has_database_on_volume(service, name) or _is_in_memory(service, name):
+        if not consumers.has_database_on_volume(service, name):
+            continue
+        if consumers.is_in_memory(service, name):
             continue
         if any(map(nodes.was_ever_placed, consumers.tasks_mounting(view, service, name))):
             continue
@@ -318,12 +320,6 @@ def remote_writer(view: View, service: Service, task: Task) -> tuple[Service, st
             if has_started and not sharing.have_disjoint_constraints(view, task.spec, other):
                 return other, name
     return None
-
-
-def _is_in_memory(service: Service, volume: str) -> bool:
-    given = (mount.volume_options for mount in consumers.writable_mounts(service, volume))
-    drivers = (options.driver_config for options in given if options is not None)
-    return any(driver is not None and driver.options.get("type") == "tmpfs" for driver in drivers)
 
 
 def has_duplicate_service(view: View, service: Service, task: Task) -> bool:

@@ -90,6 +90,7 @@ def _used(
     elsewhere = {user for one in record.copies if one != copy for user in one.users}
     known = [user for user in copy.users if user in elsewhere or view.has(Service, name=user)]
     known += _guests(view, service, record.id, copy)
+    known += stack_boundaries.remembered_namesakes(service, record.id, copy)
     copy = replace(
         copy, state=USED, users=tuple(sorted({*known, consumers.consumer_name(service)}))
     )
@@ -116,6 +117,8 @@ def _is_one_directory(view: View, service: Service, record: VolumeRecord, task: 
     """Whether further replicas of `service` have to come to the copy of `task`."""
     if sharing.services_sharing(view, service, record.id):
         return True
+    if not consumers.writable_mounts(service, record.id, task.slot, task.spec):
+        return False  # other nodes may get the same files to read
     is_one = sharing.sharing_mode(view, service, record, task.spec) is SharingMode.ONE
     return is_one and sharing.shares_by_default(view, service, record)
 

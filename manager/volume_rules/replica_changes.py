@@ -1,18 +1,30 @@
 """Keeps the replicas of a service with their files when the user changes its spec."""
 
+import re
+
 from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.caller_context import non_admin_caller
 from common.model.service import Service
-from common.model.task import Task, TaskState
-from common.model.volume import VolumeRecord
+from common.model.task import ContainerSpec, Task, TaskState
+from common.model.volume import CopyState, VolumeRecord
+from common.volumes import service_kind
+from common.volumes.database_table import MONGODB, MYSQL, POSTGRESQL, REDIS
 from manager.queries import nodes
-from manager.specs import local_volumes
+from manager.specs import extensions, local_volumes
 from manager.specs.local_volumes import HOME, SHARED, VolumeScope
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, homes, record_updates, records, sharing
 from manager.volume_rules.remedies import set_policy_remedy
+
+# In its image, command or variables, these show a server that copies its data from another one.
+_REPLICATES = re.compile(
+    r"replicaof|slaveof|replset|replica_set|replication_mode=(slave|replica)|_master_host="
+    r"|galera|wsrep|cluster.enabled|patroni|repmgr|pg_basebackup|primary_conninfo",
+    re.IGNORECASE,
+)
+_KEEPS_EACH_WRITE = re.compile(r"appendonly\W+yes")  # without it, Redis may be a cache
 
 
 def check_database_scale(view: View, old: Service | None, new: Service) -> None:
@@ -24,29 +36,64 @@ def check_database_scale(view: View, old: Service | None, new: Service) -> None:
     had_several = old is not None and local_volumes.max_concurrent_tasks(old) > 1
     if had_several or not consumers.service_stack(new.spec):
         return
-    if local_volumes.max_concurrent_tasks(new) <= 1 or sharing.policy_label(new):
+    if local_volumes.max_concurrent_tasks(new) <= 1 or sharing.policy_label(new) not in ("", HOME):
         return
-    if sharing.colocation_blocker(view, new, ()):
+    if sharing.colocation_blocker(view, new, ()) or not _is_lone_server(new):
         return
     caller = non_admin_caller()
-    for record in records.list_for_service(view, new):
+    for record in _records_of_all_replicas(view, new):
         # The sender must not learn where the volume of another stack is.
-        if caller is not None and not caller.can_access_stack(consumers.owning_stack(view, record)):
+        owner = consumers.owning_stack(view, record)
+        if caller is not None and owner and not caller.can_access_stack(owner):
             continue
-        used = records.copies_in_use(view, record)
-        if len(used) == 1 and _gets_second_server(new, record):
-            raise Conflict(
-                f"service {new.spec.name} cannot have several replicas: its data is in volume "
-                f"{record.id} on {used[0].hostname}, and a second server would corrupt it or start "
-                "empty. Keep one replica; or, if each one has its own data, write "
-                "max_replicas_per_node: 1 under deploy: placement:; or, if it is no database, "
-                f"{set_policy_remedy(new, HOME)}"
-            )
+        if _gets_second_server(view, new, record):
+            raise _second_server_refusal(view, new, record)
 
 
-def _gets_second_server(service: Service, record: VolumeRecord) -> bool:
-    is_per_slot = local_volumes.volume_scope(service, record.id) is VolumeScope.SLOT
-    return not is_per_slot and consumers.is_lone_server(service, record.id)
+def _is_lone_server(service: Service) -> bool:
+    """Whether `service` is a server that further replicas would not join."""
+    kind = service_kind.classify_service(service)
+    container = service.spec.task_template.container_spec or ContainerSpec()
+    words = " ".join((container.image, *container.command, *container.args, *container.env))
+    if _REPLICATES.search(words) or extensions.parse_stored(service.spec).replicated:
+        return False
+    if kind.database is None:
+        return kind.is_database_server
+    if kind.database == REDIS:
+        return bool(_KEEPS_EACH_WRITE.search(words))
+    # Equal replicas of the other known databases can find each other.
+    return kind.database in (POSTGRESQL, MYSQL, MONGODB)
+
+
+def _records_of_all_replicas(view: View, service: Service) -> list[VolumeRecord]:
+    volumes = local_volumes.task_volumes(service, 1)
+    names = [volume.name for volume in volumes if volume.scope is VolumeScope.SERVICE]
+    names += local_volumes.bind_record_names(service)
+    return [records.get(view, name) for name in names if not consumers.is_in_memory(service, name)]
+
+
+def _gets_second_server(view: View, service: Service, record: VolumeRecord) -> bool:
+    used = records.copies_in_use(view, record)
+    if len(used or record.copies_in_state(CopyState.FOUND)) > 1:
+        return False  # its replicas have had their own files before
+    if consumers.has_database_on_volume(service, record.id):
+        return True
+    # The volume may have other files than its data, or the program may form a cluster.
+    is_unsaid = not sharing.policy_label(service)
+    return bool(used) and is_unsaid and consumers.is_server_on_volume(service, record.id)
+
+
+def _second_server_refusal(view: View, service: Service, record: VolumeRecord) -> Conflict:
+    where = "".join(f" on {copy.hostname}" for copy in records.copies_in_use(view, record))
+    text = (
+        f"service {service.spec.name} cannot have several replicas: its data is in volume "
+        f"{record.id}{where}, and a second server would corrupt it or start empty. Keep one "
+        "replica; or, if each one has its own data, write max_replicas_per_node: 1 under deploy: "
+        "placement:"
+    )
+    if not consumers.has_database_on_volume(service, record.id):
+        text += f"; or, if it is no database, {set_policy_remedy(service, HOME)}"
+    return Conflict(text)
 
 
 def gather_at_home(tx: Tx, service: Service) -> None:
@@ -66,6 +113,8 @@ def gather_at_home(tx: Tx, service: Service) -> None:
     if not known or homes.waiting_reason(tx, found, spec):
         return  # the others are all that serves
     home = known[0].node_id
+    if tasks and all(task.node_id != home for task in tasks):
+        return  # it may have no room for any of them
     for record in records.list_for_service(tx, service):
         record_updates.leave_other_copies(tx, service, record, home)
     for task in tasks:
@@ -79,5 +128,7 @@ def _can_gather(view: View, service: Service) -> bool:
         return False
     if local_volumes.max_concurrent_tasks(service) <= 1 or service.volume_move is not None:
         return False
+    if service_kind.classify_service(service).data is not None:
+        return False  # a second server would corrupt the files at the home
     scopes = {volume.scope for volume in local_volumes.task_volumes(service, 1)}
     return VolumeScope.SLOT not in scopes and not sharing.colocation_blocker(view, service, ())

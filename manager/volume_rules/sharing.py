@@ -86,6 +86,8 @@ def shares_by_default(view: View, service: Service, record: VolumeRecord) -> boo
         return False
     if consumers.is_server_on_volume(service, record.id):
         return False
+    if record.is_bind_mount and consumers.mounts_only_settings(service, record.id):
+        return False
     others = () if record.is_bind_mount else services_sharing(view, service, record.id)
     return not colocation_blocker(view, service, others)
 
@@ -96,15 +98,17 @@ def _stays_together(
     """Whether `shares_by_default` holds, and the replicas are not spread already."""
     if not shares_by_default(view, service, record):
         return False
+    is_used = any(consumers.consumer_name(service) in copy.users for copy in record.copies)
     if record.is_bind_mount:  # it may be on a file server, and the record notes only slot 1
         tasks = filter(nodes.is_placed, consumers.tasks_mounting(view, service, record.id))
-        is_used = any(consumers.consumer_name(service) in copy.users for copy in record.copies)
         return record.is_shared and is_used and all(t.node_id == record.home for t in tasks)
     if record.is_shared:
         return True
-    # Several copies that nobody has claimed are those of replicas, as after a move from Swarm.
-    copies = record.copies_in_state(CopyState.USED, CopyState.FOUND)
-    return len(copies) <= 1 and bool(consumers.writable_mounts(service, record.id, spec=spec))
+    # Several copies that nobody has claimed are those of replicas, as after a move from Swarm, or
+    # the user has given each node the files to read.
+    if len(record.copies_in_state(CopyState.USED, CopyState.FOUND)) > 1:
+        return False
+    return is_used or bool(consumers.writable_mounts(service, record.id, spec=spec))
 
 
 def _is_meant_for_each(service: Service, volume: str, spec: TaskSpec | None) -> bool:
@@ -252,6 +256,8 @@ def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
 
 def _reads_only_copy(view: View, service: Service, volume: str) -> bool:
     if local_volumes.is_on_each_node(service, volume) or consumers.writable_mounts(service, volume):
+        return False
+    if local_volumes.max_concurrent_tasks(service) <= 1:
         return False
     record = records.get(view, volume)
     return len(records.existing_copies(record)) == 1 and shares_by_default(view, service, record)

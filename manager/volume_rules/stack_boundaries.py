@@ -16,7 +16,7 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume import VolumeRecord
+from common.model.volume import VolumeCopy, VolumeRecord
 from manager.queries import nodes
 from manager.queries.held_specs import held_specs
 from manager.specs import local_volumes
@@ -28,6 +28,7 @@ REMEDY = (
     "remove name: from the volume, so that each stack gets its own; or, to share the files, write "
     "external: true"
 )
+_REMEMBERED_MAX = 3  # any number of previews may have had a volume as an external one
 
 
 class ForeignVolume(NamedTuple):
@@ -87,6 +88,16 @@ def is_kept_out(view: View, service: Service, volume: str) -> bool:
     slot = local_volumes.first_slot_mounting(service, volume) or 0
     is_defined = volume in _defined_volumes(service, slot)
     return is_defined and bool(_earlier_user(view, service, volume))
+
+
+def remembered_namesakes(service: Service, volume: str, copy: VolumeCopy) -> list[str]:
+    """Return the users of `copy` whose stacks may come back to `volume` after their removal.
+
+    Of a blue and a green stack that share it, one is often removed while the other is updated.
+    """
+    own, ending = consumers.consumer_name(service), f"_{_short_name(service)}"
+    found = [user for user in copy.users if user != own and user.endswith(ending)]
+    return found[:_REMEMBERED_MAX] if found and volume in _defined_volumes(service) else []
 
 
 def _refusal(stack: str, foreign: ForeignVolume) -> Conflict:

@@ -526,6 +526,19 @@ async def test_an_absent_node_does_not_excuse_replicas_that_would_never_fit(clus
     assert (await cluster.deploy(one_per_node(1, replicas=4))).state == "failed"
 
 
+async def test_a_replica_without_room_beside_its_files_fails_the_deployment(cluster):
+    def release(replicas):
+        container = ContainerSpec(image="app:1", mounts=(Mount(source="data", target="/data"),))
+        web = build.service("s_web", container_spec=container, replicas=replicas, cpus=3)
+        return StackSpec(name="s", services=(web.spec,))
+
+    await use_scheduler(cluster)
+    assert (await cluster.deploy(release(1))).state == "succeeded"
+    ended = await cluster.deploy(release(2))
+    assert (ended.state, len(running(cluster.tasks("web")))) == ("failed", 1)
+    assert "has its volume data" in ended.error
+
+
 @pytest.mark.parametrize("how", ["drained", "down"])
 @pytest.mark.parametrize("condition", ["started", "healthy"])
 async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):

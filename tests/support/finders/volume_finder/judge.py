@@ -421,6 +421,8 @@ class Judge:
                 continue
             if wish.spec.mode.global_ is not None or any(SLOT in one for one in wish.sources()):
                 continue
+            if wish.data_volume:  # a second server must not come to its files
+                continue
             places = {one.machine.name for one, _ in self._in_use() if one.service == name}
             if len(places) > 1:
                 raise Broken("still spread", f"{name} has the label home, and runs on {places}")

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from common.errors import Conflict
 from common.model.base import Annotations
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
@@ -61,6 +62,17 @@ async def test_stacks_that_share_the_volume_go_on(disks: Disks) -> None:
     await disks.update(second, replicas=0)
     await disks.update(second, replicas=1, image="test:2")
     assert disks.where(first) == disks.where(second) == home
+
+
+async def test_a_stack_that_has_shared_the_volume_comes_back(disks: Disks) -> None:
+    first, second = await start_both(disks, "blue:1", "green:1")
+    await disks.remove(second)
+    await disks.update(first, image="blue:2")
+    labels = {STACK: "shop_test"}
+    second = await start(disks, "shop_test_app", mount("shop_test"), "green:2", labels=labels)
+    assert disks.where(second) == disks.where(first)
+    with pytest.raises(Conflict, match="belongs to stack"):
+        await start(disks, "pr_app", mount("pr"), "pr:1", labels={STACK: "pr"})
 
 
 @pytest.mark.parametrize("expires", [False, True])
