@@ -16,6 +16,8 @@ _POSTGRESQL_HOME = "/var/lib/postgresql"
 _OPTION_VARIABLES = re.compile(r"(REDIS_ARGS|[A-Z]+_EXTRA_FLAGS)=")
 # In other images, these are mostly a path of the host that an env file has brought along.
 _ONLY_BITNAMI = ("POSTGRESQL_DATA_DIR", "REDIS_DATA_DIR", "VALKEY_DATA_DIR", "KEYDB_DATA_DIR")
+# Bitnami's scripts overwrite these.
+_NOT_BITNAMI = ("ZOO_DATA_DIR", "RABBITMQ_MNESIA_BASE")
 _KAFKA_SETTING = re.compile(r"KAFKA_(?!\w*OPTS=|\w*LOG4J_|VERSION=|JMX_HOSTNAME=)")
 _KAFKA_FILES = ("/mnt/shared/config", "/etc/kafka", "/opt/kafka/config")
 _USUAL = (
@@ -31,10 +33,10 @@ def configured(
     extra = (entry.partition("=")[2].split() for entry in env if _OPTION_VARIABLES.match(entry))
     given = dict(entry.partition("=")[::2] for entry in env)
     given.update(_options([*words, *(word for more in extra for word in more)]))
-    ignored = () if "bitnami" in container.image else _ONLY_BITNAMI
+    ignored = _NOT_BITNAMI if "bitnami" in container.image else _ONLY_BITNAMI
     values = [given.get(name, "") for name in database.settings.split() if name not in ignored]
     if database is MINIO and "server" in words[:-1]:
-        values.insert(0, words[words.index("server") + 1])
+        values.append(words[words.index("server") + 1])  # its variable comes first
     for value in values:
         # The script or the server still replaces these.
         if "$" in value or "{" in value or "://" in value or value.startswith("-"):

@@ -23,6 +23,8 @@ NAMES = (ALPINE, DEBIAN, *_DEBIAN_RELEASES.values())
 _IN_TAG = re.compile(rf"(?:^|-)({'|'.join(NAMES)})(?![a-z])")
 _IN_PACKAGE = re.compile(r"\.pgdg(9|1\d)")  # as in 17.2-1.pgdg120+1
 _DEBIAN_BY_DEFAULT = ("postgres", "postgis", "pgvector")
+_UPSTREAM_TAG = re.compile(r"(9|[12]\d)(?!\w)|(.*-)?pg\d")  # other tags are those of own builds
+_OLD_ORDER = "stretch"  # the last release before glibc 2.28, which sorts even plain text anew
 _BYTE_ORDER = re.compile(
     r"""(LANG|LC_ALL|LC_COLLATE)=(C|POSIX)\b
       | POSTGRES_INITDB_ARGS=.*--(no-locale
@@ -34,7 +36,7 @@ _BYTE_ORDER = re.compile(
 
 def image_distribution(image: str, settings: ImageSettings | None) -> str:
     """Return one of NAMES by the image's tag, its variables or its name, or ""."""
-    name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
+    name, tag = _name_and_tag(image)
     if match := _IN_TAG.search(tag):
         return match[1]
     variables = settings.variables if settings else {}
@@ -42,7 +44,12 @@ def image_distribution(image: str, settings: ImageSettings | None) -> str:
         return _DEBIAN_RELEASES.get(match[1], DEBIAN)
     if "PG_SHA256" in variables:
         return ALPINE
-    return DEBIAN if name in _DEBIAN_BY_DEFAULT else ""
+    return DEBIAN if name in _DEBIAN_BY_DEFAULT and _UPSTREAM_TAG.match(tag) else ""
+
+
+def is_in_tag(image: str) -> bool:
+    """Say whether the user has chosen the distribution of `image`."""
+    return bool(_IN_TAG.search(_name_and_tag(image)[1]))
 
 
 def sorts_by_bytes(env: Iterable[str]) -> bool:
@@ -55,3 +62,13 @@ def differ(one: str, other: str) -> bool:
     if not one or not other or one == other:
         return False
     return ALPINE in (one, other) or DEBIAN not in (one, other)
+
+
+def sort_differently(one: str, other: str) -> bool:
+    """Say whether ordinary text has another order. Later releases of Debian differ only rarely."""
+    return differ(one, other) and not {ALPINE, _OLD_ORDER}.isdisjoint((one, other))
+
+
+def _name_and_tag(image: str) -> tuple[str, str]:
+    name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
+    return name, tag

@@ -5,6 +5,7 @@ what they start: variables are not expanded, and files are not opened.
 """
 
 import functools
+import itertools
 import posixpath
 import re
 from collections.abc import Iterator, Sequence
@@ -24,11 +25,12 @@ _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 _SCRIPT_OPTION = re.compile(r"-[a-z]*c")
 _SHELLS = frozenset({"sh", "ash", "bash", "dash", "su", "runuser"})
 _KEYWORDS = frozenset({"if", "then", "else", "do", "fi", "done", "{", "}"})
-# These run the rest of their line, the second group after the name of a user.
-_WRAPPER = re.compile(r"(exec|env|export|nice|nohup|tini|dumb-init)$|(?!wait).*(entry|start|wrap)")
+# These run the rest of their line: after their options, after the name of a user, or at once.
+_WRAPPERS = frozenset({"exec", "env", "export", "nice", "nohup", "numactl", "tini", "dumb-init"})
 _USER_SWITCHES = frozenset({"gosu", "su-exec", "chpst", "setuidgid", "sudo"})
-_ARGUMENT = re.compile(r"[-$/.<>&\d]|.*\.conf$|(start|run|serve)$")
-_NO_SERVER = frozenset({"--version", "-V", "--help"})
+_ENTRYPOINT = re.compile(r"(?!wait).*(entry|start|wrap)")
+_ARGUMENT = re.compile(r"[-$/.&]|\d?[<>]|.*\.conf$|(start|run|serve)$")
+_NO_SERVER = frozenset({"--version", "-V", "--help", "status", "reload", "promote", "stop"})
 _SETUP = ("--initialize", "--bootstrap", "--single", "--repair", "--daemonize", "--fork")
 _WAITS = frozenset({"wait", "tail", "sleep", "fg"})
 _DEPTH_MAX = 3  # of shells within shells
@@ -91,8 +93,12 @@ def _servers(
         options = (index for index, word in enumerate(rest[:-1]) if _SCRIPT_OPTION.fullmatch(word))
         if (index := next(options, None)) is not None:
             yield from _script_servers(rest[index + 1], variables, depth + 1)
-        else:
-            yield from _servers(rest[1:], variables, depth + 1)
+        elif posixpath.basename(rest[0]) not in ("su", "runuser"):  # their argument is a user
+            yield from _servers(_without_options(rest[1:]), variables, depth + 1)
+    elif rest[0].endswith(".sh") and "wait" not in rest[0] and rest[2:] and database_of(rest[1]):
+        # An unknown script may start the server in its arguments, or only connect to it.
+        for server in _servers(rest[1:], variables, depth):
+            yield server._replace(is_main=False)
 
 
 def _script_servers(script: str, variables: tuple[str, ...], depth: int) -> Iterator[ServerCommand]:
@@ -111,7 +117,9 @@ def _commands(script: str) -> list[list[str]]:
     commands: list[list[str]] = [[]]
     for token in _TOKEN.finditer(script.replace("\\\n", " ")):
         word = token["word"]
-        if token["end"]:
+        if token["end"] == ")" and commands[-1][1:2] in ([], ["|"]):
+            commands[-1] = []  # a pattern of `case`, or a list with one name
+        elif token["end"]:
             commands.append([])
         elif word and (commands[-1] or word not in _KEYWORDS):
             commands[-1].append(_unquote(word))
@@ -128,15 +136,26 @@ def _without_wrappers(words: Sequence[str]) -> Sequence[str]:
         if not words:
             break
         name = posixpath.basename(words[0])
-        if name in _USER_SWITCHES:
-            words = words[3:] if "-u" in words[1:2] else words[2:]
-        elif words[0][:1] in "-" or _ASSIGNMENT.match(words[0]) or _WRAPPER.match(name):
+        # Options of other programs stay: in `--host postgres`, the word is a value.
+        if name in _USER_SWITCHES or (name == "runuser" and "-u" in words[1:2]):
+            words = _without_options(words[1:])[1:]
+        elif name in _WRAPPERS:
+            words = _without_options(words[1:])
+        elif words[0] in ("", "--") or _ASSIGNMENT.match(words[0]) or _is_entrypoint(words[0]):
             words = words[1:]
         elif "--" in words and not database_of(name) and name not in _SHELLS:
             words = words[words.index("--") :]  # as in `wait-for host:80 -- postgres`
         else:
             break
     return words
+
+
+def _without_options(words: Sequence[str]) -> Sequence[str]:
+    return tuple(itertools.dropwhile(lambda word: word.startswith("-"), words))
+
+
+def _is_entrypoint(word: str) -> bool:
+    return not word.startswith("-") and bool(_ENTRYPOINT.match(posixpath.basename(word)))
 
 
 def _assignments(words: Sequence[str]) -> tuple[str, ...]:

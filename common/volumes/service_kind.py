@@ -6,6 +6,7 @@ docs/reference/stateful-services.md has the rules, and the list of what follows 
 """
 
 import enum
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
@@ -23,6 +24,7 @@ _BY_IMAGE = {name: one for one in DATABASES for name in f"{one.programs} {one.im
 _CLIENT_VARIABLES = frozenset(
     {"PGHOST", "POSTGRES_HOST", "MYSQL_HOST", "MARIADB_HOST", "MONGO_HOST", "DB_HOST"}
 )
+_CLIENT_WORDS = re.compile(r"dump|psql|isready|(?<!base)backup")
 
 
 class ServiceRole(enum.Enum):
@@ -46,6 +48,7 @@ class ServiceKind(NamedTuple):
     - `is_database_server`: that server is its main program, or its label calls it stateful.
       A mount alone cannot show that, as backup tools and setup steps have the same one
     - `is_named_by_command`: its own command shows `database`, whatever its image is
+    - `is_presumed`: only its variables and its mount show that, as would those of a sidecar
     - `data_directories`: where `database` may have its data, the likeliest place first
     - `is_guess`: these come from the table, and not from options or variables
     - `data`: the first of them that is in a lasting mount
@@ -57,6 +60,7 @@ class ServiceKind(NamedTuple):
     database: DatabaseKind | None = None
     is_database_server: bool = False
     is_named_by_command: bool = False
+    is_presumed: bool = False
     data_directories: tuple[str, ...] = ()
     is_guess: bool = True
     data: DataDirectory | None = None
@@ -77,6 +81,7 @@ def classify(
     container: ContainerSpec | None,
     image: ImageSettings | None = None,
     *,
+    name: str = "",
     is_job: bool = False,
     has_ports: bool = False,
     assumed: DatabaseKind | None = None,
@@ -91,11 +96,12 @@ def classify(
     label = labels.get(STATEFUL, "").strip()
     if container is None or label == "off":
         return kind
-    kind = _with_state(kind, container, image, assumed)
+    kind = _with_state(kind, name, container, image, assumed)
     if label == "on":
         kind = kind._replace(
             stateful_reason=f"its label {STATEFUL}",
             is_database_server=True,
+            is_presumed=False,
             data_mounts=kind.data_mounts or writable_directories(container),
         )
     if kind.is_database_server and not is_job:
@@ -110,6 +116,7 @@ def classify_spec(
         spec.labels,
         spec.task_template.container_spec,
         image,
+        name=spec.name,
         is_job=spec.mode.is_job,
         has_ports=spec.endpoint_spec is not None and bool(spec.endpoint_spec.ports),
         assumed=assumed,
@@ -132,6 +139,7 @@ def classify_task(task: Task, labels: Mapping[str, str] | None = None) -> Servic
         task.service_annotations.labels if labels is None else labels,
         task.spec.container_spec,
         reported_settings(task) if is_reported else None,
+        name=task.service_annotations.name,
         is_job=task.job_iteration is not None,
         has_ports=bool(task.ports),
     )
@@ -153,6 +161,7 @@ def classify_json(spec: Mapping[str, Any], image_env: Iterable[str] = ()) -> Ser
         spec.get("Labels") or {},
         container,
         stored_settings(image_env),
+        name=str(spec.get("Name", "")),
         is_job=bool({"ReplicatedJob", "GlobalJob"} & (spec.get("Mode") or {}).keys()),
         has_ports=bool((spec.get("EndpointSpec") or {}).get("Ports")),
     )
@@ -173,8 +182,15 @@ def runs_image_command(container: ContainerSpec) -> bool:
     return not container.command and uses_default_command(container)
 
 
-def runs_script(container: ContainerSpec) -> bool:
-    return server_commands.is_script(container.command or container.args)
+def may_hide_server(spec: ServiceSpec) -> bool:
+    """Say whether `spec` runs a script on a database's directory, and nothing shows a client."""
+    container = spec.task_template.container_spec or ContainerSpec()
+    if not server_commands.is_script(container.command or container.args):
+        return False
+    is_client = any(map(_CLIENT_WORDS.search, (*container.command, *container.args)))
+    if is_client or _names_other_server(spec.name, container):
+        return False
+    return classify_spec(spec).is_stateful
 
 
 def image_database(image: str) -> DatabaseKind | None:
@@ -192,6 +208,7 @@ def writable_directories(container: ContainerSpec) -> tuple[Mount, ...]:
 
 def _with_state(
     kind: ServiceKind,
+    name: str,
     container: ContainerSpec,
     image: ImageSettings | None,
     assumed: DatabaseKind | None,
@@ -215,8 +232,9 @@ def _with_state(
     mounted = [database for _, database in mounts.values()]
     by_mount = f"its mount at {next(iter(mounts))}" if mounts else ""
     database, reason = _by_image(container, image) or assumed, "its image"
-    if database is None:
+    if database is None and not _names_other_server(name, container):
         database, reason = _by_setup(container, image, mounted), by_mount or reason
+        kind = kind._replace(is_presumed=database is not None and not _has_setting(container))
     if database is None:
         data_mounts = tuple(mount for mount, _ in mounts.values())
         return kind._replace(stateful_reason=by_mount, data_mounts=data_mounts)
@@ -244,11 +262,9 @@ def _by_setup(
 
     That tells an image from a Dockerfile before it is built, and one whose command is a script.
     """
-    if not runs_image_command(container) or not (mounted or container.args):
+    if not runs_image_command(container) or not (mounted or _has_setting(container)):
         return None
     names = {entry.partition("=")[0].removesuffix("_FILE") for entry in container.env}
-    if not names.isdisjoint(_CLIENT_VARIABLES):
-        return None
     for database in DATABASES:
         if names.isdisjoint(database.setup_variables.split()):
             continue
@@ -256,10 +272,22 @@ def _by_setup(
             is_shown = database in mounted
         else:
             is_based_on = not image.variables.keys().isdisjoint(database.version_variables.split())
-            is_shown = is_based_on and (database in mounted or bool(container.args))
+            is_shown = is_based_on and (database in mounted or _has_setting(container))
         if is_shown:
             return database
     return None
+
+
+def _has_setting(container: ContainerSpec) -> bool:
+    """Say whether the arguments begin like `-c jit=off`, which no client takes."""
+    return bool(re.match(r"-c [\w.]+=", " ".join(container.args[:2])))
+
+
+def _names_other_server(name: str, container: ContainerSpec) -> bool:
+    """Say whether a variable names a host. An env file for all services names the server, too."""
+    variables = (entry.partition("=")[::2] for entry in container.env)
+    hosts = (host for key, host in variables if key.removesuffix("_FILE") in _CLIENT_VARIABLES)
+    return any(host != name and not name.endswith(f"_{host}") for host in hosts)
 
 
 def _with_data(

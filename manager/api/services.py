@@ -373,7 +373,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     spec = _spec_before(service) if to is None else revisions.spec_at_revision(service, to)
     full = admission.resolve_spec(tx, revisions.rollback_spec(service, spec), service.id)
     if (stack := version_changes.as_stack(tx, full)) is not None:
-        version_changes.check_rollback(tx, stack)
+        version_changes.check_service_rollback(tx, stack)
         data_losses.check_service_rollback(tx, service, stack)
     cause = "rollback" if to is None else f"rollback to {to}"
     changed = revisions.with_new_revision(service, full, cause, now, current_author())

@@ -32,6 +32,7 @@ from manager.deployments.data_mounts import DataMount, locate_database
 from manager.queries import ephemeral_data
 from manager.queries.stacks import stack_objects
 from manager.specs import local_volumes
+from manager.store.node_version_checks import check_manager_releases
 from manager.store.view import Tx, View
 from manager.volume_rules import records
 
@@ -74,6 +75,13 @@ def check_rollback(view: View, stack: StackSpec) -> None:
         raise Conflict("\n".join(texts))
 
 
+def check_service_rollback(view: View, stack: StackSpec) -> None:
+    """Like `check_rollback`, for one service. That command cannot confirm `rollback_losses`."""
+    check_rollback(view, stack)
+    for old, new in _Comparison(view, stack, {}).rebuilt_indexes():
+        raise Conflict(_order_refusal(old, new))
+
+
 def rollback_losses(view: View, stack: StackSpec) -> list[Loss]:
     """Return a loss for each PostgreSQL that goes back to another distribution.
 
@@ -86,7 +94,7 @@ def rollback_losses(view: View, stack: StackSpec) -> list[Loss]:
             text=f"{new.spec.name}: {_other_order(old, new)}",
             keep=f"if they were built on {old.distribution}, run afterwards: {_REINDEX}",
         )
-        for old, new in _Comparison(view, stack, {}).other_distributions()
+        for old, new in _Comparison(view, stack, {}).rebuilt_indexes()
     ]
 
 
@@ -96,13 +104,20 @@ def refusals(view: View, stack: StackSpec, images: Mapping[str, ImageSettings]) 
     `images` has the settings of those `unknown_images` that could be looked up.
     """
     comparison = _Comparison(view, stack, images)
-    resorted = (pair for pair in comparison.other_distributions() if not _is_announced(pair[1]))
+    resorted = (pair for pair in comparison.other_distributions() if _needs_label(*pair))
     return [*comparison.unreadable_files(), *itertools.starmap(_order_refusal, resorted)]
 
 
 def unknown_images(view: View, stack: StackSpec) -> list[ServiceSpec]:
     """Return the services whose new image may get a database's files, and has no task yet."""
     return _Comparison(view, stack, {}).unknown_images()
+
+
+def check_label_supported(view: View, spec: ServiceSpec) -> None:
+    """Raise Conflict for a distribution in the label, at which 0.6.0 would ignore all labels."""
+    if "-" in spec.labels.get(DATA_VERSION, ""):
+        purpose = f"distributions in the label {DATA_VERSION}"
+        check_manager_releases(view, _DISTRIBUTION_RELEASE, purpose)
 
 
 def as_stack(view: View, spec: ServiceSpec) -> StackSpec | None:
@@ -148,6 +163,16 @@ class _Comparison:
         for old, new in self._handovers:
             is_same = _version(old) == new.version  # an upgrade builds its indexes anew
             if is_same and distributions.differ(old.distribution, new.distribution):
+                yield old, new
+
+    def rebuilt_indexes(self) -> Iterator[tuple[DatabaseFiles, _Server]]:
+        """Yield those `other_distributions` in which a label has announced a REINDEX.
+
+        Without one, the indexes still have the earlier order, and going back mends them.
+        """
+        for old, new in self.other_distributions():
+            earlier = (s for s in self._earlier_servers() if s.mount.record == new.mount.record)
+            if any(map(_is_announced, earlier)):
                 yield old, new
 
     @functools.cached_property
@@ -282,7 +307,7 @@ class _Comparison:
         return {
             _start(spec)
             for spec in self._stack.services
-            if _start(spec) in starts and _is_start_script(_container(spec))
+            if _start(spec) in starts and _is_start_script(self._complete(spec))
             if served.isdisjoint(mount.source for mount in _container(spec).mounts)
         }
 
@@ -306,9 +331,17 @@ def _start(spec: ServiceSpec) -> object:
     return spec.name, container.command, container.args
 
 
-def _is_start_script(container: ContainerSpec) -> bool:
+def _is_start_script(spec: ServiceSpec) -> bool:
+    container = _container(spec)
     may_upgrade = any("upgrade" in word for word in (*container.command, *container.args))
-    return service_kind.runs_script(container) and not may_upgrade
+    return service_kind.may_hide_server(spec) and not may_upgrade
+
+
+def _needs_label(old: DatabaseFiles, new: _Server) -> bool:
+    """A tag such as 17 moves to the next release of Debian by itself, and must not block fixes."""
+    is_chosen = distributions.is_in_tag(_container(new.spec).image)
+    is_harmful = distributions.sort_differently(old.distribution, new.distribution)
+    return (is_chosen or is_harmful) and not _is_announced(new)
 
 
 def _is_announced(new: _Server) -> bool:

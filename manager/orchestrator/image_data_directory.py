@@ -29,6 +29,7 @@ def with_image_data_directory(service: Service, tasks: Sequence[Task]) -> Servic
     env = tuple(entry for entry in reported.env if entry.partition("=")[0] in DIRECTORY_VARIABLES)
     # Each write changes the service's version, so the rest is kept only where it decides.
     database = classify_spec(service.spec, reported).database
-    if database != classify_spec(service.spec, stored_settings(env)).database:
+    shown = classify_spec(service.spec, stored_settings(env))
+    if shown.is_presumed or shown.database != database:
         env = reported.env or (f"{PROGRAM}=",)
     return service if env == service.image_env else replace(service, image_env=env)

@@ -217,7 +217,13 @@ def _kinds(
         # What is known of the image of one holds for both, also before the other has a task.
         env = service.image_env or (one.image_env + other.image_env if is_same_image else ())
         image = service_kind.stored_settings(env)
-        return service_kind.classify(service.spec.labels, own, image, assumed=assumed)
+        spec = service.spec
+        kind = service_kind.classify(spec.labels, own, image, name=spec.name, assumed=assumed)
+        # A sidecar shares the env file and the volume of its server, and neither may wait for that.
+        may_be_sidecar = kind.is_presumed and not is_same_image
+        if may_be_sidecar and (image is not None or _are_siblings(one, other)):
+            return kind._replace(is_database_server=False)
+        return kind
 
     return classify(one, a, b), classify(other, b, a)
 

@@ -17,17 +17,29 @@ from manager.volume_rules.consumers import image_repo_and_digest
 
 
 def label_sibling_services(specs: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
-    """Label the services that have one command and one volume, but different environments."""
+    """Label the services that have one command and one volume, but different environments.
+
+    A presumed database is labelled with the other services on its data, as it may be their sidecar.
+    """
     groups: dict[object, dict[str, frozenset[str]]] = defaultdict(dict)
+    servers: dict[str, set[str]] = defaultdict(set)
+    presumed: dict[str, str] = {}
     for spec in specs:
         container = spec.task_template.container_spec or ContainerSpec()
-        data = service_kind.classify_spec(spec).data_mounts
+        kind = service_kind.classify_spec(spec)
+        data = kind.data_mounts
+        if kind.data is not None:
+            servers[kind.data.mount.source].add(spec.name.lower())
+            if kind.is_presumed:
+                presumed[spec.name.lower()] = kind.data.mount.source
         for mount in container.mounts:
             if mount.source and not mount.read_only and not data:
                 for image in image_repo_and_digest(container.image):
                     program = image, container.command, container.args, mount.source.rstrip("/")
                     groups[program][spec.name.lower()] = frozenset(container.env)
     siblings: dict[str, set[str]] = defaultdict(set)
+    for name, source in presumed.items():
+        siblings[name] = servers[source] - {name}
     for group in groups.values():
         for name, environment in group.items():
             siblings[name] |= {other for other in group if group[other] != environment}

@@ -34,6 +34,11 @@ def script(text):
         ("docker-entrypoint.sh postgres -c jit=off", POSTGRESQL),
         ("tini -- gosu postgres /usr/lib/postgresql/17/bin/postgres", POSTGRESQL),
         ("wait-for etcd:2379 -- mysqld", MYSQL),
+        ("tini -g postgres", POSTGRESQL),
+        ("bash -x /entrypoint.sh mysqld", MYSQL),
+        ("runuser -u postgres -- postgres", POSTGRESQL),
+        ("sudo -E -u mysql mysqld", MYSQL),
+        (script("numactl --interleave=all mysqld"), MYSQL),
         ("bash -euo pipefail -c 'exec mariadbd --user=mysql'", MYSQL),
         (script("chown -R postgres /x && exec su-exec postgres postgres"), POSTGRESQL),
         (script("pg_ctl start; psql -f a.sql; pg_ctl stop\nexec postgres\n"), POSTGRESQL),
@@ -57,6 +62,14 @@ def test_a_server_is_found_behind_shells_and_wrappers(command, database):
         "./wait-for-it.sh postgres -- python app.py",
         "./entrypoint.sh postgres python app.py",
         "/backup.sh postgres",
+        "./entrypoint.sh postgres 5432",
+        "./start.sh --host postgres --port 5432",
+        "npm test -- --db postgres",
+        "runuser -u postgres -- psql",
+        "sudo -E -u postgres ./seed.sh",
+        script("su postgres <seed.sh"),
+        script("pg_ctl status"),
+        script("case $DB in\npostgres|pg) pg_dump;;\nesac; sleep 1d"),
         script("until psql -h postgres -U postgres -c ''; do sleep 1; done; exec app"),
         script("echo 'first; postgres'"),
         script("postgres --version"),
@@ -79,6 +92,36 @@ def test_the_name_of_a_server_is_not_its_start(command):
 def test_a_script_that_only_uses_a_server_may_end(text):
     found = kind(script(text))
     assert (found.is_stateful, found.role) == (True, ServiceRole.WORKER)
+
+
+@pytest.mark.parametrize(
+    ("entrypoint", "command"),
+    [
+        ("psql", "-h postgres -U app -f /seed.sql"),
+        ("pg_isready", "-U postgres"),
+        ("pg_dump", "--host=db postgres"),
+        ("redis-cli", "-h redis-server -p 6379 ping"),
+        ("", "--redis.addr redis-server"),
+        ("", "--storage cassandra"),
+    ],
+)
+def test_the_options_of_a_client_start_no_server(entrypoint, command):
+    words = tuple(command.split())
+    container = ContainerSpec(image="own:1", command=tuple(entrypoint.split()), args=words)
+    assert not classify({}, container).is_stateful
+    assert telling_variables([], container.command, words) == ()
+
+
+def test_an_unknown_script_may_start_the_server_in_its_arguments():
+    found = kind("/init.sh redis-server --appendonly yes")
+    assert (found.is_stateful, found.is_database_server) == (True, False)
+
+
+@pytest.mark.parametrize(("command", "is_server"), [("-c jit=off", True), ("-h db -f a", False)])
+def test_a_client_may_be_built_from_the_image_of_its_server(command, is_server):
+    built = ImageSettings(env=("PG_MAJOR=17",))
+    found = kind(command, settings=built, env=("POSTGRES_PASSWORD=x",))
+    assert found.is_stateful == is_server
 
 
 def test_any_script_can_be_read():
@@ -125,6 +168,7 @@ def test_a_mount_alone_makes_no_server(command, env, is_server):
         ("apache/kafka", "", "KAFKA_LOG_DIRS=/a,/b", "/a /b"),
         ("elasticsearch", "", "path.data=/a", "/a"),
         ("minio/minio", "server /a --console-address :9001", "", "/a"),
+        ("minio/minio", "server /b", "MINIO_VOLUMES=/a", "/a"),
         ("cockroachdb/cockroach", "start --store=path=/a,size=1GB", "", "/a"),
     ],
 )
@@ -139,6 +183,9 @@ def test_the_service_names_its_directory(image, command, env, directories):
         ("bitnami/valkey:8", "", "/bitnami/valkey/data"),
         ("bitnamilegacy/mariadb", "", "/bitnami/mariadb"),
         ("redis:7", "REDIS_DATA_DIR=/srv/of/the/host", "/data"),
+        ("bitnami/zookeeper", "ZOO_DATA_DIR=/a", "/bitnami/zookeeper"),
+        ("bitnami/rabbitmq", "RABBITMQ_MNESIA_BASE=/a", "/bitnami/rabbitmq/mnesia"),
+        ("influxdb:2", "INFLUXDB_DATA_DIR=/srv/of/the/host", "/var/lib/influxdb2"),
         ("mysql:8", "PGDATA=/a", "/var/lib/mysql"),
         ("apache/kafka:4", "KAFKA_HEAP_OPTS=-Xmx1g", "/tmp/kraft-combined-logs"),
         ("apache/kafka-native", "KAFKA_NODE_ID=1", "/tmp/kafka-logs"),

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cli.client.errors import ApiError
+from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
 from common.model.network import Network
 from common.model.service import Service
@@ -17,10 +18,11 @@ from common.reason_codes import Cause, Reason
 from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings
 from common.volumes.service_kind import classify, classify_service
+from manager.deployments import version_changes
 from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.specs.update_order import is_start_first
-from manager.volume_rules.consumers import has_database_on_volume
+from manager.volume_rules.consumers import are_duplicate_services, has_database_on_volume
 from tests.support import build
 from tests.support.paths import ROOT
 from tests.support.team import running_team
@@ -45,8 +47,8 @@ def write(team, image, *, name="db", labels=None, **keys):
     team.enter("shop", {"compose.yaml": json.dumps(file)})
 
 
-def database(team):
-    return team.store.view().find(Service, name="s_db")[0]
+def database(team, name="db"):
+    return team.store.view().find(Service, name=f"s_{name}")[0]
 
 
 def start_task(team, *, state=TaskState.RUNNING, volumes=(), env=()):
@@ -188,6 +190,20 @@ def test_a_script_beside_the_server_may_have_another_version(team):
 
 
 @pytest.mark.parametrize(
+    "keys",
+    [
+        {"command": "sh -c ./nightly.sh", "volumes": ["data:/data"]},
+        {"command": f"sh -c 'while sleep 1d; do pg_dump -h main >{DATA}/a.sql; done'"},
+        {"entrypoint": "/nightly.sh", "environment": {"PGHOST": "main"}},
+    ],
+)
+def test_a_client_with_a_volume_of_its_own_may_get_another_version(team, keys):
+    deploy(team, "postgres:15", **keys)
+    write(team, "postgres:17-alpine", **keys)
+    team.run("stack deploy")
+
+
+@pytest.mark.parametrize(
     ("old", "env", "new", "label"),
     [
         ("postgres:17", (), "postgres:17-alpine", "17-alpine"),
@@ -206,6 +222,40 @@ def test_another_c_library_is_refused_until_the_label_names_it(team, old, env, n
     team.run("stack deploy")
 
 
+BOOKWORM = ("PG_MAJOR=17", "PG_VERSION=17.5-1.pgdg120+1")
+TRIXIE = ("PG_MAJOR=17", "PG_VERSION=17.6-1.pgdg13+1")
+
+
+@pytest.mark.parametrize(
+    ("old", "old_env", "new", "new_env", "is_refused"),
+    [
+        ("postgres:17.5", BOOKWORM, "postgres:17.6", TRIXIE, False),
+        ("team/built:1", BOOKWORM, "team/built:2", TRIXIE, False),
+        (f"postgres@sha256:{'a' * 64}", ("PG_MAJOR=17",), "postgres:17-alpine", (), False),
+        ("team/postgres:101", ("PG_MAJOR=17",), "postgres:17-alpine", (), False),
+        ("team/built:1", BOOKWORM, "team/built:2", ("PG_MAJOR=17", "PG_SHA256=0"), True),
+        ("postgres:11-stretch", (), "postgres:11.22", ("PG_VERSION=11.22-1.pgdg120+1",), True),
+    ],
+)
+def test_only_a_known_change_of_the_order_is_refused(team, old, old_env, new, new_env, is_refused):
+    deploy(team, old, env=old_env)
+    spec = database(team).spec
+    container = replace(spec.task_template.container_spec, image=new)
+    spec = replace(spec, task_template=replace(spec.task_template, container_spec=container))
+    view = team.store.view()
+    stack = version_changes.as_stack(view, spec)
+    texts = version_changes.refusals(view, stack, {new: ImageSettings(env=new_env)})
+    assert bool(texts) == is_refused
+
+
+def test_the_label_names_a_distribution_only_once_all_managers_read_that(team):
+    team.change(Cluster, lambda cluster: replace(cluster, release="0.6.0"))
+    write(team, "postgres:17-alpine", labels={"shoal.data_version": "17-alpine"})
+    assert "need release 0.7.0" in team.run("stack deploy", fails=True)
+    write(team, "postgres:17-alpine", labels={"shoal.data_version": "17"})
+    team.run("stack deploy")
+
+
 def test_a_database_that_sorts_by_bytes_may_change_its_c_library(team):
     variables = {"POSTGRES_INITDB_ARGS": "-E UTF8 --locale=C"}
     deploy(team, "postgres:17", environment=variables)
@@ -217,8 +267,19 @@ def test_a_rollback_to_another_c_library_asks(team):
     deploy(team, "postgres:17")
     stop_tasks(team)
     deploy(team, "postgres:17-alpine", labels={"shoal.data_version": "17-alpine"})
+    assert "reindexdb" in team.run("service rollback --detach s_db", fails=True)
     assert "reindexdb" in team.run("stack rollback s", fails=True)
     team.run("stack rollback --accept-losses s")
+
+
+@pytest.mark.parametrize("command", ["stack rollback s", "service rollback --detach s_db"])
+def test_the_way_back_from_a_c_library_that_no_label_has_named_is_open(team, monkeypatch, command):
+    deploy(team, "postgres:17")
+    stop_tasks(team)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(version_changes, "refusals", lambda *_: [])
+        deploy(team, "postgres:17-alpine")
+    team.run(command)
 
 
 def test_a_stopped_database_has_the_version_of_its_last_good_deployment(team):
@@ -304,6 +365,7 @@ def test_the_distribution_of_the_files_outlasts_the_stack(team):
     [
         ("postgres:17", {"command": "sh -c 'echo hi; exec docker-entrypoint.sh postgres'"}),
         ("team/built:1", {"environment": {"POSTGRES_PASSWORD": "x"}}),
+        ("team/built:1", {"environment": {"POSTGRES_PASSWORD": "x", "POSTGRES_HOST": "db"}}),
     ],
 )
 def test_a_server_that_its_image_does_not_name_gets_the_same_care(team, image, keys):
@@ -331,6 +393,32 @@ def test_the_first_task_shows_what_an_image_is_and_stays(team, variables, report
     assert classify_service(database(team)).is_database_server == is_server
     assert with_image_data_directory(database(team), [task]) == database(team)
     assert "Nothing differs" in team.run("stack deploy")
+
+
+def write_with_shared_variables(team, images):
+    common = {"volumes": [f"data:{DATA}"], "environment": {"POSTGRES_PASSWORD": "x"}}
+    services = {name: common | {"image": image} for name, image in images.items()}
+    file = {"name": "s", "services": services, "volumes": {"data": None}}
+    team.enter("shop", {"compose.yaml": json.dumps(file)})
+
+
+@pytest.mark.parametrize("image", ["postgres:17", "team/built:1"])
+def test_a_tool_with_the_variables_and_the_volume_of_its_server_is_no_second_one(team, image):
+    write_with_shared_variables(team, {"db": image, "tool": "team/archiver:1"})
+    team.run("stack deploy")
+    assert not are_duplicate_services("s_data", database(team), database(team, "tool"))
+
+
+def test_an_image_that_may_be_a_second_server_waits_until_a_task_shows_otherwise(team):
+    write_with_shared_variables(team, {"main": "postgres:17", "db": "team/archiver:1"})
+    team.run("stack deploy")
+    tool = database(team)
+    labels = {name: text for name, text in tool.spec.labels.items() if "volumes.with" not in name}
+    tool = replace(tool, spec=replace(tool.spec, labels=labels))
+    assert are_duplicate_services("s_data", database(team, "main"), tool)
+    task = start_task(team, env=("PG_MAJOR=17", f"PGDATA={DATA}"))
+    tool = with_image_data_directory(tool, [task])
+    assert not are_duplicate_services("s_data", database(team, "main"), tool)
 
 
 def test_kafka_is_told_of_the_directory_that_it_really_uses(team):
